@@ -3,6 +3,7 @@ package bbq
 import (
 	"slices"
 	"sync"
+	"time"
 )
 
 // batcher turns many items into few calls: what is there goes as soon as a call may be made, and while it is in flight the
@@ -15,6 +16,8 @@ type batcher[Item, Result any] struct {
 	size               func(Item) int
 	// callsMax is how many calls may be in flight; 0 means one.
 	callsMax int
+	// gather runs before each call, so that more items can join it. It may be nil.
+	gather func()
 
 	mutex   sync.Mutex
 	waiting []entry[Item, Result]
@@ -25,6 +28,9 @@ type batcher[Item, Result any] struct {
 	// inFlight has the number of the first item of each call.
 	inFlight []uint64
 	flushes  []flush
+	// enough rings when awaited items are waiting.
+	enough  chan struct{}
+	awaited int
 }
 
 type outcome[Result any] struct {
@@ -54,9 +60,30 @@ func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) {
 	defer b.mutex.Unlock()
 	b.waiting = append(b.waiting, entry)
 	b.taken++
+	if len(b.waiting) == b.awaited {
+		ring(b.enough)
+	}
 	if b.running < max(b.callsMax, 1) {
 		b.running++
 		go b.run()
+	}
+}
+
+// count is how many items wait for a call.
+func (b *batcher[Item, Result]) count() int {
+	b.mutex.Lock()
+	defer b.mutex.Unlock()
+	return len(b.waiting)
+}
+
+// await returns when so many items wait, or the time is over.
+func (b *batcher[Item, Result]) await(count int, bound time.Duration) {
+	enough := make(chan struct{}, 1)
+	b.mutex.Lock()
+	b.awaited, b.enough = count, enough
+	b.mutex.Unlock()
+	if b.count() < count {
+		within(bound, enough)
 	}
 }
 
@@ -108,6 +135,9 @@ func (b *batcher[Item, Result]) answer(first uint64) {
 
 // next is the next call and the number of its first item; without items there is none, and the goroutine that asked ends.
 func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
+	if b.gather != nil {
+		b.gather()
+	}
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
 	if len(b.waiting) == 0 {

@@ -88,6 +88,9 @@ func (c calls) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
 // taking is in the context of a try: whether a connection has taken it. The first to say so decides: the wire, or the caller who gives up.
 type taking struct{}
 
+// sharing is in the context of a call that several callers share. It doesn't wait for room: a queue may never have room for all at once.
+type sharing struct{}
+
 // try makes a call until it succeeds, fails for good, or there is no time for another try.
 func (c calls) try(ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc) (connect.AnyResponse, *Error) {
 	end, _ := ctx.Deadline()
@@ -111,6 +114,9 @@ func (c calls) try(ctx context.Context, request connect.AnyRequest, next connect
 		own.unprocessed = unknown.IsZero()
 		if before != nil && own.Code == connect.CodeDeadlineExceeded {
 			own.Message += "; the try before failed: " + before.Message
+		}
+		if isRefusal(own.Code) && ctx.Value(sharing{}) != nil {
+			return nil, own
 		}
 		delay, ok := pause.before(end, own)
 		if !ok || !own.passes() || (!own.unprocessed && time.Since(unknown)+delay > known) {

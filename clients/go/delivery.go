@@ -33,6 +33,9 @@ type Delivery struct {
 
 	client *Client
 	leases *leases
+	// transactor is nil unless a worker has several handlers.
+	transactor *transactor
+	quickUntil time.Time
 
 	mutex   sync.Mutex
 	settled *settled
@@ -188,6 +191,9 @@ func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequ
 	if len(request.GetAcks()) > 0 {
 		_, acking := about(ctx, trace.SpanKindClient, "settle", "ack", d)
 		defer func() { acking.end(err) }()
+	}
+	if d.transactor != nil && time.Now().Before(d.quickUntil) && isShareable(request) {
+		return d.transactor.transact(calling, request)
 	}
 	_, err = d.client.Queues.Transact(calling, request)
 	return err

@@ -2,6 +2,7 @@ package bbq
 
 import (
 	"context"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -143,7 +144,8 @@ func (c *Client) settler(queue string) *batcher[settling, struct{}] {
 	settler, ok := c.settlers[queue]
 	if !ok {
 		settle := func(batch []settling) []outcome[struct{}] { return c.settleAll(queue, batch) }
-		settler = &batcher[settling, struct{}]{call: settle, itemsMax: receiptsMax}
+		// Without yielding, the first ack leaves alone, and handlers that are ready to run wait a whole call longer.
+		settler = &batcher[settling, struct{}]{call: settle, itemsMax: receiptsMax, gather: runtime.Gosched}
 		c.settlers[queue] = settler
 	}
 	return settler

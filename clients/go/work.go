@@ -57,6 +57,9 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	lasting, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancel(nil)
 	work := &work{subscription: c.subscribe(context.WithoutCancel(ctx), queue, terms), handler: handler, ctx: lasting}
+	if terms.concurrency > 1 {
+		work.transactor = newTransactor(c)
+	}
 	finished := make(chan struct{})
 	go func() {
 		defer close(finished)
@@ -79,6 +82,7 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 type work struct {
 	subscription *Subscription
 	handler      Handler
+	transactor   *transactor
 	// The end of ctx cancels all handlers.
 	ctx context.Context
 }
@@ -120,6 +124,7 @@ func (w *work) do(job *Delivery) {
 	ctx, span := about(w.ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	job.transactor, job.quickUntil = w.transactor, time.Now().Add(quick)
 	job.onLoss(cancel)
 	err := w.call(ctx, job)
 	if job.isLost() || (job.Settled() && errors.Is(err, ErrLeaseLost)) {
