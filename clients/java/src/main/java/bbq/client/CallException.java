@@ -192,6 +192,11 @@ public final class CallException extends BbqException {
     return code == Status.Code.INVALID_ARGUMENT || reason().map(OF_ONE_MESSAGE::contains).orElse(false);
   }
 
+  /** Whether the server refused the last try. An earlier one may have had its effect. */
+  boolean isRefusal() {
+    return isRefusal(code, reason().isPresent() || retryAfter().isPresent());
+  }
+
   /** Whether a receipt of a transaction settled nothing. */
   boolean isOfStaleReceipt() {
     return "STALE_RECEIPT".equals(facts.reason());

@@ -249,7 +249,7 @@ public final class Client implements AutoCloseable {
   public void work(String queue, Handler handler, WorkOptions options) {
     Subscription subscription = Subscription.openPatiently(
         this, connection, settler(queue), options.subscription(), unfinished.subscriptions());
-    new Worker(this, queue, subscription, handler, options).run();
+    new Worker(this, queue, subscription, new Transactor(connection, deadline), handler, options).run();
   }
 
   /** Messages as they come. */

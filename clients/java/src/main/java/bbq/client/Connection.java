@@ -47,6 +47,8 @@ final class Connection {
     PUBLISH(Duration.ofMinutes(9)),
     /** It knows a transaction with an id for an hour. */
     TRANSACTION(Duration.ofMinutes(55)),
+    /** The same, but it doesn't wait for room: a queue may never have room for all its messages at once. */
+    SHARED_TRANSACTION(TRANSACTION.known),
     /** Doing it twice does it twice: only if the server certainly did nothing. */
     UNPROCESSED(null);
 
@@ -66,6 +68,9 @@ final class Connection {
 
     /** Whether a call that failed so may be made again. */
     boolean allows(CallException error) {
+      if (this == SHARED_TRANSACTION && error.isRefusal()) {
+        return false;
+      }
       return error.isTransient() && (error.isUnprocessed() || this != UNPROCESSED);
     }
 
@@ -173,7 +178,7 @@ final class Connection {
     }
   }
 
-  private static Duration left(long end) {
+  static Duration left(long end) {
     return Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
   }
 

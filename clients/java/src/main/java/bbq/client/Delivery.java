@@ -4,6 +4,7 @@ import static bbq.client.Tracing.TRACING;
 
 import bbq.v1.AckRequest;
 import bbq.v1.PublishRequest;
+import bbq.v1.PublishResponse;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.TransactRequest;
 import java.time.Duration;
@@ -27,6 +28,9 @@ public final class Delivery {
   private final Subscription subscription;
   /** The first settlement, or the first after those that got no answer. */
   private volatile CompletableFuture<Void> settlement;
+  /** Null unless a worker has several handlers. */
+  private Transactor transactor;
+  private long quickUntil;
   private boolean lost;
   private Runnable whenLost = () -> {};
 
@@ -157,8 +161,7 @@ public final class Delivery {
       settlement = done;
     }
     try {
-      Published published =
-          sending.during(() -> Published.of(client.transact(request.build()).get(0).getResults(0)));
+      Published published = sending.during(() -> Published.of(transact(request.build(), sending).getResults(0)));
       done.complete(null);
       release();
       return published;
@@ -169,6 +172,16 @@ public final class Delivery {
       }
       throw error;
     }
+  }
+
+  private PublishResponse transact(TransactRequest request, Tracing.Span span) {
+    boolean isQuick = transactor != null && System.nanoTime() - quickUntil < 0;
+    return isQuick && Transactor.isShareable(request) ? transactor.transact(request, span) : client.transact(request).get(0);
+  }
+
+  void transactWith(Transactor shared, Duration within) {
+    transactor = shared;
+    quickUntil = System.nanoTime() + within.toNanos();
   }
 
   /** Moves the end of the lease to {@code lease} from now: 1 s to 12 h. */

@@ -26,6 +26,7 @@ final class Worker {
 
   private final Client client;
   private final Subscription subscription;
+  private final Transactor transactor;
   private final Handler handler;
   private final WorkOptions options;
   private final String queue;
@@ -34,10 +35,11 @@ final class Worker {
   private boolean stopping;
   private BbqException error;
 
-  Worker(Client client, String queue, Subscription subscription, Handler handler, WorkOptions options) {
+  Worker(Client client, String queue, Subscription subscription, Transactor transactor, Handler handler, WorkOptions options) {
     this.client = client;
     this.queue = queue;
     this.subscription = subscription;
+    this.transactor = transactor;
     this.handler = handler;
     this.options = options;
   }
@@ -137,6 +139,9 @@ final class Worker {
   }
 
   private void handle(Delivery delivery, Tracing.Span span) {
+    if (options.concurrency() > 1) {
+      delivery.transactWith(transactor, Transactor.QUICK);
+    }
     Attempt attempt = new Attempt(delivery);
     attempts.add(attempt);
     delivery.whenLost(() -> attempt.interrupt(Outcome.LOST));

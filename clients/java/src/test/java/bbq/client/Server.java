@@ -74,6 +74,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   final Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
   /** If it is there, subscriptions are put here, and the test answers them. */
   BlockingQueue<Feed> feeds;
+  /** The same for transactions. */
+  BlockingQueue<TransactCall> unansweredTransactions;
   final BlockingQueue<AckRequest> acks = new LinkedBlockingQueue<>();
   final BlockingQueue<NackRequest> nacks = new LinkedBlockingQueue<>();
   final BlockingQueue<ExtendRequest> extensions = new LinkedBlockingQueue<>();
@@ -115,6 +117,16 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     public ServerMethodDefinition<?, ?> lookupMethod(String method, String authority) {
       probes.release();
       return null;
+    }
+  }
+
+  record TransactCall(TransactRequest request, StreamObserver<TransactResponse> answer) {
+    void confirm() {
+      TransactResponse.Builder response = TransactResponse.newBuilder();
+      for (int sequence = 1; sequence <= request.getPublishesCount(); sequence++) {
+        response.addPublishesBuilder().addResultsBuilder().setSequence(sequence);
+      }
+      Server.answer(answer, response.build());
     }
   }
 
@@ -238,13 +250,16 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   @Override
   public void transact(TransactRequest request, StreamObserver<TransactResponse> answer) {
     transactions.add(request);
+    if (unansweredTransactions != null) {
+      unansweredTransactions.add(new TransactCall(request, answer));
+      return;
+    }
     Throwable failure = failures.poll();
     if (failure != null) {
       answer.onError(failure);
       return;
     }
-    PublishResponse published = PublishResponse.newBuilder().addResults(PublishResult.newBuilder().setSequence(1)).build();
-    answer(answer, TransactResponse.newBuilder().addPublishes(published).build());
+    new TransactCall(request, answer).confirm();
   }
 
   @Override
