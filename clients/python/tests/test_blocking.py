@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from unittest import TestCase
+from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
 from bbq_client._threads import run_in
@@ -93,6 +93,25 @@ class Blocking(TestCase):
         with self.assertRaises(Closed):
             self.client.publish("q", "x")
         self.client.close()
+
+    def test_an_interrupted_call_is_cancelled(self) -> None:
+        begun, cancelled, never = threading.Event(), threading.Event(), asyncio.Event()
+
+        async def forever() -> None:
+            try:
+                begun.set()
+                await never.wait()
+            finally:
+                cancelled.set()
+
+        def interrupt() -> None:
+            self.assertTrue(begun.wait(BOUND))
+            raise KeyboardInterrupt
+
+        with mock.patch("bbq_client._threads.SimpleQueue") as queue, self.assertRaises(KeyboardInterrupt):
+            queue.return_value.get = interrupt
+            run_in(self.loop, forever())
+        self.assertTrue(cancelled.wait(BOUND))
 
     def test_the_loop_cannot_wait_for_itself(self) -> None:
         async def inside() -> None:

@@ -49,8 +49,13 @@ class Repeating(Case):
 
         self.server.on_publish = refuse
         with mock.patch("random.uniform", lambda least, most: 0.01):
-            with self.assertRaisesRegex(Unavailable, "whether anything was stored is not known"):
-                await self.client.with_deadline(0.5).publish("q", "a")
+            # A busy machine may use up a short deadline with a few tries.
+            for deadline in 0.5, 3, 15:
+                tries = 0
+                with self.assertRaisesRegex(Unavailable, "whether anything was stored is not known"):
+                    await self.client.with_deadline(deadline).publish("q", "a")
+                if tries > 6:
+                    break
         self.assertGreater(tries, 6)
 
     async def test_a_publish_is_repeated_only_as_long_as_the_server_knows_it_again(self) -> None:

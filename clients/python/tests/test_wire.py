@@ -207,6 +207,31 @@ class OverHttp3(IsolatedAsyncioTestCase):
                 read += len(part)
         self.assertEqual(read, total * 16_000)
 
+    async def answered(self) -> None:
+        (server,) = self.connections
+        server.asked.clear()
+        calling = asyncio.create_task(self.http3.call("/x", b"", BOUND))
+        await self.until(lambda: server.asked)
+        server.answer(server.asked[0], bytes(5))
+        await calling
+
+    async def test_an_acknowledgement_waits_for_the_next_call_but_a_large_request_does_not(self) -> None:
+        await self.answered()
+        connection = self.http3._connection
+        assert connection is not None
+        # Pings would transmit, too.
+        connection._watch.cancel()
+        connection._transmit_now()
+        with mock.patch.object(_http3, "ACK_DELAY", 2 * BOUND):
+            with mock.patch.object(connection._quic, "must_transmit", return_value=False):
+                await self.answered()
+            self.assertIsNotNone(connection._ack_timer)
+            connection.send([(b":method", b"POST")], bytes(1024 * 1024))
+            self.assertTrue(connection._quic.must_transmit())
+            connection._transmit_now()
+            self.assertIsNone(connection._ack_timer)
+            self.assertTrue(all(space.ack_at is None for space in connection._quic._loss.spaces))
+
     async def test_after_a_goaway_calls_go_over_a_new_connection(self) -> None:
         calls = [asyncio.create_task(self.http3.call("/x", b"", BOUND)) for _ in range(2)]
         (old,) = self.connections

@@ -59,6 +59,7 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         # What subscriptions get, until a refusal ends one.
         self.outgoing: asyncio.Queue[proto.SubscribeResponse | Refusal] = asyncio.Queue()
         self.on_publish: Callable[[proto.PublishRequest], Awaitable[None]] | None = None
+        self.on_transact: Callable[[proto.TransactRequest], Awaitable[None]] | None = None
         self.on_settle: Callable[[], Awaitable[None]] | None = None
         # The traces that calls belong to.
         self.traceparents: list[tuple[str, str]] = []
@@ -102,6 +103,8 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     async def transact(self, request: proto.TransactRequest) -> proto.TransactResponse:
         self.transacted.append(request)
+        if self.on_transact:
+            await self.on_transact(request)
         self.settled += [("transact", receipt) for ack in request.acks for receipt in ack.receipts]
         return proto.TransactResponse()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import logging
 import math
 import random
 import secrets
@@ -18,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 
 from ._schema import METHODS, Request, StreamRequest
 from ._wire import Answers, Transport, Wire
-from .errors import BbqError, Closed, DeadlineExceeded, Internal, PermissionDenied, Unauthenticated, Unavailable
+from .errors import BbqError, Closed, ConnectFailed, DeadlineExceeded, Internal, PermissionDenied, Unauthenticated, Unavailable
 from .proto import PublishRequest, TransactRequest
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 Response = TypeVar("Response", bound=Message)
 
+_log = logging.getLogger("bbq_client")
 # What is said of a call before anyone looks whether it was made before.
 _SAID_BEFORE = (Unavailable, DeadlineExceeded, Unauthenticated, PermissionDenied)
 
@@ -90,6 +92,25 @@ class Calls:
     def __init__(self, profile: Profile) -> None:
         self.wire = Wire(profile)
         self.producer = Producer()
+
+    async def connect(self, wait: float) -> None:
+        """Waits up to `wait` seconds for the first connection. Closes the wire if there is none."""
+        loop, backoff = asyncio.get_running_loop(), Backoff()
+        end = loop.time() + wait
+        try:
+            while True:
+                try:
+                    await self.wire.connect()
+                    return
+                except ConnectFailed as error:
+                    delay = backoff.within(end - loop.time(), error)
+                    if delay is None:
+                        raise
+                    _log.warning("%s; trying again until %.0f s are over", error, wait)
+                    await self.wire.pause(delay)
+        except BaseException:
+            await self.wire.close()
+            raise
 
     async def call(self, request: Request[Response], timeout: float) -> Response:
         """Makes a call, again and again if that is safe, until it is answered or `timeout` seconds are over."""
@@ -169,12 +190,14 @@ class Call(Generic[Response]):
             elif self._unknown and isinstance(error, _SAID_BEFORE):
                 # This try did nothing; the one before may have.
                 error.is_unprocessed = False
-            again = isinstance(error, Unavailable) or (error.is_unprocessed and error.retry_after is not None)
             delay = backoff.within(self._end - loop.time(), error)
-            if not again or delay is None or wire.closed or loop.time() + delay - doubtful >= known:
+            if not self._may_pass(error) or delay is None or wire.closed or loop.time() + delay - doubtful >= known:
                 raise _told(error, self._request)
             self._before = error
             await wire.pause(delay)
+
+    def _may_pass(self, error: BbqError) -> bool:
+        return isinstance(error, Unavailable) or (error.is_unprocessed and error.retry_after is not None)
 
     async def _try(self, path: str, request: bytes) -> bytes:
         calls, end = self._calls, self._end

@@ -46,6 +46,8 @@ UNREAD_MAX = 1024 * 1024
 # Datagrams that are read at once; one answer acknowledges all of them.
 BURST = 64
 DATAGRAM_MAX = 9216
+# QUIC's acknowledgement waits so long for the next call, to share its packet. A server with a full window waits, too.
+ACK_DELAY = 0.002
 # Errors of QUIC that carry an alert of TLS, and the alerts that are about a certificate.
 TLS_ALERTS = 0x100
 CERTIFICATE_ALERTS = frozenset({41, 42, 43, 44, 45, 46, 48, 116})
@@ -58,14 +60,25 @@ class _Quic(QuicConnection):
         super().__init__(configuration=configuration)
         # The streams that get no more.
         self.full: set[int] = set()
+        # `_Connection` decides when to acknowledge.
+        self._ack_delay = 0
+
+    def must_transmit(self) -> bool:
+        """Whether the handshake, a close or a request waits to be sent."""
+        if not self._handshake_confirmed or self.is_closing():
+            return True
+        return not all(stream.sender.buffer_is_empty for stream in self._streams.values())
 
     def _write_stream_limits(self, builder: Any, space: Any, stream: Any) -> None:
-        if stream.stream_id not in self.full:
+        # This runs for each stream in each packet, and few streams get near their window.
+        if stream.receiver.highest_offset > STREAM_WINDOW // 4 and stream.stream_id not in self.full:
             super()._write_stream_limits(builder=builder, space=space, stream=stream)
 
 
 class _Connection(QuicConnectionProtocol):
     """One connection and the answers that are awaited on it."""
+
+    _quic: _Quic
 
     def __init__(self, quic: _Quic, udp: socket.socket, ping: float) -> None:
         super().__init__(quic)
@@ -79,6 +92,7 @@ class _Connection(QuicConnectionProtocol):
         # Why TLS ended the connection, if it did.
         self.alert: str | None = None
         self._sending = False
+        self._ack_timer: asyncio.TimerHandle | None = None
         self._silence = 0
         self._watch = self._loop.call_later(ping, self._listen)
 
@@ -120,7 +134,12 @@ class _Connection(QuicConnectionProtocol):
         self._process_events()
         if refusal := self.refusal():
             self._end(refusal)
-        self._transmit_once()
+        if self._quic.must_transmit():
+            self._transmit_once()
+        elif self._ack_timer is None:
+            self._ack_timer = self._loop.call_at(now + ACK_DELAY, self._transmit_now)
+            # Updates aioquic's time for loss detection, or it would probe for packets that have arrived.
+            self._quic.get_timer()
 
     def _listen(self) -> None:
         """Counts instead of measuring the time: a process that was stopped itself, and hears nothing, blames nobody."""
@@ -218,6 +237,9 @@ class _Connection(QuicConnectionProtocol):
 
     def _transmit_now(self) -> None:
         self._sending = False
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
+            self._ack_timer = None
         if self._transport is not None and not self._transport.is_closing():
             self.transmit()
 

@@ -7,6 +7,7 @@ import contextvars
 import signal
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
@@ -18,18 +19,32 @@ Result = TypeVar("Result")
 
 def run_in(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Runs a coroutine in a loop of another thread, and waits for it."""
+    # `run_coroutine_threadsafe` chains two futures and a condition, which a consumer would pay for twice a message.
+    ended: SimpleQueue[asyncio.Task[Result]] = SimpleQueue()
+    task: asyncio.Task[Result]
+
+    def start() -> None:
+        nonlocal task
+        task = loop.create_task(coroutine)
+        task.add_done_callback(ended.put)
+
     try:
         if asyncio._get_running_loop() is loop:
             raise RuntimeError("this blocks the event loop that it waits for: call it in another thread, or use the client for asyncio")
-        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+        loop.call_soon_threadsafe(start)
     except BaseException:
         coroutine.close()
         raise
     try:
-        return future.result()
+        done = ended.get()
     except BaseException:
-        future.cancel()
+        # The loop may have ended before.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(lambda: task.cancel())
         raise
+    if done.cancelled():
+        raise CancelledError
+    return done.result()
 
 
 class Threads:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 import os
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
@@ -14,11 +13,12 @@ from google.protobuf.message import Message as WireMessage
 
 from . import _tracing, proto, settings
 from ._batcher import Batcher
-from ._calls import Backoff, Calls, Stream
+from ._calls import Calls, Stream
 from ._schema import Request, StreamRequest
 from ._singles import Singles
+from ._transactions import Transactions
 from .delivery import AsyncDelivery, Nack
-from .errors import AlreadyExists, BbqError, ConnectFailed, DeadlineExceeded, Internal, ReceiptError
+from .errors import AlreadyExists, BbqError, DeadlineExceeded, Internal, ReceiptError
 from .message import Message, Published, Seconds, all_to_wire, duration, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 Response = TypeVar("Response", bound=WireMessage)
 
-_log = logging.getLogger("bbq_client")
 # How long a call may take unless the client is told otherwise, in seconds.
 DEADLINE = 30.0
 # How long a settlement is tried: what was done while the server was away is not done again when it is back.
@@ -60,6 +59,7 @@ class AsyncClient:
         # Shared, like the connection, by all clients that are made of this one.
         self._settlers: dict[str, Batcher[tuple[str, Nack | None, Any], None]] = {}
         self._singles: dict[str, Singles] = {}
+        self._transactions = Transactions(self._calls)
         self._subscriptions: set[AsyncSubscription] = set()
         self._workers: set[Worker] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -360,7 +360,9 @@ class AsyncClient:
                 return dict.fromkeys(receipts, error)
             return {error.receipt: error for error in failed}
 
-        outcomes = await asyncio.gather(*(settle(*group) for group in by_verdict.items()))
+        calls = [settle(*group) for group in by_verdict.items()]
+        # `gather` costs a task and three turns of the loop.
+        outcomes = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
         failed = dict(zip(by_verdict, outcomes, strict=True))
         return [failed[verdict].get(receipt) for receipt, verdict, _ in batch]
 
@@ -378,22 +380,8 @@ class Connecting:
     async def _connect(self) -> AsyncClient:
         given = self._profile
         client = self._client = AsyncClient(given if isinstance(given, Profile) else Profile.find(given))
-        wire, loop, backoff = client._calls.wire, asyncio.get_running_loop(), Backoff()
-        end = loop.time() + self._wait
-        try:
-            while True:
-                try:
-                    await wire.connect()
-                    return client
-                except ConnectFailed as error:
-                    delay = backoff.within(end - loop.time(), error)
-                    if delay is None:
-                        raise
-                    _log.warning("%s; trying again until %.0f s are over", error, self._wait)
-                    await wire.pause(delay)
-        except BaseException:
-            await wire.close()
-            raise
+        await client._calls.connect(self._wait)
+        return client
 
     async def __aenter__(self) -> AsyncClient:
         return await self._connect()

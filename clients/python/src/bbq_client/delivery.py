@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -160,17 +159,11 @@ class AsyncDelivery(Received):
     async def _transact(self, publish: proto.PublishRequest) -> None:
         if self._settlement is not None:
             raise FailedPrecondition("the message was settled before; nothing was stored")
-        receipts = [self.receipt] if self.receipt else []
-        request = proto.TransactRequest(
-            acks=[proto.AckRequest(queue=self.queue, receipts=receipts)] if receipts else [],
-            publishes=[publish],
-            transaction_id=secrets.token_hex(16),
-        )
         settlement = self._settlement = asyncio.get_running_loop().create_future()
         ack = _tracing.settle("ack", self)
         try:
-            with _tracing.send(publish.queue or publish.topic, request.publishes[0].messages, batch=True):
-                await self._client.call(request)
+            with _tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
+                await self._client._transactions.commit(self.queue, self.receipt, publish, self._client.deadline)
         except BaseException as error:
             ack.end(error)
             self._settlement = None

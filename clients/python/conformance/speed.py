@@ -1,0 +1,109 @@
+"""Drains a queue of 1 KiB messages in each way to consume, with default options. Prints the rate and this process's CPU time."""
+
+import argparse
+import asyncio
+import itertools
+import os
+import secrets
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from bbq_client import AsyncClient, AsyncDelivery, Client, Delivery, Profile, proto
+
+WAYS = ["receive", "subscribe", "work-publish", "work"]
+
+
+def stop_after(count: int) -> Callable[[], None]:
+    handled = itertools.count(1)
+    return lambda: os.kill(os.getpid(), signal.SIGTERM) if next(handled) == count else None
+
+
+@contextmanager
+def measured(name: str, count: int) -> Iterator[None]:
+    began, cpu = time.perf_counter(), time.process_time()
+    yield
+    rate, cost = count / (time.perf_counter() - began), (time.process_time() - cpu) / count * 1e6
+    print(f"{name:28} {rate:7.0f} messages/s {cost:6.0f} µs CPU/message", flush=True)
+
+
+def drain_blocking(profile: Profile, way: str, queue: str, count: int) -> None:
+    handled = stop_after(count)
+
+    def handle(job: Delivery) -> None:
+        if way == "work-publish":
+            job.ack_and_publish(f"{queue}-results", "done")
+        handled()
+
+    with Client.connect(profile) as client, measured(f"{profile.transport}/blocking/{way}", count):
+        if way == "receive":
+            for _ in range(count):
+                (job,) = client.receive(queue, wait=10)
+                job.ack()
+        elif way == "subscribe":
+            with client.subscribe(queue) as jobs:
+                for job in itertools.islice(jobs, count):
+                    job.ack()
+        else:
+            client.work(queue, handle)
+
+
+async def drain_async(profile: Profile, way: str, queue: str, count: int) -> None:
+    handled = stop_after(count)
+
+    async def handle(job: AsyncDelivery) -> None:
+        if way == "work-publish":
+            await job.ack_and_publish(f"{queue}-results", "done")
+        handled()
+
+    async with AsyncClient.connect(profile) as client:
+        with measured(f"{profile.transport}/async/{way}", count):
+            if way == "receive":
+                for _ in range(count):
+                    (job,) = await client.receive(queue, wait=10)
+                    await job.ack()
+            elif way == "subscribe":
+                async with client.subscribe(queue) as jobs:
+                    for _ in range(count):
+                        await (await anext(jobs)).ack()
+            else:
+                await client.work(queue, handle)
+
+
+@contextmanager
+def filled_queue(profile: Profile, count: int) -> Iterator[str]:
+    queue = f"speed-{secrets.token_hex(4)}"
+    names = queue, f"{queue}-results"
+    # Closed while measuring: grpcio wakes the event loop of every open client.
+    with Client.connect(profile) as client:
+        for name in names:
+            client.ensure_queue(name)
+        for at in range(0, count, 1000):
+            client.publish_all(queue, [secrets.token_bytes(1024)] * min(count - at, 1000))
+    try:
+        yield queue
+    finally:
+        with Client.connect(profile) as client:
+            for name in names:
+                client.call(proto.DeleteQueueRequest(name=name))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--messages", type=int, default=1000)
+    parser.add_argument("--only", default="", help="a part of the names to measure, such as http3/blocking")
+    options, profile = parser.parse_args(), Profile.find()
+    http3, http2 = replace(profile, transport="http3"), replace(profile, transport="http2")
+    for over, style, way in itertools.product([http3, http2], ["blocking", "async"], WAYS):
+        if options.only in f"{over.transport}/{style}/{way}":
+            with filled_queue(http2, options.messages) as queue:
+                if style == "blocking":
+                    drain_blocking(over, way, queue, options.messages)
+                else:
+                    asyncio.run(drain_async(over, way, queue, options.messages))
+
+
+if __name__ == "__main__":
+    main()
