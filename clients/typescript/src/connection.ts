@@ -24,6 +24,7 @@ import { BbqError, closed, cutByClosing, deadlineExceeded, unsendable, unsent } 
 import { Nodes } from "./nodes.js";
 import type { Profile } from "./profile.js";
 import { sign } from "./tracing.js";
+import { RESPONSE_MAX, UnaryCall } from "./unary.js";
 
 /** How a call is made. */
 export interface Terms {
@@ -36,28 +37,27 @@ export interface Terms {
   knownMs?: number;
 }
 
-/** The largest answer that is read: the server's stay below 4 MiB unless a single message is larger. */
-const RESPONSE_MAX = 64 * 1024 * 1024;
 /** The longest that a timer waits. */
 const WAIT_MAX_MS = 2 ** 31 - 1;
 
 /** The connection to a server, or to a node of a cluster. */
 export class Connection {
   readonly url: string;
-  /** For the generated clients. */
+  /** For streams. */
   readonly transport: Transport;
   readonly #nodes: Nodes;
   readonly #closing = new AbortController();
+  /** Ends each wait of `#bounded`. A listener on `#closing` would cost much more for each call. */
+  readonly #waits = new Set<() => void>();
+  readonly #token: () => string | undefined;
 
   constructor(profile: Profile) {
     this.url = profile.url;
     this.#nodes = new Nodes(profile);
-    const currentToken = tokens(profile);
+    this.#token = tokens(profile);
     const authorize: Interceptor = (next) => (request) => {
-      const token = currentToken();
+      const token = this.#token();
       if (token !== undefined) request.header.set("authorization", `Bearer ${token}`);
-      // A stream outlives whoever opens it.
-      if (!request.stream) sign(request.header);
       return next(request);
     };
     this.transport = createGrpcTransport({
@@ -72,17 +72,25 @@ export class Connection {
 
   /** Connects, if there is no connection: one attempt, which all who wait for it share. Waits for it no longer than `withinMs`. */
   async connect(withinMs = WAIT_MAX_MS): Promise<void> {
-    const late = new AbortController();
-    const ends = AbortSignal.any([late.signal, this.#closing.signal]);
-    const timer = sleep(withinMs, "late" as const, { signal: ends }).catch(() => "late" as const);
-    try {
-      const failed = await Promise.race([this.#nodes.connect(), timer]);
-      this.#check();
-      if (failed === "late") throw unsent(`no connection to ${this.url}`);
-      if (failed !== undefined) throw failed;
-    } finally {
-      late.abort();
-    }
+    const failed = await this.#bounded(this.#nodes.connect(), withinMs);
+    this.#check();
+    if (failed === "late") throw unsent(`no connection to ${this.url}`);
+    if (failed !== undefined) throw failed;
+  }
+
+  /** Waits for `work`, but no longer than `ms`, and not after the connection is closed. */
+  #bounded<T>(work: Promise<T>, ms: number): Promise<T | "late"> {
+    return new Promise((resolve, reject) => {
+      const end = () => {
+        clearTimeout(timer);
+        this.#waits.delete(end);
+        resolve("late");
+      };
+      const timer = setTimeout(end, Math.ceil(ms));
+      this.#waits.add(end);
+      void work.then(resolve, reject).then(end);
+      if (this.#closing.signal.aborted) end();
+    });
   }
 
   /** Connects, and begins another attempt for `waitMs`, if need be: the server may only be starting. */
@@ -119,8 +127,7 @@ export class Connection {
         this.#check();
         await this.connect(Math.max(end - performance.now(), 0));
         const left = Math.max(Math.ceil(end - performance.now()), 1);
-        const answer = await this.transport.unary(method, this.#closing.signal, left, undefined, request);
-        return answer.message;
+        return await this.#try(method, request, left);
       } catch (reason) {
         const error = this.#error(reason, method.input, request);
         if (!error.unprocessed) doubtful ??= begun;
@@ -131,6 +138,26 @@ export class Connection {
         }
         await this.#pause(delay);
       }
+    }
+  }
+
+  async #try<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    withinMs: number,
+  ): Promise<MessageShape<O>> {
+    const headers: Record<string, string> = { "grpc-timeout": `${withinMs}m` };
+    const token = this.#token();
+    if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
+    sign(headers);
+    const call = new UnaryCall(this.#nodes, method);
+    try {
+      const answer = await this.#bounded(call.send(request, headers), withinMs);
+      if (answer === "late") throw deadlineExceeded();
+      return answer;
+    } catch (error) {
+      call.cancel();
+      throw error;
     }
   }
 
@@ -165,6 +192,7 @@ export class Connection {
   /** Cancels every call and closes; the server gives back what subscriptions held. */
   close(): void {
     this.#closing.abort(cutByClosing());
+    for (const end of this.#waits) end();
     this.#nodes.close();
   }
 

@@ -2,7 +2,6 @@
 
 import { create } from "@bufbuild/protobuf";
 import { type Duration, DurationSchema } from "@bufbuild/protobuf/wkt";
-import { setTimeout as sleep } from "node:timers/promises";
 
 import { unsendable } from "./error.js";
 
@@ -19,14 +18,14 @@ export function durationMs(duration: Duration): number {
 }
 
 /** Waits until it is settled, but no longer; says whether it is. */
-export async function within(what: Promise<unknown>, ms: number): Promise<boolean> {
-  const late = new AbortController();
-  const settled = what.then(
-    () => true,
-    () => true,
-  );
-  const timer = sleep(Math.max(ms, 0), false, { signal: late.signal }).catch(() => false);
-  const isSettled = await Promise.race([settled, timer]);
-  late.abort();
-  return isSettled;
+export function within(what: Promise<unknown>, ms: number): Promise<boolean> {
+  // Every call to a cluster comes here, and aborting a timer by a signal builds two errors with their stacks.
+  return new Promise((resolve) => {
+    const timer = setTimeout(resolve, Math.max(ms, 0), false);
+    const settled = () => {
+      clearTimeout(timer);
+      resolve(true);
+    };
+    what.then(settled, settled);
+  });
 }

@@ -137,8 +137,8 @@ export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
 }
 
 /** Adds the current context to the headers of a call. */
-export function sign(headers: Headers): void {
-  api?.propagation.inject(api.context.active(), headers, { set: (carrier, key, value) => carrier.set(key, value) });
+export function sign(headers: Carrier): void {
+  api?.propagation.inject(api.context.active(), headers);
 }
 
 /** A span about one message, linked to the one that sent it. It is a child of the current span, or else of that one. */

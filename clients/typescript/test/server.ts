@@ -4,7 +4,8 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { Code, ConnectError, type ServiceImpl } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { once } from "node:events";
-import { createSecureServer, createServer, type Http2SecureServer, type Http2Server, type ServerHttp2Session } from "node:http2";
+import { createSecureServer, createServer } from "node:http2";
+import type { Http2SecureServer, Http2Server, ServerHttp2Session, ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import type { TestContext } from "node:test";
 
@@ -71,6 +72,13 @@ export async function serveWithResets(context: TestContext, calls: Calls) {
   server.on("stream", (stream) => (reset = () => stream.destroy(new Error("reset"))));
   const { port } = await listening(context, server);
   return { url: `http://127.0.0.1:${port}`, reset: () => reset() };
+}
+
+/** Serves without TLS, and leaves each stream to the test. */
+export async function serveStreams(context: TestContext, answer: (stream: ServerHttp2Stream) => void): Promise<string> {
+  const server = createServer().on("stream", (stream) => answer(stream.on("error", () => {}).resume()));
+  const { port } = await listening(context, server);
+  return `http://127.0.0.1:${port}`;
 }
 
 function adapter({ admin = {}, ...calls }: Calls) {

@@ -1,0 +1,65 @@
+// Drains a queue of 1 KiB messages in each way to consume, with default options. Prints the rate and this process's CPU time.
+//
+// Usage: speed [--messages 2000] [--only receive]
+
+import { randomBytes } from "node:crypto";
+import { parseArgs } from "node:util";
+
+import { Client, type Handler } from "../src/index.js";
+
+type Drain = (queue: string, count: number) => Promise<void>;
+
+const { values } = parseArgs({ options: { messages: { type: "string", default: "2000" }, only: { type: "string", default: "" } } });
+const client = await Client.connect();
+
+const ways: Record<string, Drain> = {
+  async receive(queue, count) {
+    while (count > 0) {
+      for (const job of await client.receive(queue, { waitMs: 10_000 })) {
+        await job.ack();
+        count -= 1;
+      }
+    }
+  },
+  async subscribe(queue, count) {
+    for await (const job of client.subscribe(queue)) {
+      await job.ack();
+      if (--count === 0) break;
+    }
+  },
+  "work-publish": (queue, count) => work(queue, count, (job) => job.ackAndPublish(`${queue}-results`, "done")),
+  work: (queue, count) => work(queue, count, () => {}),
+};
+
+function work(queue: string, count: number, handler: Handler): Promise<void> {
+  const stop = new AbortController();
+  const counting: Handler = async (job) => {
+    await handler(job);
+    if (--count === 0) stop.abort();
+  };
+  return client.work(queue, counting, { signal: stop.signal });
+}
+
+async function measure(drain: Drain, count: number): Promise<string> {
+  const queue = `speed-${randomBytes(4).toString("hex")}`;
+  const names = [queue, `${queue}-results`];
+  for (const name of names) await client.ensureQueue(name);
+  try {
+    for (let at = 0; at < count; at += 1000) await client.publishAll(queue, Array(Math.min(count - at, 1000)).fill(randomBytes(1024)));
+    const [began, cpu] = [performance.now(), process.cpuUsage()];
+    await drain(queue, count);
+    const rate = (count * 1000) / (performance.now() - began);
+    const { user, system } = process.cpuUsage(cpu);
+    return `${rate.toFixed().padStart(7)} messages/s ${((user + system) / count).toFixed().padStart(6)} µs CPU/message`;
+  } finally {
+    for (const name of names) await client.admin.deleteQueue({ name });
+  }
+}
+
+for (const [name, drain] of Object.entries(ways)) {
+  if (!name.includes(values.only)) continue;
+  // The first round would measure the JIT compiler.
+  await measure(drain, Number(values.messages));
+  console.log(name.padEnd(14), await measure(drain, Number(values.messages)));
+}
+await client.close();
