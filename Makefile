@@ -24,6 +24,8 @@ VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)
 export BBQ_TEST_BUF := $(BUF)
 export BBQ_TEST_GRPCURL := $(GRPCURL)
 export BBQ_TEST_PROMTOOL := $(PROMTOOL)
+# Most tests wait for a server or a disk half of their time.
+export RUST_TEST_THREADS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
 PEERS_NATS := $(BBQ_TOOLS)/nats-server-$(shell cat benches/peers/nats/go.mod benches/peers/nats/go.sum | cksum | cut -d ' ' -f 1)
 
@@ -46,8 +48,9 @@ TIME ?= 60
 TARGETS ?=
 # --keep makes `make instructions` write the count instead of comparing it.
 KEEP ?=
-# The server for `make test-deploy`. Without it, the debug build.
+# A server to test, such as that of `make release`. The long runs then need no release build of their own.
 BINARY ?=
+LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
 .PHONY: help test test-clients packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
 
@@ -59,7 +62,7 @@ test: tools lint ## Everything that must hold before a commit: formats, lints, l
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
 test-clients: tools ## Every client, transport and scenario, with the whole numbers
-	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test clients -- --nocapture; \
+	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::all_languages; \
 	tools/step 'C++: packages' clients/examples/cpp/install; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
@@ -68,9 +71,10 @@ packages: ## What is published of each client, in target/packages
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
 
-acceptance: tools $(ENVOY) ## Install each client's package with the newest dependencies that it allows; run an application through Envoy; test-deploy
-	@$(NOTED) BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --test clients -- the_packages an_application
+acceptance: tools $(ENVOY) ## The slow runs: each client's package with the newest dependencies, an application through Envoy, the whole web page, test-deploy, a short cluster-test
+	@$(NOTED) BBQ_ACCEPTANCE=1 BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) cargo test --locked --workspace --test suite -- the_packages an_application browser::
 	@$(MAKE) test-deploy
+	@$(MAKE) cluster-test ROUNDS=25 BINARY=$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/debug/bbq)
 
 test-deploy: $(ENVOY) $(HELM) $(VALIDATE) ## Check deploy/: the chart, rolling restarts, Envoy, the systemd unit
 	$(if $(BINARY),,$(STEP) 'build' cargo build --locked --bin bbq)
@@ -92,24 +96,24 @@ lint: $(BUF) $(CARGO_DENY) ## The parts of `make test` that run no code of ours
 	@tools/advisories $(CARGO_DENY)
 	$(STEP) 'lint: Rust' cargo clippy --locked --workspace --all-targets -- -D warnings
 
-soak: tools ## All tests against the release build, with ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
+soak: tools ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn, against the release build
 	@$(NOTED) BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/soak.svg \
-		cargo test --locked --workspace --release
+		$(LONG_TEST) kills:: soak::
 
 powerloss: ## ROUNDS=500 power cuts below the release build, on a disk that forgets; needs root and /dev/fuse
 	@$(NOTED) BBQ_POWERLOSS_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_POWERLOSS_SEED=$(SEED)) \
-		cargo test --locked --release --test powerloss -- --nocapture
+		$(LONG_TEST) powerloss::
 
 cluster-test: ROUNDS = 200
 cluster-test: tools ## Three nodes, and ROUNDS=200 faults of nodes, networks and disks; needs root
-	BBQ_CLUSTER_ROUNDS=$(ROUNDS) cargo test --locked --release --test powerloss -- --nocapture cluster
+	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(LONG_TEST) powerloss::cluster
 
 sim: ## Simulate seeds of broker, engine and store: the first is SEED=1, and ROUNDS=500 of them
 	BBQ_SIM_SEED=$(or $(SEED),1) BBQ_SIM_ROUNDS=$(ROUNDS) \
-		cargo test --locked --release --test simulation -- --nocapture what_was_told a_journal_that_is_cut a_replica_whose nodes_that_agree_keep
+		$(LONG_TEST) simulation::
 
 hostile: ## The attacks of tests/hostile/ ten times as long, against the release build
-	BBQ_HOSTILE=full cargo test --locked --release --test hostile -- --nocapture
+	BBQ_HOSTILE=full $(LONG_TEST) hostile::
 
 fuzz: ## Fuzz what reads bytes of others, TIME=60 seconds each; TARGETS='entries frames' for some
 	tools/fuzz $(TIME) $(TARGETS)
@@ -120,13 +124,13 @@ instructions: ## Count the instructions of one publish, lease and ack (callgrind
 bench: ## Measure the release build
 	cargo bench --locked --workspace
 
-bench-peers: build ## Measure it beside other queues and write docs/benchmarks.md; needs Debian's packages of them
+bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` beside other queues and write docs/benchmarks.md; needs Debian's packages of them
 	$(STEP) 'peers: servers' benches/peers/install $(PEERS_NATS)
 	$(STEP) 'peers: driver' cargo build --locked --release --manifest-path benches/peers/Cargo.toml --target-dir target/peers
-	target/peers/release/bbq-peers --nats-server $(PEERS_NATS)/bin/nats-server $(PEERS)
+	target/peers/release/bbq-peers --bbq $(or $(BINARY),target/packages/bbq) --nats-server $(PEERS_NATS)/bin/nats-server $(PEERS)
 
 pictures: ## Make the pictures of docs/web.md again
-	BBQ_PICTURES=$(CURDIR)/docs cargo test --locked --test server browser::the_web_page_passes
+	BBQ_PICTURES=$(CURDIR)/docs cargo test --locked --test suite browser::the_web_page_passes
 
 build: ## The release binary, target/release/bbq
 	cargo build --locked --release

@@ -16,8 +16,7 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
-#[path = "../tests/support/bulk.rs"]
-mod bulk;
+use support::bulk;
 
 #[path = "stalls/publisher.rs"]
 mod publisher;

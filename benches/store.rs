@@ -222,7 +222,8 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     run.settle();
     report("lease and settle", messages, started.elapsed(), &run.checkpoints);
     drop(run);
-    let bytes: u64 = ["state", "journal"].iter().map(|name| directory_bytes(&path.join(name))).sum();
+    let bytes: u64 =
+        ["state", "bodies", "journal"].iter().map(|name| directory_bytes(&path.join(name))).sum();
     println!("directory at the end: {} MiB", bytes >> 20);
 }
 

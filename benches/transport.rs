@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 
 const BBQ: &str = env!("CARGO_BIN_EXE_bbq");
 /// Both are measured in turn, so many times.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 5;
 
 /// A relay in a process of its own; dropping it ends it.
 struct Relay(Child);

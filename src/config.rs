@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker;
 use crate::middleware::jwt::JwtSettings;
-use crate::service::Limits;
+use crate::service::RequestLimits;
 use crate::store::StoreOptions;
 use crate::telemetry::{audit, logs, traces};
 use crate::transport::h2::H2Settings;
@@ -59,17 +59,17 @@ pub struct Config {
     /// HTTP/2 without TLS.
     pub plaintext: Plaintext,
     /// The page for browsers, and calls as JSON.
-    pub web: Web,
+    pub web: WebSection,
     /// Bounds on what callers may ask for.
-    pub limits: Limits,
+    pub limits: RequestLimits,
     /// Logs.
-    pub log: logs::Settings,
+    pub log: logs::LogSettings,
     /// Traces.
-    pub tracing: traces::Settings,
+    pub tracing: traces::TraceSettings,
     /// The audit log.
-    pub audit: audit::Settings,
+    pub audit: audit::AuditSettings,
     /// The broker's bounds.
-    pub broker: broker::Settings,
+    pub broker: broker::BrokerSettings,
     /// The journal and the checkpoints.
     pub store: StoreOptions,
     /// QUIC connections.
@@ -135,7 +135,7 @@ pub struct Plaintext {
 /// The `[web]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Web {
+pub struct WebSection {
     /// Where browsers come in; empty or `off` for nowhere. On loopback without TLS, elsewhere with the server's certificate.
     pub listen: Listen<SocketAddr>,
     /// Connections that may stand at once; one more ends one that has shown no token yet. Each may hold a request of
@@ -187,12 +187,12 @@ impl Default for Config {
             jwt: JwtSettings::default(),
             quotas: Quotas::default(),
             plaintext: Plaintext::default(),
-            web: Web::default(),
-            limits: Limits::default(),
-            log: logs::Settings::default(),
-            tracing: traces::Settings::default(),
-            audit: audit::Settings::default(),
-            broker: broker::Settings::default(),
+            web: WebSection::default(),
+            limits: RequestLimits::default(),
+            log: logs::LogSettings::default(),
+            tracing: traces::TraceSettings::default(),
+            audit: audit::AuditSettings::default(),
+            broker: broker::BrokerSettings::default(),
             store: StoreOptions::default(),
             quic: QuicSettings::default(),
             http3: H3Settings::default(),
@@ -202,7 +202,7 @@ impl Default for Config {
     }
 }
 
-impl Default for Web {
+impl Default for WebSection {
     fn default() -> Self {
         Self { listen: Listen(Some(SocketAddr::from(([127, 0, 0, 1], 6791)))), connections_max: 64 }
     }

@@ -6,10 +6,10 @@
 use crate::{config, service, store, transport, types};
 
 /// What is fuzzed.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// All targets by name, which is also that of their corpus in `fuzz/corpus/`.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, FuzzTarget); 14] = [
     ("backup", store::fuzzing::backup),
     ("chunks", store::fuzzing::chunks),
     ("config", config::fuzzing::config),
@@ -28,6 +28,6 @@ pub const TARGETS: [(&str, Target); 14] = [
 
 /// The target of a name.
 #[must_use]
-pub fn target(name: &str) -> Option<Target> {
+pub fn target(name: &str) -> Option<FuzzTarget> {
     TARGETS.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)
 }

@@ -1,8 +1,9 @@
 //! BBQ: a durable message queue over gRPC on HTTP/3.
 //!
-//! From the wire inwards: [`transport`], [`middleware`], [`service`], [`broker`], [`engine`] and [`store`], joined by
+//! From the wire inwards: [`transport`], [`middleware`], [`service`], [`broker`], [`leader`], [`engine`] and [`store`], joined by
 //! [`server`]. `docs/architecture.md` says who may know whom.
 
+mod body;
 pub mod broker;
 pub mod cli;
 pub mod cluster;
@@ -11,6 +12,7 @@ pub mod consensus;
 pub mod engine;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod leader;
 pub mod middleware;
 pub mod replica;
 pub mod server;

@@ -29,7 +29,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
 use crate::cluster::{
-    self, Administration, BuildStack, Cluster, Front, Home, Hooks, Links, Membership, Place,
+    self, Administration, BuildStack, CallRoute, Cluster, Front, Home, Hooks, Links, Membership,
 };
 use crate::config::{Config, PlaintextAddress};
 use crate::middleware::authenticator::Authenticator;
@@ -43,7 +43,7 @@ use crate::transport::nodes::Dialer;
 use crate::transport::tls::ServerIdentity;
 use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
 use crate::web::{Guard, Web};
-use signals::{Signals, Told};
+use signals::{SignalMeaning, Signals};
 
 pub use crate::cluster::{Alone, go_alone};
 pub use check::check;
@@ -147,7 +147,7 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
     let mut running: Running = tokio::spawn(Arc::clone(&cluster).live(started));
     if !is_member {
         tokio::select! {
-            _ = place.wait_for(|place| !matches!(place, Place::Nowhere)) => {}
+            _ = place.wait_for(|place| !matches!(place, CallRoute::Nowhere)) => {}
             ended = &mut running => return ended.context("the broker's task failed")?,
         }
     }
@@ -229,7 +229,7 @@ fn build(
     Box::new(move |handle, cluster| {
         *locked(&queue_metrics) = Some(handle.queue_metrics());
         tokio::spawn(broker::read_ages(handle.clone()));
-        let table = Arc::new(tokens::Table::new(&config, Arc::clone(&authenticator)));
+        let table = Arc::new(tokens::ServedTokens::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle, config.limits.clone(), table);
         // It says that it serves, until it is told otherwise.
         let (reporter, health_service) = tonic_health::server::health_reporter();
@@ -245,11 +245,11 @@ fn build(
 }
 
 /// Ready is who answers calls, or knows who does.
-async fn show_readiness(mut place: watch::Receiver<Place>, readiness: Readiness) {
+async fn show_readiness(mut place: watch::Receiver<CallRoute>, readiness: Readiness) {
     loop {
         let phase = match &*place.borrow_and_update() {
-            Place::Nowhere | Place::Deposed => Phase::Leaderless,
-            Place::Leader(_) | Place::Here(_) => Phase::Ready,
+            CallRoute::Nowhere | CallRoute::Deposed => Phase::Leaderless,
+            CallRoute::Leader(_) | CallRoute::Here(_) => Phase::Ready,
         };
         readiness.show(phase);
         if place.changed().await.is_err() {
@@ -268,8 +268,8 @@ async fn serve(
     loop {
         tokio::select! {
             told = signals.next() => match told {
-                Told::End => return Ok(()),
-                Told::Reload => renewal::reload(identity),
+                SignalMeaning::End => return Ok(()),
+                SignalMeaning::Reload => renewal::reload(identity),
             },
             ended = &mut *running => {
                 ended.context("the broker's task failed")??;
@@ -293,7 +293,9 @@ async fn stop(
     tokens::save_uses(tokens, cluster).await;
     if cluster.handle().is_some() && cluster.charter().voters.len() > 1 {
         tracing::info!("another node takes over");
-        if let Err(error) = service::Cluster::move_leader(&Administration(Arc::clone(cluster)), 0).await {
+        if let Err(error) =
+            service::ClusterControl::move_leader(&Administration(Arc::clone(cluster)), 0).await
+        {
             tracing::warn!(%error, "no other node took over; one will once this one is gone");
         }
     }

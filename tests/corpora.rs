@@ -1,13 +1,11 @@
 //! What fuzzing found so far goes through every target without harm: `fuzz/corpus/` has a directory for each.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
 
-use bbq::fuzzing::{TARGETS, Target};
+use bbq::fuzzing::{FuzzTarget, TARGETS};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -28,7 +26,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Runs a target, and says of which input it broke.
-fn run(target: Target, bytes: &[u8], what: &str) {
+fn run(target: FuzzTarget, bytes: &[u8], what: &str) {
     if catch_unwind(|| target(bytes)).is_err() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         panic!("{what}: {hex}");

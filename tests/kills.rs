@@ -6,29 +6,18 @@
 //! `BBQ_SOAK_ROUNDS` is how often; `BBQ_SOAK_SEED` repeats a run as far as chance allows. Checkpoints are frequent and
 //! segments small, so that checkpoints, sweeps and the journal's purges are often under way when the kill comes.
 
-#![expect(clippy::unwrap_used, reason = "test code")]
-
-#[path = "support/history.rs"]
-mod history;
-#[path = "support/load.rs"]
-mod load;
-#[path = "support/rig.rs"]
-mod rig;
-#[path = "support/state_hashes.rs"]
-mod state_hashes;
-mod support;
-
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Profile, Transport};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use history::Event;
-use load::Load;
-use rig::{Rig, variable};
-use support::Process;
+use crate::history::Event;
+use crate::rig::{self, Rig};
+use crate::support::{Process, variable};
+use crate::workload::{self, Remote, Tally, Workload};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 use tokio::task::JoinSet;
@@ -40,17 +29,23 @@ const ROUNDS_A_RUN: u64 = 10;
 async fn what_was_told_stays_true_however_often_the_server_is_killed() {
     let mut rounds = variable("BBQ_SOAK_ROUNDS").unwrap_or(ROUNDS_A_RUN);
     let mut seed = variable("BBQ_SOAK_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let (is_long, mut tally) = (rounds > ROUNDS_A_RUN, Tally::default());
     while rounds > 0 {
         let these = rounds.min(ROUNDS_A_RUN);
         eprintln!("BBQ_SOAK_SEED={seed} BBQ_SOAK_ROUNDS={these}");
-        run(seed, these).await;
+        run(seed, these, &mut tally).await;
         rounds -= these;
         seed += 1;
+    }
+    assert_eq!(tally.missing(&["confirmed", "acked", "clients killed", "hashes compared"]), None);
+    // A short run on a busy machine may end before there was time for them.
+    if is_long {
+        assert_eq!(tally.missing(&["redelivered", "nacked", "extended", "transactions", "restored"]), None);
     }
 }
 
 /// One data directory, some kills, one check.
-async fn run(seed: u64, rounds: u64) {
+async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
     let mut rng = StdRng::seed_from_u64(seed);
     // It stays if something is wrong, to be looked at.
     let mut directory =
@@ -58,8 +53,7 @@ async fn run(seed: u64, rounds: u64) {
     eprintln!("in {}", directory.path().display());
     let mut rig = Rig::new(&directory.path().join("data"), directory.path());
     let mut server = rig.start(&mut rng).await;
-    let client = server.client_over(Transport::Http2).await;
-    rig.create_queues(&client).await.unwrap();
+    rig.create_queues(&server.profile()).await;
     let mut processes = 0;
     for round in 0..rounds {
         if round > 0 && rng.random_bool(0.3) {
@@ -68,9 +62,11 @@ async fn run(seed: u64, rounds: u64) {
         if round > 0 {
             server = rig.start(&mut rng).await;
         }
-        let mut tasks = JoinSet::new();
-        rig.load.start_keepers(&server.profile(), &mut rng, &mut tasks);
+        let tasks = rig::start_admins(&rig.workload, &server.profile(), &mut rng);
         let mut clients = Clients::new(directory.path(), server.profile_path(), &mut processes);
+        if round == 0 {
+            rig.until_acked().await;
+        }
         let until = tokio::time::Instant::now() + Duration::from_millis(rng.random_range(50..1500));
         while tokio::time::Instant::now() < until {
             let left = until - tokio::time::Instant::now();
@@ -80,16 +76,12 @@ async fn run(seed: u64, rounds: u64) {
         server.kill().await;
         clients.kill_all(&rig).await;
         // What consumers have in their buffers may still be recorded; nobody waits for a server that is not coming back.
-        tasks.shutdown().await;
-        rig.load.witness.record(Event::Down);
+        rig::end(tasks).await;
+        rig.workload.witness.record(Event::Down);
         rig.compare(&server.log());
     }
     rig.check(&mut rng).await;
-    let always = ["sent", "confirmed", "delivered", "acked", "clients killed", "hashes compared"];
-    let mostly = ["redelivered", "nacked", "extended", "restored"];
-    // A short run on a busy machine may end before there was time for them.
-    let is_long = variable("BBQ_SOAK_ROUNDS").is_some();
-    rig.show(&[&always[..], if is_long { &mostly } else { &[] }].concat());
+    rig.add_to(tally);
     directory.disable_cleanup(false);
 }
 
@@ -119,7 +111,7 @@ impl<'a> Clients<'a> {
         let over = if transport == Transport::Http3 { "h3" } else { "h2" };
         let (directory, profile) = (self.directory.display(), self.profile.display());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "clients_that_may_be_killed", "--nocapture"]);
+        command.args(["--exact", "kills::clients_that_may_be_killed", "--nocapture"]);
         command.env(CLIENT, format!("{}\n{over}\n{directory}\n{profile}", self.processes));
         self.running.push((*self.processes, transport, Process::spawn(command)));
     }
@@ -127,14 +119,14 @@ impl<'a> Clients<'a> {
     /// Kills one of them at whatever it is doing, and starts another in its place.
     async fn kill_one(&mut self, rig: &Rig, rng: &mut StdRng) {
         let (number, transport, mut process) = self.running.remove(rng.random_range(0..self.running.len()));
-        rig.load.witness.record(Event::Killing { process: number });
+        rig.workload.witness.record(Event::Killing { process: number });
         process.kill().await;
         self.start(transport);
     }
 
     async fn kill_all(&mut self, rig: &Rig) {
         for (number, _, mut process) in self.running.drain(..) {
-            rig.load.witness.record(Event::Killing { process: number });
+            rig.workload.witness.record(Event::Killing { process: number });
             process.kill().await;
         }
     }
@@ -147,9 +139,10 @@ async fn clients_that_may_be_killed() {
     let told: Vec<_> = told.lines().collect();
     let number: u32 = told[0].parse().unwrap();
     let transport = if told[1] == "h3" { Transport::Http3 } else { Transport::Http2 };
-    let load = Load::new(Path::new(told[2]), number);
+    let workload = Arc::new(Workload::of_process(Path::new(told[2]), number));
     let profile = Profile::load(told[3]).unwrap();
-    let mut tasks = load.start_clients(&profile, &[transport], &mut StdRng::seed_from_u64(u64::from(number)));
+    let actor = workload.over(Remote::new(&profile, transport, number.into()));
+    let mut tasks = JoinSet::from_iter(workload::clients(&actor));
     let (mut nothing, mut stdin) = (Vec::new(), tokio::io::stdin());
     tokio::select! {
         ended = tasks.join_next() => panic!("clients never end: {ended:?}"),

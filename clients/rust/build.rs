@@ -28,7 +28,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .collect::<Vec<_>>();
     fs::write(out.join("repeatable.rs"), format!("[{}]", repeatable.join(", ")))?;
 
-    tonic_prost_build::configure().build_server(false).bytes(".bbq.v1").compile_fds(descriptors.clone())?;
+    tonic_prost_build::configure()
+        .build_server(false)
+        .codec_path("crate::codec::SizedCodec")
+        .bytes(".bbq.v1")
+        .compile_fds(descriptors.clone())?;
 
     let server = out.join("server");
     fs::create_dir_all(&server)?;

@@ -1,7 +1,7 @@
 //! How old the first messages of queues are that lie on disk, for metrics.
 
-use super::error::BrokerError;
 use super::handle::Handle;
+use crate::leader::calls::error::BrokerError;
 
 /// Messages read each time the queues are shown. If there are more to read, the others keep an older answer until it is their turn.
 const READS_MAX: usize = 200;

@@ -7,14 +7,15 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::mpsc;
 
-use super::arrival::{Address, Arrival, Target};
 use super::clock::ClockView;
-use super::dead_letters::came_from;
-use super::handle::{Handle, Shared};
-use super::inbox::Entrance;
+use super::handle::{Handle, HandleState};
 use super::queue_metrics::QueueMetrics;
-use super::request::{NamedBinding, QueueView, Request, Settlement, Terms, TopicRequest};
+use super::watch::StatsCopier;
 use crate::engine::Depth;
+use crate::leader::calls::publish_call::{Address, PublishCall, Target};
+use crate::leader::calls::request::{NamedBinding, QueueView, Request, Settlement, Terms, TopicRequest};
+use crate::leader::inbox::Entrance;
+use crate::leader::upkeep::dead_letters::came_from;
 use crate::types::{
     Attributes, CallId, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, Lanes,
     QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry,
@@ -27,7 +28,7 @@ const ANSWER_BYTES: u64 = 4 << 20;
 const PAGE_MAX: usize = 1000;
 
 /// Bounds that a server's owner sets.
-pub struct Bounds {
+pub struct ConfiguredBounds {
     /// The whole message.
     pub message_bytes: usize,
     /// Messages and receipts of a call.
@@ -41,7 +42,7 @@ pub struct Bounds {
 /// The other end of a handle.
 pub struct Listener {
     entrance: Arc<Entrance>,
-    bounds: Bounds,
+    bounds: ConfiguredBounds,
     /// How often something was asked.
     pub questions: usize,
     /// The queues and topics that it was about.
@@ -49,10 +50,11 @@ pub struct Listener {
 }
 
 /// A way to no broker, and who listens there.
-pub fn listen(bounds: Bounds) -> (Handle, Listener) {
+pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
     let entrance = Entrance::new(1, 64 << 20);
-    let handle = Handle::new(Shared {
+    let handle = Handle::new(HandleState {
         queue_metrics: QueueMetrics::channel(ClockView::default()).1,
+        watch: StatsCopier::new(Arc::default()).1,
         entrance: Arc::clone(&entrance),
         // Nobody reads them, as if the broker had ended.
         notices: mpsc::unbounded_channel().0,
@@ -68,8 +70,8 @@ impl Listener {
     pub async fn listen(&mut self) -> std::convert::Infallible {
         loop {
             let entrance = Arc::clone(&self.entrance);
-            if let Some((_, arrival)) = entrance.next_publish(|_| true) {
-                self.arrival(arrival);
+            if let Some((_, call)) = entrance.next_publish(|_| true) {
+                self.call(call);
             } else if let Some((_, request)) = entrance.next_request() {
                 self.request(request);
             } else {
@@ -78,9 +80,9 @@ impl Listener {
         }
     }
 
-    fn arrival(&mut self, arrival: Arrival) {
+    fn call(&mut self, call: PublishCall) {
         self.questions += 1;
-        let Arrival { id, acks, addresses, messages, .. } = arrival;
+        let PublishCall { id, acks, addresses, messages, .. } = call;
         assert!(acks.len() + addresses.len() > 0);
         let mut namespaces = Vec::new();
         let mut items = messages.len();

@@ -7,41 +7,40 @@
 mod managing;
 mod publishing;
 
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
 
-use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::ClockView;
-use super::error::BrokerError;
-use super::inbox::Entrance;
-use super::notice::Notice;
-use super::obstacle::{Asked, Obstacle};
-use super::parcel::{Delivery, Leaving, Load};
 use super::queue_metrics::QueueMetrics;
-use super::request::{
-    Chosen, Fed, Feed, LeaseView, MessageState, Moved, Opened, Page, Peeked, QueueView, Refused, Relocation,
-    Reply, Request, Settlement, Terms, Window,
-};
-use super::room::CallerName;
+use super::subscription::{Handout, Subscription};
 use super::watch::Watch;
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::notice::Notice;
+use crate::leader::calls::obstacle::{Asked, Obstacle};
+use crate::leader::calls::parcel::Delivery;
+use crate::leader::calls::request::{
+    Chosen, LeaseView, MessageState, MoveResult, OpenedStream, Page, Peeked, QueueView, RefusedReceipt,
+    Relocation, Reply, Request, Settlement, Terms, Window,
+};
+use crate::leader::inbox::Entrance;
+use crate::leader::shares::room::CallerName;
 use crate::store::Backup;
 use crate::types::{HolderId, QueueName, Receipt, ReceiptFailure, Sequence, Timestamp};
 
 /// The way to the broker.
 #[derive(Clone)]
 pub struct Handle {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<HandleState>,
     /// For whom it asks.
     caller: CallerName,
 }
 
 /// What all handles of a broker share.
-pub(super) struct Shared {
+pub(super) struct HandleState {
     pub(super) queue_metrics: QueueMetrics,
+    pub(super) watch: Watch,
     pub(super) entrance: Arc<Entrance>,
     pub(super) notices: mpsc::UnboundedSender<Notice>,
     pub(super) holders: AtomicU64,
@@ -50,14 +49,14 @@ pub(super) struct Shared {
 }
 
 /// Nothing more will be asked.
-impl Drop for Shared {
+impl Drop for HandleState {
     fn drop(&mut self) {
         let _ = self.notices.send(Notice::Stop);
     }
 }
 
 impl Handle {
-    pub(super) fn new(shared: Shared) -> Self {
+    pub(super) fn new(shared: HandleState) -> Self {
         Self { shared: Arc::new(shared), caller: CallerName::default() }
     }
 
@@ -86,19 +85,16 @@ impl Handle {
     }
 
     /// The same for a consumer that may have messages of an earlier stream; says which of `terms.receipts` it can't keep.
-    ///
-    /// # Errors
-    /// As `subscribe`.
     pub async fn resume(
         &self,
         queue: QueueName,
         terms: Terms,
-    ) -> Result<(Subscription, Vec<Refused>), BrokerError> {
+    ) -> Result<(Subscription, Vec<RefusedReceipt>), BrokerError> {
         let handout = self.handout();
         let holder = handout.holder;
-        let Opened { feed, refused } =
+        let OpenedStream { feed, refused } =
             self.ask(|reply| Request::Subscribe { queue, holder, terms, reply }).await?;
-        Ok((Subscription { feed, taken: None, handout }, refused))
+        Ok((Subscription::new(feed, handout), refused))
     }
 
     /// Waits until there are messages, or `enough` is done, and takes what is there. Cancel safe: what was taken for
@@ -141,7 +137,7 @@ impl Handle {
         queue: QueueName,
         receipts: Vec<Result<Receipt, ReceiptFailure>>,
         what: Settlement,
-    ) -> Result<Vec<Refused>, BrokerError> {
+    ) -> Result<Vec<RefusedReceipt>, BrokerError> {
         self.ask(|reply| Request::Settle { queue, receipts, what, reply }).await
     }
 
@@ -150,7 +146,11 @@ impl Handle {
     ///
     /// # Errors
     /// If one of the queues is not there, or the broker has stopped.
-    pub async fn relocate(&self, queue: QueueName, messages: Vec<Relocation>) -> Result<Moved, BrokerError> {
+    pub async fn relocate(
+        &self,
+        queue: QueueName,
+        messages: Vec<Relocation>,
+    ) -> Result<MoveResult, BrokerError> {
         self.ask(|reply| Request::Relocate { queue, messages, reply }).await
     }
 
@@ -275,7 +275,7 @@ impl Handle {
     /// # Errors
     /// If the broker is draining or has stopped.
     pub async fn watch(&self) -> Result<Watch, BrokerError> {
-        self.ask(Request::Watch).await
+        Ok(self.shared.watch.opened_at(self.ask(Request::Watch).await?))
     }
 
     /// Takes a backup of all that is there now. Dropping it lets go of what it holds on disk.
@@ -330,96 +330,6 @@ impl Handle {
 
     fn handout(&self) -> Handout {
         let holder = HolderId(self.shared.holders.fetch_add(1, Ordering::Relaxed));
-        Handout { holder, notices: self.shared.notices.clone(), leaving: None, kept: false }
-    }
-}
-
-/// What a consumer holds. Dropped, it gives all of it back, unless it is kept.
-pub struct Handout {
-    holder: HolderId,
-    notices: mpsc::UnboundedSender<Notice>,
-    /// The answer to a Receive call.
-    leaving: Option<Leaving>,
-    kept: bool,
-}
-
-impl Handout {
-    /// The messages are with the consumer: their leases end by their deadlines alone.
-    pub fn keep(mut self) {
-        self.kept = true;
-        self.leaving.take().into_iter().for_each(Leaving::sent);
-    }
-}
-
-impl Drop for Handout {
-    fn drop(&mut self) {
-        if !self.kept {
-            // If the broker is gone, the next start gives everything back.
-            let _ = self.notices.send(Notice::Left(self.holder));
-        }
-    }
-}
-
-/// A stream of deliveries. What it holds when it is dropped is ready again at once.
-pub struct Subscription {
-    feed: mpsc::UnboundedReceiver<Feed>,
-    /// What was handed out last: it is with the transport once the stream is polled again.
-    taken: Option<Load>,
-    handout: Handout,
-}
-
-impl Subscription {
-    fn sent(&self, load: Load) {
-        if load.ends() {
-            // If the broker is gone, nothing more comes.
-            let _ = self.handout.notices.send(Notice::Taken(self.handout.holder));
-        }
-    }
-
-    /// The server ends the stream, and not its consumer: if that has a session, its messages wait for it for a while.
-    pub fn end_for_now(&mut self) {
-        if !std::mem::replace(&mut self.handout.kept, true) {
-            // If the broker is gone, the next start waits for them.
-            let _ = self.handout.notices.send(Notice::Ended(self.handout.holder));
-        }
-    }
-
-    /// What comes next, as much as fits into one answer.
-    pub fn poll_fed(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Fed, BrokerError>>> {
-        if let Some(load) = self.taken.take() {
-            self.sent(load);
-        }
-        loop {
-            let parcel = match ready!(self.feed.poll_recv(cx)) {
-                None => return Poll::Ready(None),
-                Some(Feed::End(why)) => return Poll::Ready(Some(Err(why))),
-                Some(Feed::Lost(receipts)) => return Poll::Ready(Some(Ok(Fed::Lost(receipts)))),
-                Some(Feed::Parcel(parcel)) => parcel,
-            };
-            let (deliveries, load) = parcel.open();
-            match deliveries {
-                Some(deliveries) => {
-                    self.taken = Some(load);
-                    return Poll::Ready(Some(Ok(Fed::Deliveries(deliveries))));
-                }
-                None => self.sent(load),
-            }
-        }
-    }
-}
-
-/// The deliveries alone, those of one answer at a time.
-impl Stream for Subscription {
-    type Item = Result<Vec<Delivery>, BrokerError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            match ready!(self.poll_fed(cx)) {
-                Some(Ok(Fed::Deliveries(deliveries))) => return Poll::Ready(Some(Ok(deliveries))),
-                Some(Ok(Fed::Lost(_))) => {}
-                Some(Err(why)) => return Poll::Ready(Some(Err(why))),
-                None => return Poll::Ready(None),
-            }
-        }
+        Handout::new(holder, self.shared.notices.clone())
     }
 }

@@ -1,12 +1,12 @@
 //! The cluster as one node sees it: for `bbq cluster status`, and for metrics.
 
-use super::gauges;
-use crate::consensus::{Charter, Member, Report};
+use crate::consensus::{Charter, Member, MemberReport};
+use crate::leader::gauges;
 use crate::replica::Replica;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct ClusterView {
     /// Its members, and who votes.
     pub charter: Charter,
     /// Who leads, if anybody does.
@@ -22,17 +22,16 @@ pub struct Look {
 /// What this node knows of another one.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownNode {
-    /// Its number.
     pub node: u64,
     /// It has everything up to this entry; 0 unless this node leads.
     pub entry: u64,
     /// Whether this node hears of it.
     pub is_heard_of: bool,
     /// The last that it told of itself.
-    pub report: Report,
+    pub report: MemberReport,
 }
 
-impl Look {
+impl ClusterView {
     /// What is known of a node.
     #[must_use]
     pub fn known(&self, node: u64) -> Option<&KnownNode> {
@@ -55,14 +54,14 @@ pub(super) fn show(member: &Member) {
     ]);
 }
 
-pub(super) fn look(replica: &Replica, member: Option<&Member>) -> Look {
+pub(super) fn look(replica: &Replica, member: Option<&Member>) -> ClusterView {
     let last = replica.last().index;
     let Some(member) = member else {
         let committed = replica.journal.committed();
-        return Look { charter: Charter::default(), leader: None, last, committed, nodes: Vec::new() };
+        return ClusterView { charter: Charter::default(), leader: None, last, committed, nodes: Vec::new() };
     };
     let (charter, nodes) = (member.charter().clone(), progress(member).collect());
-    Look { leader: member.leader(), last, committed: member.committed(), nodes, charter }
+    ClusterView { leader: member.leader(), last, committed: member.committed(), nodes, charter }
 }
 
 fn progress(member: &Member) -> impl Iterator<Item = KnownNode> {

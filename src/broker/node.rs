@@ -8,14 +8,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::clock::{Clock, wall_us};
-use super::error::Stopped;
-use super::gauges;
 use super::handle::Handle;
 use super::recovery::{open_office, recover};
-use super::seat::{Heard, Mail, Order, Seat, Shown};
-use super::settings::Settings;
-use super::task::Ended;
-use crate::consensus::{Charter, Member, Part, Standing};
+use super::seat::{Heard, Mail, MemberView, NodeOrder, Seat};
+use super::task::BrokerEnd;
+use crate::consensus::{Charter, Member, Participant, Standing};
+use crate::leader::calls::error::Stopped;
+use crate::leader::gauges;
+use crate::leader::settings::BrokerSettings;
 use crate::replica::{RecoveryError, Replica};
 use crate::store::{Opened, StoreEvent};
 
@@ -40,17 +40,17 @@ pub enum Parting {
 }
 
 /// A node, to be run by one task.
-pub struct Node {
+pub struct NodeTask {
     replica: Replica,
     seat: Seat,
-    settings: Settings,
+    settings: BrokerSettings,
     office: watch::Sender<Office>,
 }
 
 /// How others reach a node.
 pub struct NodeHandle {
     /// Tells it what to do.
-    pub orders: mpsc::UnboundedSender<Order>,
+    pub orders: mpsc::UnboundedSender<NodeOrder>,
     /// Who answers callers now.
     pub office: watch::Receiver<Office>,
     /// What the members of its cluster agreed upon.
@@ -59,21 +59,21 @@ pub struct NodeHandle {
     pub standing: watch::Receiver<Standing>,
 }
 
-impl Node {
+impl NodeTask {
     /// Replays what the checkpoint lacks. With a part, it is a member of a cluster.
     ///
     /// # Errors
     /// If the journal is damaged, or its part can't be taken.
     pub fn start(
         opened: Opened,
-        settings: Settings,
-        part: Option<Part>,
+        settings: BrokerSettings,
+        part: Option<Participant>,
         mail: Mail,
     ) -> Result<(Self, NodeHandle), NodeError> {
         let checkpoint = opened.snapshot.applied.index;
         let (mut replica, events) = recover(opened, &settings)?;
         let (orders, ordered) = mpsc::unbounded_channel();
-        let shown = Shown::default();
+        let shown = MemberView::default();
         let (charter, standing) = (shown.charter.subscribe(), shown.standing.subscribe());
         let (office, answering) = watch::channel(Office::Vacant);
         let mut seat = Seat::new(events, ordered, Some(mail), shown);
@@ -97,8 +97,8 @@ impl Node {
             let (handle, broker) = open_office(self.replica, self.seat, clock, self.settings.clone());
             self.office.send_replace(Office::Here(handle));
             match broker.serve_term().await? {
-                Ended::Finished => return Ok(Parting::Led),
-                Ended::Deposed { replica, seat } => {
+                BrokerEnd::Finished => return Ok(Parting::Led),
+                BrokerEnd::Deposed { replica, seat } => {
                     self.office.send_replace(Office::Vacant);
                     (self.replica, self.seat) = (*replica, *seat);
                 }

@@ -9,29 +9,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 use super::clock::ClockView;
-use super::consumers::Consumers;
-use super::stats::StatsMaker;
-use super::watch::StatsRow;
-use crate::engine::{Engine, Queue};
-use crate::store::Store;
+use crate::engine::Queue;
+use crate::leader::core::Core;
+use crate::leader::core::stats::StatsRow;
 use crate::types::{Overflow, QueueId, QueueName, Sequence, Timestamp};
 
 /// The first queues by name. Clones are the same one.
 #[derive(Clone, Debug)]
 pub struct QueueMetrics {
-    shown: watch::Receiver<Shown>,
-    read: Arc<Mutex<HashMap<QueueId, Read>>>,
+    shown: watch::Receiver<ShownMetrics>,
+    read: Arc<Mutex<HashMap<QueueId, HeadTime>>>,
     clock: ClockView,
 }
 
 /// Where the broker puts them.
-pub(super) type QueueMetricsSender = watch::Sender<Shown>;
+pub(super) type QueueMetricsSender = watch::Sender<ShownMetrics>;
 
-type Shown = Arc<[Row]>;
+type ShownMetrics = Arc<[QueueRow]>;
 
 /// One queue.
 #[derive(Clone, Debug)]
-pub(super) struct Row {
+pub(super) struct QueueRow {
     stats: StatsRow,
     takes_dead_letters: bool,
     /// Which part of its own limits is used, if it refuses messages beyond them.
@@ -49,7 +47,7 @@ pub(super) struct Head {
 
 /// When the message at a head was published, which was read from disk.
 #[derive(Clone, Copy, Debug)]
-struct Read {
+struct HeadTime {
     head: Head,
     published_at: Option<Timestamp>,
     /// Who was read longest ago is read first.
@@ -57,7 +55,7 @@ struct Read {
 }
 
 /// A metric: its name, its type, what it tells, and its value.
-type Metric = (&'static str, &'static str, &'static str, fn(&Row) -> Option<f64>);
+type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
 
 const METRICS: [Metric; 14] = [
     ("ready", "gauge", "Messages that the next consumer gets", |row| count(row.stats.depth.ready)),
@@ -95,7 +93,7 @@ fn count(value: u64) -> Option<f64> {
 
 impl QueueMetrics {
     pub(super) fn channel(clock: ClockView) -> (QueueMetricsSender, Self) {
-        let (sender, shown) = watch::channel(Shown::default());
+        let (sender, shown) = watch::channel(ShownMetrics::default());
         (sender, Self { shown, read: Arc::default(), clock })
     }
 
@@ -116,7 +114,7 @@ impl QueueMetrics {
     }
 
     /// Nothing while it has to be read.
-    fn age(&self, row: &Row, read: &HashMap<QueueId, Read>) -> Option<f64> {
+    fn age(&self, row: &QueueRow, read: &HashMap<QueueId, HeadTime>) -> Option<f64> {
         if row.head.is_none() {
             return Some(0.0);
         }
@@ -160,10 +158,10 @@ impl QueueMetrics {
 
     /// The message at a head was published then, if it was still there.
     pub(super) fn note(&self, (queue, head): (QueueId, Head), published_at: Option<Timestamp>, round: u64) {
-        self.read().insert(queue, Read { head, published_at, round });
+        self.read().insert(queue, HeadTime { head, published_at, round });
     }
 
-    fn read(&self) -> MutexGuard<'_, HashMap<QueueId, Read>> {
+    fn read(&self) -> MutexGuard<'_, HashMap<QueueId, HeadTime>> {
         self.read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -171,7 +169,7 @@ impl QueueMetrics {
 fn write<'a>(
     text: &mut String,
     (metric, kind, help): (&str, &str, &str),
-    values: impl Iterator<Item = (&'a Row, f64)>,
+    values: impl Iterator<Item = (&'a QueueRow, f64)>,
 ) {
     // A string takes everything.
     let _ = writeln!(text, "# HELP bbq_queue_{metric} {help}\n# TYPE bbq_queue_{metric} {kind}");
@@ -180,16 +178,11 @@ fn write<'a>(
     }
 }
 
-/// Shows the first `most` queues as they are now.
-pub(super) fn show(
-    (engine, store): (&Engine, &Store),
-    consumers: &Consumers,
-    stats: &StatsMaker,
-    most: usize,
-    sender: &QueueMetricsSender,
-) {
-    let rows = engine.queues_from("").take(most).map(|queue| Row {
-        stats: stats.row(queue, store, consumers),
+/// Shows the first queues as they are now.
+pub(super) fn show(core: &Core, sender: &QueueMetricsSender) {
+    let engine = &core.replica.engine;
+    let rows = engine.queues_from("").take(core.settings.queues_in_metrics).map(|queue| QueueRow {
+        stats: core.stats_of(queue),
         takes_dead_letters: engine.takes_dead_letters(&queue.record().name),
         used: used(queue),
         head: head(queue),
@@ -200,12 +193,12 @@ pub(super) fn show(
 
 /// Another node leads, and shows them.
 pub(super) fn clear(sender: &QueueMetricsSender) {
-    sender.send_replace(Shown::default());
+    sender.send_replace(ShownMetrics::default());
 }
 
 fn head(queue: &Queue) -> Option<Head> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let due = super::peek::first_due(queue).map(|(sequence, _)| sequence);
+    let due = crate::leader::peek::first_due(queue).map(|(sequence, _)| sequence);
     let mut lanes = queue.record().lanes.waiting().peekable();
     if lanes.peek().is_none() && blocked.is_none() && due.is_none() {
         return None;

@@ -6,13 +6,14 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use super::clock::{Clock, Wall, wall_us};
-use super::gauges;
-use super::handle::{Handle, Shared};
-use super::inbox::{Entrance, Inbox};
+use super::handle::{Handle, HandleState};
 use super::queue_metrics::QueueMetrics;
 use super::seat::Seat;
-use super::settings::Settings;
 use super::task::Broker;
+use super::watch::StatsCopier;
+use crate::leader::gauges;
+use crate::leader::inbox::{Entrance, Inbox};
+use crate::leader::settings::BrokerSettings;
 use crate::replica::{RecoveryError, Replica};
 use crate::store::{Opened, StoreEvent};
 
@@ -20,15 +21,16 @@ use crate::store::{Opened, StoreEvent};
 ///
 /// # Errors
 /// If the journal is damaged.
-pub fn start(opened: Opened, settings: Settings) -> Result<(Handle, Broker), RecoveryError> {
+pub fn start(opened: Opened, settings: BrokerSettings) -> Result<(Handle, Broker), RecoveryError> {
     start_by(Box::new(wall_us), opened, settings)
 }
 
 /// The same by another wall clock. The monotonic clock and the timers are tokio's.
-///
-/// # Errors
-/// As `start`.
-pub fn start_by(wall: Wall, opened: Opened, settings: Settings) -> Result<(Handle, Broker), RecoveryError> {
+pub fn start_by(
+    wall: Wall,
+    opened: Opened,
+    settings: BrokerSettings,
+) -> Result<(Handle, Broker), RecoveryError> {
     let (replica, events) = recover(opened, &settings)?;
     let clock = Clock::starting_after(replica.engine.record(), wall);
     Ok(open_office(replica, Seat::alone(events), clock, settings))
@@ -37,7 +39,7 @@ pub fn start_by(wall: Wall, opened: Opened, settings: Settings) -> Result<(Handl
 /// Replays what the checkpoint lacks.
 pub(super) fn recover(
     opened: Opened,
-    settings: &Settings,
+    settings: &BrokerSettings,
 ) -> Result<(Replica, UnboundedReceiver<StoreEvent>), RecoveryError> {
     let Opened { journal, store, snapshot, replay, events } = opened;
     let (replica, replayed) =
@@ -66,22 +68,25 @@ pub(super) fn open_office(
     replica: Replica,
     seat: Seat,
     clock: Clock,
-    settings: Settings,
+    settings: BrokerSettings,
 ) -> (Handle, Broker) {
     let entrance = Entrance::new(settings.inbox_calls, settings.inbox_bytes);
     let (notices, notice_inbox) = mpsc::unbounded_channel();
     // Holders of different epochs must not be mistaken for one another; 2^32 calls an epoch are far off.
     let first_holder = u64::from(replica.engine.record().epoch.0 + 1) << 32;
     let (sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
-    let handle = Handle::new(Shared {
+    let stopped = Arc::new(OnceLock::new());
+    let (stats, watch) = StatsCopier::new(Arc::clone(&stopped));
+    let handle = Handle::new(HandleState {
         queue_metrics,
         entrance: Arc::clone(&entrance),
         notices,
         holders: AtomicU64::new(first_holder),
-        stopped: Arc::new(OnceLock::new()),
+        stopped,
+        watch,
         clock: clock.view().clone(),
     });
     let inbox = Inbox { entrance, notices: notice_inbox };
-    let broker = Broker::new((replica, seat), clock, inbox, (&handle, sender), settings);
+    let broker = Broker::new((replica, seat), clock, inbox, (&handle, sender, stats), settings);
     (handle, broker)
 }

@@ -8,11 +8,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
-use super::core::Room;
-use super::error::Stopped;
-use super::look::{self, Look};
+use super::look::{self, ClusterView};
 use super::voters::{self, best, ready_learners};
-use crate::consensus::{Change, Charter, ConsensusError, LEVEL, Letter, Member, Part, Refused, Standing};
+use crate::consensus::{
+    ChangeRefused, Charter, CharterChange, ConsensusError, LEVEL, Letter, Member, Participant, Standing,
+};
+use crate::leader::calls::error::Stopped;
+use crate::leader::core::ClusterRoom;
 use crate::replica::Replica;
 use crate::store::{Awaited, BackupOrder, EntryBuilder, Store, StoreEvent};
 use crate::types::{LogId, Timestamp};
@@ -35,18 +37,18 @@ pub struct Mail {
 }
 
 /// What a node is told to do, whether it leads or not.
-pub enum Order {
+pub enum NodeOrder {
     /// Begins a cluster, of this node alone.
-    Found(Part, oneshot::Sender<Result<(), String>>),
+    Found(Participant, oneshot::Sender<Result<(), String>>),
     /// Changes what the members agree upon besides the queues.
-    Change(Change, oneshot::Sender<Result<(), Refused>>),
+    Change(CharterChange, oneshot::Sender<Result<(), ChangeRefused>>),
     /// Lets another member lead: this one, or the best.
     HandOver(Option<u64>),
     /// Makes a copy of the latest checkpoint for another node, if this one leads. It need not serve callers yet: a cluster may agree on
     /// nothing before that other node has its copy.
     Copy(BackupOrder),
     /// Tells how the members are.
-    Look(oneshot::Sender<Look>),
+    Look(oneshot::Sender<ClusterView>),
     /// Takes a last checkpoint and ends.
     Stop,
 }
@@ -56,30 +58,30 @@ pub(super) enum Heard {
     Store(Option<StoreEvent>),
     Letter(Letter),
     Tick,
-    Order(Order),
+    Order(NodeOrder),
 }
 
 pub(super) struct Seat {
     events: mpsc::UnboundedReceiver<StoreEvent>,
-    orders: mpsc::UnboundedReceiver<Order>,
+    orders: mpsc::UnboundedReceiver<NodeOrder>,
     mail: Option<Mail>,
     member: Option<Member>,
     ticks: Interval,
     /// Changes that are not agreed upon yet.
-    changes: Vec<(LogId, oneshot::Sender<Result<(), Refused>>)>,
-    shown: Shown,
+    changes: Vec<(LogId, oneshot::Sender<Result<(), ChangeRefused>>)>,
+    shown: MemberView,
     /// How late it was at some moment, by the clock of whoever led.
     time: Option<(Timestamp, Instant)>,
     is_stopping: bool,
 }
 
 /// What the rest of the server sees of a member.
-pub(super) struct Shown {
+pub(super) struct MemberView {
     pub(super) charter: watch::Sender<Charter>,
     pub(super) standing: watch::Sender<Standing>,
 }
 
-impl Default for Shown {
+impl Default for MemberView {
     fn default() -> Self {
         Self { charter: watch::Sender::default(), standing: watch::Sender::new(Standing::Level) }
     }
@@ -102,14 +104,14 @@ impl From<ConsensusError> for Stopped {
 impl Seat {
     /// The seat of a node that is alone and stays so.
     pub(super) fn alone(events: mpsc::UnboundedReceiver<StoreEvent>) -> Self {
-        Self::new(events, mpsc::unbounded_channel().1, None, Shown::default())
+        Self::new(events, mpsc::unbounded_channel().1, None, MemberView::default())
     }
 
     pub(super) fn new(
         events: mpsc::UnboundedReceiver<StoreEvent>,
-        orders: mpsc::UnboundedReceiver<Order>,
+        orders: mpsc::UnboundedReceiver<NodeOrder>,
         mail: Option<Mail>,
-        shown: Shown,
+        shown: MemberView,
     ) -> Self {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -196,10 +198,10 @@ impl Seat {
         let change = if charter.is_changing() { Some(Vec::new()) } else { ready_learners(member) };
         // If it can't be now, the next tick tries again.
         if let Some(change) = change {
-            _ = member.propose(&Change::Members(change));
+            _ = member.propose(&CharterChange::Members(change));
         }
         if let Some(level) = member.next_level() {
-            _ = member.propose(&Change::Level(level));
+            _ = member.propose(&CharterChange::Level(level));
         }
         if member.is_full(member.node())
             && let Some(to) = best(member).filter(|to| !member.is_full(*to))
@@ -215,41 +217,41 @@ impl Seat {
     }
 
     /// Whether the other nodes have room for more messages.
-    pub(super) fn others_room(&self) -> Room {
-        self.member.as_ref().map_or(Room::Alone, voters::others_room)
+    pub(super) fn others_room(&self) -> ClusterRoom {
+        self.member.as_ref().map_or(ClusterRoom::Alone, voters::others_room)
     }
 
-    pub(super) fn on_order(&mut self, replica: &mut Replica, order: Order) {
+    pub(super) fn on_order(&mut self, replica: &mut Replica, order: NodeOrder) {
         match (order, &mut self.member) {
-            (Order::Stop, _) => self.is_stopping = true,
-            (Order::Found(part, reply), None) => {
+            (NodeOrder::Stop, _) => self.is_stopping = true,
+            (NodeOrder::Found(part, reply), None) => {
                 let durable = replica.journal.durable();
                 let founded = Member::new(part, replica, durable);
                 let result = founded.map(|member| self.join(member)).map_err(|error| error.to_string());
                 // The caller may be gone; the cluster stands.
                 _ = reply.send(result);
             }
-            (Order::Found(_, reply), Some(_)) => {
+            (NodeOrder::Found(_, reply), Some(_)) => {
                 _ = reply.send(Err("this node is in a cluster already".into()));
             }
-            (Order::Change(change, reply), Some(member)) => match member.propose(&change) {
+            (NodeOrder::Change(change, reply), Some(member)) => match member.propose(&change) {
                 Ok(id) => self.changes.push((id, reply)),
                 Err(refused) => _ = reply.send(Err(refused)),
             },
-            (Order::Change(_, reply), None) => _ = reply.send(Err(Refused::NotLeading)),
-            (Order::HandOver(to), Some(member)) => {
+            (NodeOrder::Change(_, reply), None) => _ = reply.send(Err(ChangeRefused::NotLeading)),
+            (NodeOrder::HandOver(to), Some(member)) => {
                 if let Some(to) = to.or_else(|| best(member)) {
                     member.hand_over(to);
                 }
             }
-            (Order::HandOver(_), None) => {}
+            (NodeOrder::HandOver(_), None) => {}
             // Otherwise whoever asked is told by the end of the way back.
-            (Order::Copy(order), member) => {
+            (NodeOrder::Copy(order), member) => {
                 if member.as_ref().is_some_and(|member| member.leads().is_some()) {
                     replica.store.copy_checkpoint(order);
                 }
             }
-            (Order::Look(reply), member) => _ = reply.send(look::look(replica, member.as_ref())),
+            (NodeOrder::Look(reply), member) => _ = reply.send(look::look(replica, member.as_ref())),
         }
     }
 
@@ -280,7 +282,7 @@ impl Seat {
             None => true,
             Some(is_lost) => {
                 let (_, reply) = std::mem::replace(change, (LogId::default(), oneshot::channel().0));
-                _ = reply.send(if is_lost { Err(Refused::NotLeading) } else { Ok(()) });
+                _ = reply.send(if is_lost { Err(ChangeRefused::NotLeading) } else { Ok(()) });
                 false
             }
         });

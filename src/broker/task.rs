@@ -8,21 +8,23 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::admission::Admission;
-use super::batch::{Batch, Stage};
 use super::clock::Clock;
-use super::core::Core;
-use super::disk::DiskWatch;
-use super::error::{BrokerError, Stopped};
-use super::gauges;
 use super::handle::Handle;
-use super::inbox::Inbox;
-use super::leader::Leader;
-use super::notice::Notice;
-use super::outbox::{Mark, Outbox};
 use super::queue_metrics::{self, QueueMetricsSender};
+use super::reads::Reads;
 use super::seat::{Heard, Seat};
-use super::settings::Settings;
+use super::watch::StatsCopier;
+use crate::leader::Leader;
+use crate::leader::batch::{Batch, Stage};
+use crate::leader::calls::error::{BrokerError, Stopped};
+use crate::leader::calls::notice::Notice;
+use crate::leader::core::Core;
+use crate::leader::gauges;
+use crate::leader::inbox::Inbox;
+use crate::leader::inbox::admission::Admission;
+use crate::leader::outbox::{Mark, Outbox};
+use crate::leader::settings::BrokerSettings;
+use crate::leader::upkeep::disk::DiskWatch;
 use crate::replica::Replica;
 use crate::store::{Awaited, StoreEvent};
 
@@ -39,6 +41,8 @@ pub struct Broker {
     admission: Admission,
     disk: DiskWatch,
     queue_metrics: QueueMetricsSender,
+    stats: StatsCopier,
+    reads: Reads,
     clock: Clock,
     seat: Seat,
     /// The election that it was made for.
@@ -50,7 +54,7 @@ pub struct Broker {
 }
 
 /// How the time of a broker ended.
-pub(super) enum Ended {
+pub(super) enum BrokerEnd {
     /// It was told to finish, and has.
     Finished,
     /// Others lead.
@@ -75,24 +79,25 @@ impl Broker {
         (replica, seat): (Replica, Seat),
         clock: Clock,
         inbox: Inbox,
-        (handle, queue_metrics): (&Handle, QueueMetricsSender),
-        settings: Settings,
+        (handle, queue_metrics, stats): (&Handle, QueueMetricsSender, StatsCopier),
+        settings: BrokerSettings,
     ) -> Self {
-        let mut core = Core::new(replica, settings, handle.shared.notices.clone());
+        let mut core = Core::new(replica, settings);
         core.level = seat.level();
-        let stopped = Arc::clone(&handle.shared.stopped);
         Self {
-            leader: Leader::new(core.settings.unsent_bytes_max, Arc::clone(&stopped)),
+            leader: Leader::new(core.settings.unsent_bytes_max),
             core,
             admission: Admission::default(),
             disk: DiskWatch::default(),
             queue_metrics,
+            stats,
+            reads: Reads::new(handle.shared.notices.clone()),
             clock,
             term: seat.leads(),
             seat,
             inbox,
             outbox: Outbox::default(),
-            stopped,
+            stopped: Arc::clone(&handle.shared.stopped),
             finishing: false,
         }
     }
@@ -106,7 +111,7 @@ impl Broker {
     }
 
     /// The same for a node of a cluster: it ends as well when others lead.
-    pub(super) async fn serve_term(mut self) -> Result<Ended, Stopped> {
+    pub(super) async fn serve_term(mut self) -> Result<BrokerEnd, Stopped> {
         let ended = self.serve().await;
         let why = match &ended {
             Ok(()) if self.is_deposed() => BrokerError::LeaderChanged,
@@ -121,13 +126,13 @@ impl Broker {
         if ended.is_ok() && is_deposed {
             gauges::clear();
             queue_metrics::clear(&self.queue_metrics);
-            return Ok(Ended::Deposed { replica: Box::new(replica), seat: Box::new(seat) });
+            return Ok(BrokerEnd::Deposed { replica: Box::new(replica), seat: Box::new(seat) });
         }
         if hangs {
             // Dropping the store would wait for what hangs. The journal has everything; the process ends without it.
             std::mem::forget(replica);
         }
-        ended.map(|()| Ended::Finished)
+        ended.map(|()| BrokerEnd::Finished)
     }
 
     fn is_deposed(&self) -> bool {
@@ -192,7 +197,7 @@ impl Broker {
             biased;
             heard = seat.next() => Wake::Heard(heard),
             _ = checkpoints.tick() => Wake::Checkpoint,
-            () = self.core.stats.due() => Wake::Stats,
+            () = self.stats.due() => Wake::Stats,
             notice = inbox.notices.recv(), if ready => Wake::Notice(notice),
             () = std::future::ready(()), if calls => Wake::Call,
             () = std::future::ready(()), if more => Wake::More,
@@ -215,23 +220,14 @@ impl Broker {
             Wake::Checkpoint => {
                 self.core.census.begin();
                 self.core.to_dispatch.time_passed();
-                queue_metrics::show(
-                    (&self.core.replica.engine, &self.core.replica.store),
-                    &self.core.consumers,
-                    &self.core.stats,
-                    self.core.settings.queues_in_metrics,
-                    &self.queue_metrics,
-                );
+                queue_metrics::show(&self.core, &self.queue_metrics);
                 // First: a checkpoint has the state of the last entry, and nothing of the one that is being filled.
                 self.checkpoint();
                 if !self.busy() {
                     self.leader.forget(&mut self.core, &mut batch);
                 }
             }
-            Wake::Stats => {
-                let state = (&self.core.replica.engine, &self.core.replica.store);
-                self.core.stats.step(batch.now, state, &self.core.consumers);
-            }
+            Wake::Stats => self.stats.step(batch.now, &self.core),
             Wake::Call | Wake::Deadline | Wake::More => {}
             // The broker holds a sender of them itself.
             Wake::Notice(None) => self.finishing = true,
@@ -245,6 +241,9 @@ impl Broker {
         }
         if !self.busy() {
             self.fill(&mut batch)?;
+        }
+        if self.leader.is_draining() {
+            self.stats.end_watches();
         }
         self.commit(batch)
     }
@@ -284,7 +283,7 @@ impl Broker {
             }
             if let Some((caller, publish)) = publish {
                 let before = self.core.replica.store.overlay_bytes();
-                self.leader.on_arrival(&mut self.core, batch, publish);
+                self.leader.on_publish(&mut self.core, batch, publish);
                 self.admission
                     .unsaved
                     .add(&caller, self.core.replica.store.overlay_bytes().saturating_sub(before));
@@ -299,12 +298,13 @@ impl Broker {
         Ok(())
     }
 
-    fn commit(&mut self, batch: Batch) -> Result<(), Stopped> {
+    fn commit(&mut self, mut batch: Batch) -> Result<(), Stopped> {
         debug_assert!(batch.is_bounded(), "one step does too much");
         debug_assert!(
             self.core.shares.are_within(&self.core.replica.engine),
             "callers have more than there is"
         );
+        self.reads.start(&mut batch, &self.core.replica.store);
         let changed = !batch.is_empty();
         let (entry, mut outgoing, mut early) = batch.into_parts();
         if !self.seat.is_alone() {
@@ -376,19 +376,11 @@ impl Broker {
             self.core.to_dispatch.checkpoint_ended();
         }
         self.disk.note(&self.core.replica.store, self.core.others);
-        match event {
-            StoreEvent::Failed { what } => Err(Stopped::Store(what.into())),
-            StoreEvent::Written { .. }
-            | StoreEvent::Durable { .. }
-            | StoreEvent::Cut { .. }
-            | StoreEvent::WentBack(_)
-            | StoreEvent::Checkpointed { .. }
-            | StoreEvent::Compacted(_)
-            | StoreEvent::Looked(_) => {
-                self.let_go();
-                Ok(())
-            }
+        if let StoreEvent::Failed { what } = event {
+            return Err(Stopped::Store(what.into()));
         }
+        self.let_go();
+        Ok(())
     }
 
     /// Lets go what waited for entries that have become durable, or written.

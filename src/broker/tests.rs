@@ -39,10 +39,10 @@ struct Rig {
 
 impl Rig {
     fn open(path: &Path) -> Self {
-        Self::with(path, &StoreOptions::default(), Settings::default())
+        Self::with(path, &StoreOptions::default(), BrokerSettings::default())
     }
 
-    fn with(path: &Path, options: &StoreOptions, settings: Settings) -> Self {
+    fn with(path: &Path, options: &StoreOptions, settings: BrokerSettings) -> Self {
         let (handle, broker) = start(Self::store(path, options), settings).unwrap();
         Self { handle, task: tokio::spawn(broker.run()) }
     }
@@ -195,7 +195,7 @@ async fn a_backlog_on_disk_is_delivered_in_order() {
     rig.publish(&queue, &bodies).await;
     rig.stop().await;
 
-    let settings = Settings { read_ahead_bytes: 4096, ..Settings::default() };
+    let settings = BrokerSettings { read_ahead_bytes: 4096, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let mut stream = rig.subscribe(&queue, 10_000).await;
     assert_eq!(next(&mut stream, 5000).await, pairs(&bodies, 1));
@@ -333,7 +333,7 @@ async fn replaying_the_journal_gives_the_same_states() {
     let dir = tempfile::tempdir().unwrap();
     let hashes = dir.path().join("hashes");
     let data = dir.path().join("data");
-    let settings = Settings { state_hashes: Some(hashes.clone()), ..Settings::default() };
+    let settings = BrokerSettings { state_hashes: Some(hashes.clone()), ..BrokerSettings::default() };
     let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
     for _ in 0..3 {
         let rig = Rig::with(&data, &options, settings.clone());
@@ -425,7 +425,7 @@ async fn what_consumers_hold_makes_no_room() {
 #[tokio::test]
 async fn ids_are_remembered_across_a_restart_and_no_more_than_there_may_be() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = || Settings { deduplication_ids_max: 5, ..Settings::default() };
+    let settings = || BrokerSettings { deduplication_ids_max: 5, ..BrokerSettings::default() };
     let publish = async |rig: &Rig, queue: &QueueName, ids: &[u128]| {
         let envelope = |id: &u128| Envelope { deduplication: Some((*id).into()), ..Envelope::default() };
         let messages = ids.iter().map(|id| Content::new(&envelope(id), b"m")).collect();
@@ -476,7 +476,7 @@ async fn publish_urgent(rig: &Rig, queue: &QueueName, messages: &[(&str, u32)]) 
 #[tokio::test]
 async fn what_is_urgent_goes_first_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = || Settings { read_ahead_bytes: 64, ..Settings::default() };
+    let settings = || BrokerSettings { read_ahead_bytes: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let queue = rig.create(QueueSettings::default()).await;
     let bodies: Vec<String> = (0..300).map(|n| format!("{}-{n:03}", n % 3)).collect();

@@ -1,7 +1,7 @@
 //! Who should vote in a cluster, and who should lead it.
 
-use super::core::Room;
 use crate::consensus::{Member, Node, Role};
+use crate::leader::core::ClusterRoom;
 
 /// A learner may vote when it lacks no more entries than this.
 const LEARNER_LACKS_MAX: u64 = 1000;
@@ -34,14 +34,14 @@ pub(super) fn ready_learners(member: &Member) -> Option<Vec<(Node, Option<Role>)
 }
 
 /// Whether the other nodes have room for more messages.
-pub(super) fn others_room(member: &Member) -> Room {
+pub(super) fn others_room(member: &Member) -> ClusterRoom {
     // Without a full disk it is a matter of connections, and passes.
     let is_any_full = member.charter().voters.iter().any(|node| member.is_full(*node));
     if is_any_full && !member.has_room() {
-        Room::Nowhere
+        ClusterRoom::Nowhere
     } else if best(member).is_some_and(|node| !member.is_full(node)) {
-        Room::Somewhere
+        ClusterRoom::Somewhere
     } else {
-        Room::Alone
+        ClusterRoom::Alone
     }
 }

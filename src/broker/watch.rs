@@ -1,48 +1,26 @@
-//! The stats, as those see them who watch all queues.
+//! Copies the stats of all queues for watchers.
+//!
+//! A pass begins only when a watcher waits for it. All watchers share the copy, so a thousand cost as much as one.
+//! A pass over many queues takes several steps, and calls are served in between.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::error::BrokerError;
-use crate::engine::Depth;
-use crate::types::{QueueId, QueueName, Timestamp};
+use crate::leader::calls::error::BrokerError;
+use crate::leader::core::Core;
+use crate::leader::core::stats::StatsRow;
+use crate::types::{QueueName, Timestamp};
 
-/// What a queue has done since the server started, or the queue was made.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Activity {
-    /// Messages that went into it.
-    pub published: u64,
-    /// Messages that went out, each time.
-    pub delivered: u64,
-    /// Those of them that had gone out before.
-    pub redelivered: u64,
-    /// Messages that were acked.
-    pub acked: u64,
-    /// Messages that went to the dead-letter queue.
-    pub dead_lettered: u64,
-}
-
-/// One queue at one moment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StatsRow {
-    /// Its id, which no other queue ever has.
-    pub id: QueueId,
-    /// Its name.
-    pub name: QueueName,
-    /// When it was made.
-    pub created_at: Timestamp,
-    /// What is in it.
-    pub depth: Depth,
-    /// Subscribe streams and waiting Receive calls.
-    pub consumers: u64,
-    /// When the oldest message that was never delivered and does not wait for a delay was published, if that message is in
-    /// memory.
-    pub oldest: Option<Timestamp>,
-    /// What it has done.
-    pub activity: Activity,
-}
+/// The least time between the beginnings of two passes: the shortest interval of a watcher.
+const SPACING: Duration = Duration::from_millis(100);
+/// Queues copied at once: less than a millisecond's work.
+const STEP: usize = 2048;
+/// Between two steps.
+const PAUSE: Duration = Duration::from_millis(5);
 
 /// All queues, as one pass found them.
 #[derive(Debug, Default)]
@@ -50,21 +28,21 @@ pub struct Stats {
     /// When the pass began.
     pub at: Timestamp,
     /// By name.
-    pub(super) rows: Vec<StatsRow>,
+    rows: Vec<StatsRow>,
 }
 
 /// A watcher's view of the stats.
+#[derive(Clone)]
 pub struct Watch {
-    pub(super) opened: Timestamp,
-    pub(super) copies: watch::Receiver<Arc<Stats>>,
+    opened: Timestamp,
+    copies: watch::Receiver<Arc<Stats>>,
     /// Is told when a copy is waited for.
-    pub(super) wanted: Arc<Notify>,
-    pub(super) ended: watch::Receiver<()>,
-    pub(super) stopped: Arc<OnceLock<BrokerError>>,
+    wanted: Arc<Notify>,
+    ended: watch::Receiver<()>,
+    stopped: Arc<OnceLock<BrokerError>>,
 }
 
 impl Stats {
-    /// A queue.
     #[must_use]
     pub fn named(&self, name: &QueueName) -> Option<&StatsRow> {
         self.rows.binary_search_by(|row| row.name.cmp(name)).ok().and_then(|place| self.rows.get(place))
@@ -78,7 +56,11 @@ impl Stats {
 }
 
 impl Watch {
-    /// A stats that was begun after `after` and after the watch was opened. Cancel safe.
+    pub(super) fn opened_at(&self, opened: Timestamp) -> Self {
+        Self { opened, ..self.clone() }
+    }
+
+    /// The stats of a pass that began after `after` and after the watch was opened. Cancel safe.
     ///
     /// # Errors
     /// If the broker is draining or has stopped.
@@ -110,5 +92,79 @@ impl Watch {
 
     fn stopped(&self) -> BrokerError {
         self.stopped.get().cloned().unwrap_or(BrokerError::Draining)
+    }
+}
+
+/// The broker's end of all watches.
+pub(super) struct StatsCopier {
+    /// None once the broker drains.
+    senders: Option<(watch::Sender<Arc<Stats>>, watch::Sender<()>)>,
+    wanted: Arc<Notify>,
+    /// A pass was asked for and has not ended.
+    is_wanted: bool,
+    begun: Instant,
+    due: Instant,
+    copy: Stats,
+    /// Where the running pass goes on.
+    next: Option<QueueName>,
+}
+
+impl StatsCopier {
+    pub(super) fn new(stopped: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
+        let ((sender, copies), (end, ended)) = (watch::channel(Arc::default()), watch::channel(()));
+        let (wanted, now) = (Arc::new(Notify::new()), Instant::now());
+        let watch = Watch { opened: Timestamp(0), copies, wanted: Arc::clone(&wanted), ended, stopped };
+        let (senders, copy) = (Some((sender, end)), Stats::default());
+        (Self { senders, wanted, is_wanted: false, begun: now, due: now, copy, next: None }, watch)
+    }
+
+    /// Waits until the next step is due. Cancel safe: a watcher asks only once.
+    pub(super) async fn due(&mut self) {
+        if !self.is_wanted {
+            self.wanted.notified().await;
+            self.is_wanted = true;
+        }
+        tokio::time::sleep_until(self.due).await;
+    }
+
+    pub(super) fn end_watches(&mut self) {
+        self.senders = None;
+    }
+
+    /// Copies some more queues, and shows them once it has all.
+    pub(super) fn step(&mut self, now: Timestamp, core: &Core) {
+        let from = self.next.take();
+        if from.is_none() {
+            (self.begun, self.copy.at) = (Instant::now(), now);
+        }
+        let mut queues = core.replica.engine.queues_from(from.as_ref().map_or("", QueueName::as_str));
+        self.copy.rows.extend(queues.by_ref().take(STEP).map(|queue| core.stats_of(queue)));
+        self.next = queues.next().map(|queue| queue.record().name.clone());
+        self.due = Instant::now() + PAUSE;
+        if self.next.is_some() {
+            return;
+        }
+        self.due = self.due.max(self.begun + SPACING);
+        // A watcher that needs a newer copy asks again.
+        self.is_wanted = false;
+        let _ = self.wanted.notified().now_or_never();
+        let copy = std::mem::take(&mut self.copy);
+        if let Some((sender, _)) = &self.senders {
+            sender.send_replace(Arc::new(copy));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watcher_is_served_although_other_work_came_first() {
+        let (mut copier, mut watch) = StatsCopier::new(Arc::default());
+        copier.due += SPACING;
+        assert!(watch.stats(Some(Timestamp(0))).now_or_never().is_none());
+        assert!(copier.due().now_or_never().is_none(), "it is too early");
+        tokio::time::timeout(2 * SPACING, copier.due()).await.expect("the watcher still waits");
     }
 }

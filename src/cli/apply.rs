@@ -35,7 +35,7 @@ pub(super) struct Apply {
 }
 
 /// One thing that is declared, and what it takes to have it.
-struct Step {
+struct ApplyStep {
     kind: &'static str,
     name: String,
     work: Work,
@@ -80,7 +80,7 @@ impl Apply {
     }
 }
 
-async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<Step>> {
+async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep>> {
     let Declaration { queues, topics } = declaration;
     let mut names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let mut steps = Vec::new();
@@ -106,7 +106,7 @@ async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<Step>> {
 }
 
 /// Lets the server refuse what it would refuse later, before anything is changed.
-async fn check(client: &Client, steps: &[Step]) -> Result<()> {
+async fn check(client: &Client, steps: &[ApplyStep]) -> Result<()> {
     let mut rerouted = false;
     for step in steps {
         match step.check(client).await {
@@ -119,7 +119,7 @@ async fn check(client: &Client, steps: &[Step]) -> Result<()> {
     Ok(())
 }
 
-fn queue_step(declared: DeclaredQueue, there: Option<&proto::QueueSettings>) -> Step {
+fn queue_step(declared: DeclaredQueue, there: Option<&proto::QueueSettings>) -> ApplyStep {
     let DeclaredQueue { name, mut settings, fields } = declared;
     if let Some(there) = there {
         keep_backoff(&mut settings, there);
@@ -140,7 +140,7 @@ fn queue_step(declared: DeclaredQueue, there: Option<&proto::QueueSettings>) -> 
         Some(_) if changes.is_empty() => Work::Nothing,
         Some(_) => Work::UpdateQueue(settings),
     };
-    Step { kind: "queue", name, work, changes }
+    ApplyStep { kind: "queue", name, work, changes }
 }
 
 /// Whether a value is as it should be; of an object, only what is named counts.
@@ -155,10 +155,10 @@ fn agrees(is: &Value, should: &Value) -> bool {
     }
 }
 
-fn topic_steps(declared: DeclaredTopic, there: Option<&proto::Topic>) -> Vec<Step> {
+fn topic_steps(declared: DeclaredTopic, there: Option<&proto::Topic>) -> Vec<ApplyStep> {
     let DeclaredTopic { name, bindings } = declared;
     let work = if there.is_some() { Work::Nothing } else { Work::CreateTopic };
-    let mut steps = vec![Step { kind: "topic", name: name.clone(), work, changes: Vec::new() }];
+    let mut steps = vec![ApplyStep { kind: "topic", name: name.clone(), work, changes: Vec::new() }];
     for binding in bindings {
         let bound = there.is_some_and(|topic| topic.bindings.contains(&binding));
         let should = json!({
@@ -168,12 +168,12 @@ fn topic_steps(declared: DeclaredTopic, there: Option<&proto::Topic>) -> Vec<Ste
         let changes = if bound { Vec::new() } else { vec![("binding".to_owned(), is, should)] };
         let work = if bound { Work::Nothing } else { Work::Bind(binding.clone()) };
         let name = format!("{name} to {}", binding.queue);
-        steps.push(Step { kind: "binding", name, work, changes });
+        steps.push(ApplyStep { kind: "binding", name, work, changes });
     }
     steps
 }
 
-impl Step {
+impl ApplyStep {
     /// Asks the server whether it would do this.
     async fn check(&self, client: &Client) -> Result<(), Error> {
         match &self.work {
@@ -299,7 +299,7 @@ mod tests {
         }
     }
 
-    fn step(there: Option<&proto::QueueSettings>) -> Step {
+    fn step(there: Option<&proto::QueueSettings>) -> ApplyStep {
         let fields = ["max_attempts", "retry_backoff"].map(str::to_owned).to_vec();
         queue_step(DeclaredQueue { name: "q".into(), settings: settings(3, 2.0, None), fields }, there)
     }

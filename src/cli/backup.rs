@@ -25,7 +25,7 @@ use crate::store::{Restored, StoreOptions, restore, verify};
 const OWNER_ONLY: u32 = 0o600;
 
 #[derive(Debug, Args)]
-pub(super) struct Backup {
+pub(super) struct BackupArgs {
     /// The file to make, readable by its owner alone; there must be none
     file: PathBuf,
 }
@@ -45,7 +45,7 @@ struct Partial {
     kept: bool,
 }
 
-impl Backup {
+impl BackupArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| {
             let stop = stop_signal()?;

@@ -32,7 +32,7 @@ const BEHIND_MAX: u64 = 1000;
 const STATUS_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Cluster {
+pub(super) enum ClusterCommand {
     /// Print the command with which one more node joins; it is valid for an hour
     Invite,
     /// Show the nodes, and what the cluster survives
@@ -62,7 +62,7 @@ pub(super) enum Cluster {
     },
 }
 
-impl Cluster {
+impl ClusterCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
         if let Self::Alone { data_dir } = self {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::filter::EnvFilter;
 
 use super::Global;
-use crate::config::trust::{self, Chosen};
+use crate::config::trust::{self, FileOrigin};
 
 /// What the client tells that no command tells by itself. Settlements that failed each command reports.
 const LOGS: &str = "warn,bbq_client::settle=off";
@@ -43,8 +43,8 @@ pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) 
 pub(super) fn profile(explicit: Option<&Path>) -> Result<(PathBuf, Profile)> {
     let variable = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
     let (path, chosen) = match explicit.or(variable.as_deref()) {
-        Some(path) => (path, Chosen::Named),
-        None => (Path::new(PROFILE_PATH), Chosen::Found),
+        Some(path) => (path, FileOrigin::Named),
+        None => (Path::new(PROFILE_PATH), FileOrigin::Found),
     };
     trust::verify(path, chosen)?;
     Ok((path.to_owned(), Profile::find(explicit)?))

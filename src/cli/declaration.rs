@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, bail};
 use bbq_client::proto;
 use serde::Deserialize;
 
-use super::settings::Settings;
+use super::settings::SettingsArgs;
 use crate::config::read_toml;
 use crate::types::{QueueName, RoutingPattern, TopicName};
 
@@ -49,20 +49,20 @@ pub(super) struct DeclaredTopic {
 #[serde(deny_unknown_fields)]
 struct File {
     #[serde(default)]
-    queues: BTreeMap<String, Settings>,
+    queues: BTreeMap<String, SettingsArgs>,
     #[serde(default)]
-    topics: BTreeMap<String, Topic>,
+    topics: BTreeMap<String, TopicSection>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Topic {
-    bindings: Vec<Binding>,
+struct TopicSection {
+    bindings: Vec<DeclaredBinding>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Binding {
+struct DeclaredBinding {
     queue: String,
     #[serde(default)]
     pattern: String,
@@ -96,9 +96,9 @@ impl Declaration {
     }
 }
 
-impl From<Binding> for proto::Binding {
-    fn from(binding: Binding) -> Self {
-        let Binding { queue, pattern, attributes } = binding;
+impl From<DeclaredBinding> for proto::Binding {
+    fn from(binding: DeclaredBinding) -> Self {
+        let DeclaredBinding { queue, pattern, attributes } = binding;
         Self { queue, pattern, attributes }
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Dura
 /// A whole number that has no bounds but those of its type.
 pub(super) fn count<'de, T, D>(from: D) -> Result<Option<T>, D::Error>
 where
-    T: TryFrom<u64> + Bounded,
+    T: TryFrom<u64> + HasMax,
     D: Deserializer<'de>,
 {
     let scalar = Scalar::deserialize(from)?;
@@ -78,16 +78,16 @@ pub(super) fn choice<'de, T: ValueEnum, D: Deserializer<'de>>(from: D) -> Result
 }
 
 /// A type of numbers with a largest one.
-pub(super) trait Bounded {
+pub(super) trait HasMax {
     /// The largest one.
     const MOST: u64;
 }
 
-impl Bounded for u32 {
+impl HasMax for u32 {
     const MOST: u64 = 0xffff_ffff;
 }
 
-impl Bounded for u64 {
+impl HasMax for u64 {
     const MOST: u64 = u64::MAX;
 }
 

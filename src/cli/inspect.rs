@@ -46,7 +46,7 @@ pub(super) struct Peek {
     queue: String,
     /// Only messages in this state
     #[arg(long, value_enum)]
-    state: Option<State>,
+    state: Option<StateFlag>,
     /// Only messages that have this attribute; may be given several times
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
@@ -66,7 +66,7 @@ pub(super) struct Leases {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum State {
+pub(super) enum StateFlag {
     Ready,
     Delayed,
     Leased,
@@ -94,14 +94,14 @@ impl Peek {
 }
 
 /// What matches a state and attributes.
-pub(super) fn filter(state: Option<State>, attributes: Vec<(String, String)>) -> proto::MessageFilter {
+pub(super) fn filter(state: Option<StateFlag>, attributes: Vec<(String, String)>) -> proto::MessageFilter {
     let state = match state {
         None => proto::MessageState::Unspecified,
-        Some(State::Ready) => proto::MessageState::Ready,
-        Some(State::Delayed) => proto::MessageState::Delayed,
-        Some(State::Leased) => proto::MessageState::Leased,
-        Some(State::Blocked) => proto::MessageState::Blocked,
-        Some(State::Dead) => proto::MessageState::Dead,
+        Some(StateFlag::Ready) => proto::MessageState::Ready,
+        Some(StateFlag::Delayed) => proto::MessageState::Delayed,
+        Some(StateFlag::Leased) => proto::MessageState::Leased,
+        Some(StateFlag::Blocked) => proto::MessageState::Blocked,
+        Some(StateFlag::Dead) => proto::MessageState::Dead,
     };
     proto::MessageFilter { state: state.into(), attributes: attributes.into_iter().collect() }
 }

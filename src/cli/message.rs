@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use super::Global;
 use super::argument::{attribute, whole};
 use super::connection::with_client;
-use super::inspect::{State, filter};
+use super::inspect::{StateFlag, filter};
 use super::output::Output;
 use super::record::{counted, object, were};
 use super::table::visible;
@@ -25,14 +25,14 @@ pub(super) struct Explain {
 #[derive(Debug, Subcommand)]
 pub(super) enum Message {
     /// Delete messages in any state; a consumer that has one is told
-    Delete(Chosen),
+    Delete(SelectionArgs),
     /// Make delayed messages ready now
-    BringForward(Chosen),
+    BringForward(SelectionArgs),
 }
 
 /// Which messages.
 #[derive(Debug, Args)]
-pub(super) struct Chosen {
+pub(super) struct SelectionArgs {
     /// The queue
     queue: String,
     /// The messages, by their numbers in the queue
@@ -40,14 +40,14 @@ pub(super) struct Chosen {
     messages: Vec<u64>,
     /// All messages in this state
     #[arg(long, value_enum)]
-    state: Option<State>,
+    state: Option<StateFlag>,
     /// All messages that have this attribute; may be given several times
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
 }
 
 /// What is done to messages, a part of the queue at a time.
-struct Part {
+struct MessageAction {
     messages: u64,
     next_page_token: String,
 }
@@ -104,11 +104,11 @@ pub(super) fn tell_of_rest(queue: &str, named: &[u64], done: u64) {
     }
 }
 
-impl Chosen {
+impl SelectionArgs {
     /// Goes through the queue, or once through those that are named; how many messages were concerned.
     async fn each_part(
         &self,
-        act: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<Part>,
+        act: impl AsyncFn(proto::DeleteMessagesRequest) -> Result<MessageAction>,
     ) -> Result<u64> {
         let by_filter = self.messages.is_empty();
         let mut request = proto::DeleteMessagesRequest {
@@ -134,15 +134,15 @@ impl Chosen {
     }
 }
 
-async fn delete(client: &Client, request: proto::DeleteMessagesRequest) -> Result<Part> {
+async fn delete(client: &Client, request: proto::DeleteMessagesRequest) -> Result<MessageAction> {
     let proto::DeleteMessagesResponse { deleted, next_page_token } = client.delete_messages(request).await?;
-    Ok(Part { messages: deleted, next_page_token })
+    Ok(MessageAction { messages: deleted, next_page_token })
 }
 
-async fn bring_forward(client: &Client, request: proto::DeleteMessagesRequest) -> Result<Part> {
+async fn bring_forward(client: &Client, request: proto::DeleteMessagesRequest) -> Result<MessageAction> {
     let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request;
     let request = proto::BringForwardMessagesRequest { queue, sequences, filter, page_token };
     let proto::BringForwardMessagesResponse { brought_forward, next_page_token } =
         client.bring_forward_messages(request).await?;
-    Ok(Part { messages: brought_forward, next_page_token })
+    Ok(MessageAction { messages: brought_forward, next_page_token })
 }

@@ -54,7 +54,7 @@ pub struct Cli {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 const EXAMPLES: &str = "\
@@ -79,15 +79,15 @@ struct Global {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     /// Run a server
     Serve(serve::Serve),
     /// Create, show, list, change, pause, delete and purge queues
     #[command(subcommand)]
-    Queue(queue::Queue),
+    Queue(queue::QueueCommand),
     /// Create, list, delete, bind and unbind topics
     #[command(subcommand)]
-    Topic(topic::Topic),
+    Topic(topic::TopicSubcommand),
     /// Publish messages to a queue, or to all queues that a topic chooses
     Publish(publish::Publish),
     /// Receive messages as they come, and ack them
@@ -113,18 +113,18 @@ enum Command {
     Redrive(redrive::Redrive),
     /// Create, list and revoke bearer tokens
     #[command(subcommand)]
-    Token(token::Token),
+    Token(token::TokenCommand),
     /// Begin a cluster, show how it is, let another node lead, take one out
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     /// Show the server's version and limits, and what your token may do
-    Server(server::Server),
+    Server(server::ServerArgs),
     /// Open the server's web page, with your token
-    Web(web::Web),
+    Web(web::WebArgs),
     /// Create and change queues, topics and bindings as a file says
     Apply(apply::Apply),
     /// Back up a running server into a file
-    Backup(backup::Backup),
+    Backup(backup::BackupArgs),
     /// Make a data directory from a backup
     Restore(backup::Restore),
     /// Verify the data directory of a server that does not run
@@ -138,29 +138,29 @@ impl Cli {
     pub async fn run(self) -> Result<()> {
         let global = &self.global;
         match self.command {
-            Command::Serve(command) => command.run().await,
-            Command::Queue(command) => command.run(global).await,
-            Command::Topic(command) => command.run(global).await,
-            Command::Publish(command) => command.run(global).await,
-            Command::Subscribe(command) => command.run(global).await,
-            Command::Receive(command) => command.run(global).await,
-            Command::Ack(command) => command.run(global).await,
-            Command::Nack(command) => command.run(global).await,
-            Command::Extend(command) => command.run(global).await,
-            Command::Peek(command) => command.run(global).await,
-            Command::Leases(command) => command.run(global).await,
-            Command::Explain(command) => command.run(global).await,
-            Command::Message(command) => command.run(global).await,
-            Command::Redrive(command) => command.run(global).await,
-            Command::Token(command) => command.run(global).await,
-            Command::Cluster(command) => command.run(global).await,
-            Command::Server(command) => command.run(global).await,
-            Command::Web(command) => command.run(global).await,
-            Command::Apply(command) => command.run(global).await,
-            Command::Backup(command) => command.run(global).await,
-            Command::Restore(command) => command.run(global).await,
-            Command::Check(command) => command.run(global).await,
-            Command::Bench(command) => command.run(global).await,
+            CliCommand::Serve(command) => command.run().await,
+            CliCommand::Queue(command) => command.run(global).await,
+            CliCommand::Topic(command) => command.run(global).await,
+            CliCommand::Publish(command) => command.run(global).await,
+            CliCommand::Subscribe(command) => command.run(global).await,
+            CliCommand::Receive(command) => command.run(global).await,
+            CliCommand::Ack(command) => command.run(global).await,
+            CliCommand::Nack(command) => command.run(global).await,
+            CliCommand::Extend(command) => command.run(global).await,
+            CliCommand::Peek(command) => command.run(global).await,
+            CliCommand::Leases(command) => command.run(global).await,
+            CliCommand::Explain(command) => command.run(global).await,
+            CliCommand::Message(command) => command.run(global).await,
+            CliCommand::Redrive(command) => command.run(global).await,
+            CliCommand::Token(command) => command.run(global).await,
+            CliCommand::Cluster(command) => command.run(global).await,
+            CliCommand::Server(command) => command.run(global).await,
+            CliCommand::Web(command) => command.run(global).await,
+            CliCommand::Apply(command) => command.run(global).await,
+            CliCommand::Backup(command) => command.run(global).await,
+            CliCommand::Restore(command) => command.run(global).await,
+            CliCommand::Check(command) => command.run(global).await,
+            CliCommand::Bench(command) => command.run(global).await,
         }
     }
 }

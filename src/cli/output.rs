@@ -20,7 +20,7 @@ pub struct OutputClosed;
 
 /// Where results go.
 pub(super) struct Output<W = Stdout> {
-    shape: Shape,
+    shape: OutputShape,
     out: W,
     /// Lines of the terminal, if it is one.
     height: Option<usize>,
@@ -29,7 +29,7 @@ pub(super) struct Output<W = Stdout> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shape {
+enum OutputShape {
     People,
     Json,
 }
@@ -42,7 +42,12 @@ impl Output {
         // Some terminals do not say; then it is the height that they all used to have.
         let height = size.map(|size| if size.ws_row == 0 { 24 } else { usize::from(size.ws_row) });
         let is_terminal = out.is_terminal();
-        Self { shape: if global.json { Shape::Json } else { Shape::People }, out, height, is_terminal }
+        Self {
+            shape: if global.json { OutputShape::Json } else { OutputShape::People },
+            out,
+            height,
+            is_terminal,
+        }
     }
 }
 
@@ -50,24 +55,24 @@ impl<W: Write> Output<W> {
     /// One result.
     pub(super) fn record(&mut self, people: impl fmt::Display, json: &Value) -> Result<()> {
         match self.shape {
-            Shape::People => self.show(people.to_string().as_bytes()),
-            Shape::Json => self.line(json.to_string().as_bytes()),
+            OutputShape::People => self.show(people.to_string().as_bytes()),
+            OutputShape::Json => self.line(json.to_string().as_bytes()),
         }
     }
 
     /// One message: its bytes as they are, or all of it.
     pub(super) fn message(&mut self, people: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
         match self.shape {
-            Shape::People => self.show(people),
-            Shape::Json => self.line(json().to_string().as_bytes()),
+            OutputShape::People => self.show(people),
+            OutputShape::Json => self.line(json().to_string().as_bytes()),
         }
     }
 
     /// One result that people need not hear of.
     pub(super) fn note(&mut self, json: &Value) -> Result<()> {
         match self.shape {
-            Shape::People => Ok(()),
-            Shape::Json => self.line(json.to_string().as_bytes()),
+            OutputShape::People => Ok(()),
+            OutputShape::Json => self.line(json.to_string().as_bytes()),
         }
     }
 
@@ -79,12 +84,12 @@ impl<W: Write> Output<W> {
         none: &str,
     ) -> Result<()> {
         match self.shape {
-            Shape::Json => rows.iter().try_for_each(|(_, json)| self.line(json.to_string().as_bytes())),
-            Shape::People if rows.is_empty() => {
+            OutputShape::Json => rows.iter().try_for_each(|(_, json)| self.line(json.to_string().as_bytes())),
+            OutputShape::People if rows.is_empty() => {
                 tell(none);
                 Ok(())
             }
-            Shape::People => self.line(table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes()),
+            OutputShape::People => self.line(table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes()),
         }
     }
 
@@ -96,7 +101,7 @@ impl<W: Write> Output<W> {
         rows: &[[String; N]],
         json: impl FnOnce() -> Value,
     ) -> Result<()> {
-        if self.shape == Shape::Json {
+        if self.shape == OutputShape::Json {
             return self.line(json().to_string().as_bytes());
         }
         let Some(height) = self.height else {
@@ -144,7 +149,7 @@ mod tests {
         }
     }
 
-    fn printed(shape: Shape, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
+    fn printed(shape: OutputShape, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
         let mut output = Output { shape, out: Vec::new(), height: None, is_terminal: false };
         print(&mut output);
         String::from_utf8(output.out).unwrap()
@@ -156,8 +161,8 @@ mod tests {
             output.record("acked 2", &json!({"acked": 2})).unwrap();
             output.message(b"hello", || json!({"body": "a\nb"})).unwrap();
         };
-        assert_eq!(printed(Shape::People, print), "acked 2\nhello\n");
-        assert_eq!(printed(Shape::Json, print), "{\"acked\":2}\n{\"body\":\"a\\nb\"}\n");
+        assert_eq!(printed(OutputShape::People, print), "acked 2\nhello\n");
+        assert_eq!(printed(OutputShape::Json, print), "{\"acked\":2}\n{\"body\":\"a\\nb\"}\n");
     }
 
     #[test]
@@ -169,9 +174,9 @@ mod tests {
             output.rows([Column::Text("BODY")], &[(["\x1b[2J".to_owned()], json!({}))], "none").unwrap();
             output.out
         };
-        assert!(!printed(Shape::People, true).contains(&b'\x1b'));
-        assert!(printed(Shape::People, false).starts_with(b"\x1b[2Jhi\xff\nqueue \x1b[2J\n"));
-        assert!(printed(Shape::Json, true).starts_with(b"{\"body\":\"\\u001b[2Jhi\"}\n"));
+        assert!(!printed(OutputShape::People, true).contains(&b'\x1b'));
+        assert!(printed(OutputShape::People, false).starts_with(b"\x1b[2Jhi\xff\nqueue \x1b[2J\n"));
+        assert!(printed(OutputShape::Json, true).starts_with(b"{\"body\":\"\\u001b[2Jhi\"}\n"));
     }
 
     #[test]
@@ -179,9 +184,9 @@ mod tests {
         let rows = [(["a".to_owned()], json!({"name": "a"})), (["b".to_owned()], json!({"name": "b"}))];
         let print =
             |output: &mut Output<Vec<u8>>| output.rows([Column::Text("NAME")], &rows, "no queues").unwrap();
-        assert_eq!(printed(Shape::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
-        assert_eq!(printed(Shape::People, print), "NAME\na\nb\n");
-        assert_eq!(printed(Shape::Json, |o| o.rows([Column::Text("NAME")], &[], "none").unwrap()), "");
+        assert_eq!(printed(OutputShape::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
+        assert_eq!(printed(OutputShape::People, print), "NAME\na\nb\n");
+        assert_eq!(printed(OutputShape::Json, |o| o.rows([Column::Text("NAME")], &[], "none").unwrap()), "");
     }
 
     #[test]
@@ -192,15 +197,15 @@ mod tests {
             output.screen("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
             String::from_utf8(output.out).unwrap()
         };
-        assert_eq!(drawn(Shape::Json, Some(5)), "{\"n\":3}\n");
-        assert_eq!(drawn(Shape::People, None), "now\nNAME\na\nb\nc\n\n");
-        assert_eq!(drawn(Shape::People, Some(9)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\nc\n");
-        assert_eq!(drawn(Shape::People, Some(5)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\n…\n");
+        assert_eq!(drawn(OutputShape::Json, Some(5)), "{\"n\":3}\n");
+        assert_eq!(drawn(OutputShape::People, None), "now\nNAME\na\nb\nc\n\n");
+        assert_eq!(drawn(OutputShape::People, Some(9)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\nc\n");
+        assert_eq!(drawn(OutputShape::People, Some(5)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\n…\n");
     }
 
     #[test]
     fn a_reader_who_has_gone_is_told_apart() {
-        let mut output = Output { shape: Shape::People, out: Gone, height: None, is_terminal: false };
+        let mut output = Output { shape: OutputShape::People, out: Gone, height: None, is_terminal: false };
         assert!(output.record("x", &Value::Null).unwrap_err().is::<OutputClosed>());
     }
 }

@@ -217,7 +217,7 @@ impl Publish {
             }
             Ok::<(), anyhow::Error>(())
         };
-        let mut tally = Tally::default();
+        let mut tally = ConfirmedCount::default();
         let collect = async {
             while let Some(confirmation) = unconfirmed.recv().await {
                 tally.add(confirmation.await)?;
@@ -259,14 +259,14 @@ async fn both(
 
 /// What was confirmed so far.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Tally {
+struct ConfirmedCount {
     published: u64,
     duplicates: u64,
     first: Option<u64>,
     last: Option<u64>,
 }
 
-impl Tally {
+impl ConfirmedCount {
     fn add(&mut self, published: Result<Published, bbq_client::Error>) -> Result<()> {
         let Published { sequence, duplicate } =
             published.with_context(|| format!("message {}", self.published + 1))?;
@@ -386,11 +386,11 @@ mod tests {
 
     #[test]
     fn the_tally_names_the_message_that_failed() {
-        let mut tally = Tally::default();
+        let mut tally = ConfirmedCount::default();
         for sequence in [5, 6, 4] {
             tally.add(Ok(Published { sequence, duplicate: sequence == 4 })).unwrap();
         }
-        assert_eq!(tally, Tally { published: 3, duplicates: 1, first: Some(4), last: Some(6) });
+        assert_eq!(tally, ConfirmedCount { published: 3, duplicates: 1, first: Some(4), last: Some(6) });
         assert_eq!(tally.text("q", 0.04), "3 messages published to q in 0.0 s: 2 stored, 1 duplicate");
         let error = tally.add(Err(bbq_client::Error::Profile("no".into()))).unwrap_err();
         assert_eq!(format!("{error:#}"), "message 4: no");

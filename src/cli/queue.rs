@@ -13,7 +13,7 @@ use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
 use super::output::Output;
 use super::record::{counted, none_of, object, wire_time, word_of};
-use super::settings::{Settings, as_flags, keep_backoff, settings};
+use super::settings::{SettingsArgs, as_flags, keep_backoff, settings};
 use super::table::Column::{self, Number, Text};
 use super::terminal::tell;
 use crate::types::SettingsField;
@@ -47,9 +47,9 @@ const FACTS: [&str; 12] = [
 ];
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Queue {
+pub(super) enum QueueCommand {
     /// Create a queue; nothing happens if it exists with the same settings
-    Create(Create),
+    Create(CreateQueueArgs),
     /// Show a queue's settings and what is in it
     Show {
         /// The queue
@@ -62,7 +62,7 @@ pub(super) enum Queue {
         prefix: String,
     },
     /// Show what queues hold and do, again and again
-    Watch(super::watch::Watch),
+    Watch(super::watch::WatchArgs),
     /// Change some settings of a queue; the others stay
     Update(Update),
     /// Let publishes in and nothing out
@@ -94,15 +94,15 @@ pub(super) enum Queue {
     mut_arg("retry_multiplier", |arg| arg.requires("retry_initial")),
     mut_arg("retry_max", |arg| arg.requires("retry_initial")),
 )]
-pub(super) struct Create {
+pub(super) struct CreateQueueArgs {
     /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
     #[arg(group = "what")]
     name: Option<String>,
     /// Make all queues that a file declares, see `bbq apply`, and none of its topics; one that is there with other settings is an error
-    #[arg(long, value_name = "FILE", group = "what", conflicts_with = "Settings")]
+    #[arg(long, value_name = "FILE", group = "what", conflicts_with = "SettingsArgs")]
     from: Option<PathBuf>,
     #[command(flatten)]
-    settings: Settings,
+    settings: SettingsArgs,
 }
 
 #[derive(Debug, Args)]
@@ -110,18 +110,20 @@ pub(super) struct Update {
     /// The queue
     name: String,
     #[command(flatten)]
-    settings: Settings,
+    settings: SettingsArgs,
 }
 
-impl Queue {
+impl QueueCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         if let Self::Watch(watch) = self {
             return watch.run(global).await;
         }
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
-            Self::Create(Create { from: Some(file), .. }) => create_all(&client, &file, &mut output).await,
-            Self::Create(Create { name, settings, from: None }) => {
+            Self::Create(CreateQueueArgs { from: Some(file), .. }) => {
+                create_all(&client, &file, &mut output).await
+            }
+            Self::Create(CreateQueueArgs { name, settings, from: None }) => {
                 let name = name.unwrap_or_default();
                 let queue = client.create_queue(&name, settings.into()).await?;
                 output.record(format_args!("queue {name} is ready"), &json(&queue))
@@ -177,7 +179,7 @@ async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result
     Ok(())
 }
 
-async fn update(client: &Client, name: &str, settings: Settings, output: &mut Output) -> Result<()> {
+async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mut Output) -> Result<()> {
     let mask = settings.named();
     if mask.is_empty() {
         bail!("nothing to change; name a setting, such as --max-attempts 5 (`bbq queue update --help`)");

@@ -11,9 +11,9 @@ use super::output::Output;
 use super::record::{self, object};
 
 #[derive(Debug, Args)]
-pub(super) struct Server {}
+pub(super) struct ServerArgs {}
 
-impl Server {
+impl ServerArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| show(client.get_server().await?, &mut Output::new(global))).await
     }

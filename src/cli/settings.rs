@@ -14,19 +14,19 @@ use super::record::{object, wire_length, word};
 /// The settings of a queue, as flags or as keys of a file.
 #[derive(Debug, Default, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Settings {
+pub(super) struct SettingsArgs {
     /// The order of delivery
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
-    ordering: Option<Ordering>,
+    ordering: Option<OrderingFlag>,
     /// Deliver until acked, or at most once
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
-    delivery: Option<Delivery>,
+    delivery: Option<DeliveryFlag>,
     /// What a confirmed message survives: a power cut, or only a kill of the server
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
-    durability: Option<Durability>,
+    durability: Option<DurabilityFlag>,
     /// How long a lease lasts, 1s to 12h [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
@@ -65,7 +65,7 @@ pub(super) struct Settings {
     /// What a full queue does with a publish
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
-    overflow: Option<Overflow>,
+    overflow: Option<OverflowFlag>,
     /// For how long deduplication ids are remembered, at most 24h
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
@@ -84,31 +84,31 @@ pub(super) struct Settings {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Ordering {
+enum OrderingFlag {
     Unordered,
     Fifo,
     ByKey,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Delivery {
+enum DeliveryFlag {
     AtLeastOnce,
     AtMostOnce,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Durability {
+enum DurabilityFlag {
     Synced,
     Buffered,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Overflow {
+enum OverflowFlag {
     Reject,
     DropOldest,
 }
 
-impl Settings {
+impl SettingsArgs {
     /// Whether it says how the delay grows, and not where it begins.
     pub(super) fn is_headless(&self) -> bool {
         self.retry_initial.is_none() && (self.retry_multiplier.is_some() || self.retry_max.is_some())
@@ -137,28 +137,28 @@ impl Settings {
     }
 }
 
-impl From<Settings> for proto::QueueSettings {
-    fn from(settings: Settings) -> Self {
+impl From<SettingsArgs> for proto::QueueSettings {
+    fn from(settings: SettingsArgs) -> Self {
         let ordering = match settings.ordering {
             None => proto::Ordering::Unspecified,
-            Some(Ordering::Unordered) => proto::Ordering::Unordered,
-            Some(Ordering::Fifo) => proto::Ordering::Fifo,
-            Some(Ordering::ByKey) => proto::Ordering::ByKey,
+            Some(OrderingFlag::Unordered) => proto::Ordering::Unordered,
+            Some(OrderingFlag::Fifo) => proto::Ordering::Fifo,
+            Some(OrderingFlag::ByKey) => proto::Ordering::ByKey,
         };
         let delivery = match settings.delivery {
             None => proto::DeliveryMode::Unspecified,
-            Some(Delivery::AtLeastOnce) => proto::DeliveryMode::AtLeastOnce,
-            Some(Delivery::AtMostOnce) => proto::DeliveryMode::AtMostOnce,
+            Some(DeliveryFlag::AtLeastOnce) => proto::DeliveryMode::AtLeastOnce,
+            Some(DeliveryFlag::AtMostOnce) => proto::DeliveryMode::AtMostOnce,
         };
         let durability = match settings.durability {
             None => proto::Durability::Unspecified,
-            Some(Durability::Synced) => proto::Durability::Synced,
-            Some(Durability::Buffered) => proto::Durability::Buffered,
+            Some(DurabilityFlag::Synced) => proto::Durability::Synced,
+            Some(DurabilityFlag::Buffered) => proto::Durability::Buffered,
         };
         let overflow = match settings.overflow {
             None => proto::Overflow::Unspecified,
-            Some(Overflow::Reject) => proto::Overflow::Reject,
-            Some(Overflow::DropOldest) => proto::Overflow::DropOldest,
+            Some(OverflowFlag::Reject) => proto::Overflow::Reject,
+            Some(OverflowFlag::DropOldest) => proto::Overflow::DropOldest,
         };
         let has_backoff = match settings.retry_initial {
             Some(initial) => !initial.is_zero(),

@@ -15,7 +15,7 @@ use super::connection::with_client;
 use super::output::Output;
 
 #[derive(Debug, Args)]
-struct Receipts {
+struct ReceiptArgs {
     /// The queue
     queue: String,
     /// Receipts, as deliveries show them
@@ -26,13 +26,13 @@ struct Receipts {
 #[derive(Debug, Args)]
 pub(super) struct Ack {
     #[command(flatten)]
-    receipts: Receipts,
+    receipts: ReceiptArgs,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Nack {
     #[command(flatten)]
-    receipts: Receipts,
+    receipts: ReceiptArgs,
     /// How long the messages wait before their next attempt [default: the queue's backoff]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     delay: Option<Duration>,
@@ -47,7 +47,7 @@ pub(super) struct Nack {
 #[derive(Debug, Args)]
 pub(super) struct Extend {
     #[command(flatten)]
-    receipts: Receipts,
+    receipts: ReceiptArgs,
     /// How long each lease lasts from now, 1s to 12h [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
@@ -55,7 +55,7 @@ pub(super) struct Extend {
 
 impl Ack {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        let Receipts { queue, receipts } = self.receipts;
+        let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.ack(&queue, &receipts).await?;
             report(Output::new(global), "acked", &receipts, &failed)
@@ -66,7 +66,7 @@ impl Ack {
 
 impl Nack {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        let Self { receipts: Receipts { queue, receipts }, delay, dead_letter, reason } = self;
+        let Self { receipts: ReceiptArgs { queue, receipts }, delay, dead_letter, reason } = self;
         let how = bbq_client::Nack { delay, dead_letter, reason, unstarted: false };
         with_client(global, async |client| {
             let failed = client.nack(&queue, &receipts, &how).await?;
@@ -78,7 +78,7 @@ impl Nack {
 
 impl Extend {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        let Receipts { queue, receipts } = self.receipts;
+        let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.extend(&queue, &receipts, self.lease_duration).await?;
             report(Output::new(global), "extended", &receipts, &failed)

@@ -72,7 +72,7 @@ pub(super) struct Subscribe {
 }
 
 /// Where deliveries come from.
-enum Source {
+enum DeliverySource {
     Stream(Subscription),
     Polls(Polls),
 }
@@ -166,11 +166,11 @@ impl Subscribe {
         Ok(client.get_queue(&self.queue).await?.settings.unwrap_or_default())
     }
 
-    async fn source(&self, client: Client) -> Result<Source> {
+    async fn source(&self, client: Client) -> Result<DeliverySource> {
         if self.polls(&client).await? {
             let batch = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
             let (queue, lease) = (self.queue.clone(), self.lease_duration);
-            return Ok(Source::Polls(Polls { client, queue, lease, batch, taken: VecDeque::new() }));
+            return Ok(DeliverySource::Polls(Polls { client, queue, lease, batch, taken: VecDeque::new() }));
         }
         // With --no-ack nothing is settled, so no more than the credit ever comes.
         let wanted = self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
@@ -181,7 +181,7 @@ impl Subscribe {
         if let Some(lease) = self.lease_duration {
             builder = builder.lease_duration(lease);
         }
-        Ok(Source::Stream(builder.start().await?))
+        Ok(DeliverySource::Stream(builder.start().await?))
     }
 
     /// Whether to take messages call by call; see above.
@@ -202,7 +202,12 @@ impl Subscribe {
     }
 
     /// Takes messages until there were enough or `stop` is cancelled, then waits for settlements.
-    async fn take(&self, mut source: Source, stop: &CancellationToken, output: &mut Output) -> Result<()> {
+    async fn take(
+        &self,
+        mut source: DeliverySource,
+        stop: &CancellationToken,
+        output: &mut Output,
+    ) -> Result<()> {
         let settling = Settling::start();
         let mut held = Vec::new();
         let mut missing = self.count;
@@ -220,7 +225,7 @@ impl Subscribe {
         }
         source.give_back(&settling);
         let failed = settling.finish().await;
-        if let Source::Stream(subscription) = source {
+        if let DeliverySource::Stream(subscription) = source {
             // What is held and unsettled goes back too.
             drop(held);
             subscription.close().await;
@@ -253,7 +258,7 @@ impl Subscribe {
     }
 }
 
-impl Source {
+impl DeliverySource {
     /// The next delivery; `missing` is how many are wanted. Dropped early, it may leave messages to their leases.
     async fn next(&mut self, missing: Option<u64>) -> Result<Delivery, Error> {
         match self {

@@ -16,9 +16,9 @@ use super::table::Column;
 use super::terminal::tell;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Token {
+pub(super) enum TokenCommand {
     /// Create a token; its secret is shown only now
-    Create(Create),
+    Create(CreateTokenArgs),
     /// List tokens, without their secrets
     List,
     /// Replace a token by one with a new secret; both work for a while
@@ -37,7 +37,7 @@ pub(super) enum Token {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Create {
+pub(super) struct CreateTokenArgs {
     /// What to call it
     name: String,
     /// publish, consume, manage or admin, and for some queues only `:NAME` or `:PREFIX*`; may be given more than once
@@ -51,14 +51,14 @@ pub(super) struct Create {
     ttl: Option<Duration>,
 }
 
-impl Token {
+impl TokenCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
-            Self::Create(Create { name, grants, ttl, certificate: None }) => {
+            Self::Create(CreateTokenArgs { name, grants, ttl, certificate: None }) => {
                 show_secret(&mut output, client.create_token(&name, grants, ttl).await?)
             }
-            Self::Create(Create { name, grants, ttl, certificate: Some(pattern) }) => {
+            Self::Create(CreateTokenArgs { name, grants, ttl, certificate: Some(pattern) }) => {
                 let token = client.create_token_for(&pattern, &name, grants, ttl).await?;
                 let text = format!("token {} is for client certificates of {pattern}", token.id);
                 output.record(text, &json(&token).into())

@@ -13,7 +13,7 @@ use super::record::{none_of, object, wire_time};
 use super::table::Column;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Topic {
+pub(super) enum TopicSubcommand {
     /// Make a topic; one that is there is a success
     Create {
         /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
@@ -31,13 +31,13 @@ pub(super) enum Topic {
         name: String,
     },
     /// Bind a queue to a topic
-    Bind(Binding),
+    Bind(BindingArgs),
     /// Take a binding back, exactly as it was bound
-    Unbind(Binding),
+    Unbind(BindingArgs),
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Binding {
+pub(super) struct BindingArgs {
     /// The topic
     topic: String,
     /// The queue, of the same namespace
@@ -50,7 +50,7 @@ pub(super) struct Binding {
     attributes: Vec<(String, String)>,
 }
 
-impl Topic {
+impl TopicSubcommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
@@ -85,7 +85,7 @@ impl Topic {
     }
 }
 
-impl Binding {
+impl BindingArgs {
     fn parts(self) -> (String, String, proto::Binding) {
         let Self { topic, queue, pattern, attributes } = self;
         let attributes = attributes.into_iter().collect();

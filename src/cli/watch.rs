@@ -44,7 +44,7 @@ const TITLES: [Column; COLUMNS] = [
 ];
 
 #[derive(Debug, Args)]
-pub(super) struct Watch {
+pub(super) struct WatchArgs {
     /// The queue; all queues if there is none
     name: Option<String>,
     /// Only queues whose name begins so
@@ -65,7 +65,7 @@ struct Paused {
     known_at: Option<Instant>,
 }
 
-impl Watch {
+impl WatchArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| {
             let stop = stop_signal()?;
@@ -136,7 +136,7 @@ impl Watch {
 impl Paused {
     /// Asks, if what is known is old. Cancel safe. Without an answer nothing changes: who may watch may not always ask, and of a lost
     /// connection the reports tell.
-    async fn learn(&mut self, client: &Client, watch: &Watch) {
+    async fn learn(&mut self, client: &Client, watch: &WatchArgs) {
         if self.known_at.is_some_and(|at| at.elapsed() < PAUSED_FOR) {
             return;
         }

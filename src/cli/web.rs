@@ -24,13 +24,13 @@ use crate::server::PAGE;
 const LEADS: &str = "web.html";
 
 #[derive(Debug, Args)]
-pub(super) struct Web {
+pub(super) struct WebArgs {
     /// Only print the address
     #[arg(long)]
     no_open: bool,
 }
 
-impl Web {
+impl WebArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let (path, profile) = profile(global.profile.as_deref())?;
         let page = match fs::read_to_string(path.with_file_name(PAGE)) {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{CHANGE_MAX, Cluster, FIRST, Membership, Place, Ticket, opening, wall};
-use crate::broker::{Look, Order, wall_clock};
-use crate::consensus::{self, Change, Charter, Role};
+use super::{CHANGE_MAX, CallRoute, Cluster, FIRST, Membership, Ticket, opening, wall};
+use crate::broker::{ClusterView, NodeOrder, wall_clock};
+use crate::consensus::{self, Charter, CharterChange, Role};
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
-use crate::service::{self, Answer, ClusterError, proto};
+use crate::service::{self, ClusterError, ClusterReply, proto};
 use crate::transport::tls;
 
 /// How long a ticket lasts.
@@ -61,7 +61,7 @@ impl Administration {
         let tokens = cluster.callers.table.contents().map_err(|error| not_now(&error))?;
         cluster.links.belong(id, FIRST);
         let (reply, founded) = oneshot::channel();
-        cluster.order(Order::Found(opening::part(&membership, tokens), reply));
+        cluster.order(NodeOrder::Found(opening::part(&membership, tokens), reply));
         match founded.await {
             Ok(Ok(())) => {
                 let directory = cluster.data_dir();
@@ -80,7 +80,7 @@ impl Administration {
         match &charter.nodes[..] {
             [node] if node.address != address => {
                 let node = consensus::Node { number: node.number, address };
-                cluster.change(&Change::Members(vec![(node, Some(Role::Voter))])).await
+                cluster.change(&CharterChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
         }
@@ -143,7 +143,7 @@ impl Administration {
             .map_err(|error| ClusterError::NotNow(error.to_string()))?;
         let number = charter.next;
         let node = consensus::Node { number, address };
-        cluster.change(&Change::Members(vec![(node, Some(Role::Learner))])).await?;
+        cluster.change(&CharterChange::Members(vec![(node, Some(Role::Learner))])).await?;
         Ok(proto::JoinClusterResponse {
             cluster: charter.cluster,
             node: number,
@@ -157,7 +157,7 @@ impl Administration {
 
     async fn hand_over(&self, to: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let Look { charter, leader, .. } = cluster.look().await?;
+        let ClusterView { charter, leader, .. } = cluster.look().await?;
         if to != 0 && charter.address(to).is_none() {
             return Err(ClusterError::NoNode(to));
         }
@@ -172,8 +172,10 @@ impl Administration {
         let mut place = cluster.place();
         // A node ignores the offer while it doesn't know yet that it votes. Each offer pauses publishing, so there are only two.
         for _ in 0..2 {
-            cluster.order(Order::HandOver(Some(to).filter(|&to| to != 0)));
-            if timeout(CHANGE_MAX / 2, place.wait_for(|place| !matches!(place, Place::Here(_)))).await.is_ok()
+            cluster.order(NodeOrder::HandOver(Some(to).filter(|&to| to != 0)));
+            if timeout(CHANGE_MAX / 2, place.wait_for(|place| !matches!(place, CallRoute::Here(_))))
+                .await
+                .is_ok()
             {
                 return Ok(());
             }
@@ -189,7 +191,7 @@ impl Administration {
         // A node that has just died still seems to live.
         sleep(SETTLED).await;
         let look = cluster.look().await?;
-        let Look { charter, leader, .. } = &look;
+        let ClusterView { charter, leader, .. } = &look;
         let Some(node) = charter.nodes.iter().find(|node| node.number == number).cloned() else {
             return Err(ClusterError::NoNode(number));
         };
@@ -207,12 +209,12 @@ impl Administration {
                 left.len()
             )));
         }
-        cluster.change(&Change::Members(vec![(node, None)])).await
+        cluster.change(&CharterChange::Members(vec![(node, None)])).await
     }
 }
 
-impl service::Cluster for Administration {
-    fn get(&self) -> Answer<'_, proto::GetClusterResponse> {
+impl service::ClusterControl for Administration {
+    fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse> {
         Box::pin(async {
             let look = self.0.look().await?;
             let node = |node: &consensus::Node| {
@@ -238,19 +240,19 @@ impl service::Cluster for Administration {
         })
     }
 
-    fn invite(&self) -> Answer<'_, proto::InviteNodeResponse> {
+    fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse> {
         Box::pin(self.make_ticket())
     }
 
-    fn join(&self, request: proto::JoinClusterRequest) -> Answer<'_, proto::JoinClusterResponse> {
+    fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse> {
         Box::pin(self.take_in(request))
     }
 
-    fn move_leader(&self, node: u64) -> Answer<'_, ()> {
+    fn move_leader(&self, node: u64) -> ClusterReply<'_, ()> {
         Box::pin(self.hand_over(node))
     }
 
-    fn remove(&self, node: u64) -> Answer<'_, ()> {
+    fn remove(&self, node: u64) -> ClusterReply<'_, ()> {
         Box::pin(self.take_out(node))
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::links::{Links, REMOVED};
 use super::membership::Membership;
 use super::opening::{self, Home, Started};
-use super::{Cluster, Office, Order};
+use super::{Cluster, NodeOrder, Office};
 use crate::consensus::{Charter, Standing};
 use crate::service;
 use crate::store::{self, BackupOrder};
@@ -60,7 +60,7 @@ impl From<anyhow::Error> for NoCopy {
 pub(super) async fn give(cluster: &Cluster, mut frames: Frames) -> anyhow::Result<()> {
     let journal = Arc::new(());
     let (reply, copied) = oneshot::channel();
-    cluster.order(Order::Copy(BackupOrder {
+    cluster.order(NodeOrder::Copy(BackupOrder {
         hold: Arc::new(()),
         journal: Some(Arc::clone(&journal)),
         made_at: super::wall_clock(),

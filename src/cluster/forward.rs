@@ -2,21 +2,19 @@
 //!
 //! Always true: no call is passed on twice, and none is repeated.
 
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
-use http_body::{Body as HttpBody, Frame, SizeHint};
-use hyper::body::Incoming;
+use http_body::Frame;
 use hyper::client::conn::http2::SendRequest;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::ways::{Caller, Ways, caller};
+use super::ways::{ForwardedCaller, Ways, caller};
+use crate::body;
 use crate::middleware::authenticator::Authenticator;
 use crate::service::status::{leader_lost, no_leader};
 use crate::transport::nodes::Dialer;
@@ -50,7 +48,7 @@ impl Forwarder {
         });
     }
 
-    async fn connection(&self, caller: Caller) -> std::io::Result<SendRequest<Body>> {
+    async fn connection(&self, caller: ForwardedCaller) -> std::io::Result<SendRequest<Body>> {
         let way = self.ways.of(caller);
         let mut connection = way.lock().await;
         match &*connection {
@@ -94,8 +92,7 @@ impl Forwarder {
                 if let Ok(address) = HeaderValue::from_str(&self.address) {
                     response.headers_mut().insert(LEADER, address);
                 }
-                let retired = Box::pin(self.retired.clone().cancelled_owned());
-                response.map(|body| Body::new(Relayed { inner: Some(body), retired }))
+                response.map(|body| relayed(Body::new(body), self.retired.clone()))
             }
             Err(error) => elsewhere(&lost(&self.address, &error)),
         }
@@ -117,50 +114,28 @@ fn lost(address: &str, error: &std::io::Error) -> tonic::Status {
 }
 
 /// An answer from the leader. If it breaks off, it ends with a status that says so.
-struct Relayed {
-    inner: Option<Incoming>,
-    retired: Pin<Box<WaitForCancellationFutureOwned>>,
-}
-
-impl HttpBody for Relayed {
-    type Data = Bytes;
-    type Error = tonic::Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
-        let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
-        let frame = match Pin::new(inner).poll_frame(context) {
-            Poll::Ready(frame) => frame.map(|frame| frame.map_err(std::io::Error::other)),
+fn relayed(answer: Body, retired: CancellationToken) -> Body {
+    let mut retired = Box::pin(retired.cancelled_owned());
+    body::wrap(answer, move |answer, context| {
+        let error = match body::poll(answer, context) {
+            Poll::Ready(Some(Err(status))) => {
+                *answer = Body::empty();
+                std::io::Error::other(status.message().to_owned())
+            }
+            Poll::Ready(frame) => return Poll::Ready(frame),
             Poll::Pending => {
-                ready!(self.retired.as_mut().poll(context));
+                ready!(retired.as_mut().poll(context));
                 // Dropped now, it would tell the leader that the client wants no more. The connection ends first.
-                let inner = self.inner.take();
+                let answer = std::mem::take(answer);
                 tokio::spawn(async move {
                     tokio::time::sleep(FAREWELL).await;
-                    drop(inner);
+                    drop(answer);
                 });
-                Some(Err(std::io::ErrorKind::ConnectionAborted.into()))
+                std::io::ErrorKind::ConnectionAborted.into()
             }
         };
-        match frame {
-            Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
-            None => Poll::Ready(None),
-            Some(Err(error)) => {
-                self.inner = None;
-                let mut trailers = HeaderMap::new();
-                lost("", &error).add_header(&mut trailers)?;
-                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.as_ref().is_none_or(HttpBody::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.as_ref().map_or_else(SizeHint::default, HttpBody::size_hint)
-    }
+        let mut trailers = HeaderMap::new();
+        lost("", &error).add_header(&mut trailers)?;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    })
 }

@@ -34,7 +34,7 @@ pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// Where calls are answered.
 #[derive(Clone)]
-pub enum Place {
+pub enum CallRoute {
     /// Nowhere, as far as this node knows.
     Nowhere,
     /// Not here any more, and this node does not know who leads now.
@@ -45,12 +45,12 @@ pub enum Place {
     Here(Stack),
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Takes all calls of this node. Clones are the same front.
 #[derive(Clone)]
 pub struct Front {
-    place: watch::Receiver<Place>,
+    place: watch::Receiver<CallRoute>,
     /// Where the nodes are, if there are several.
     nodes: watch::Receiver<Option<HeaderValue>>,
     cluster: Arc<Cluster>,
@@ -66,16 +66,16 @@ impl Front {
         let begun = Instant::now();
         loop {
             let place = self.place.borrow_and_update().clone();
-            let patience = if matches!(place, Place::Deposed) { WAIT_DEPOSED } else { WAIT };
+            let patience = if matches!(place, CallRoute::Deposed) { WAIT_DEPOSED } else { WAIT };
             match place {
-                Place::Here(stack) => {
+                CallRoute::Here(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
                 // Passed on once already: whoever did it will hear of the new leader, too.
-                Place::Leader(leader) if !is_of_node => {
+                CallRoute::Leader(leader) if !is_of_node => {
                     return leader.send(&self.cluster.callers, request).await;
                 }
-                Place::Leader(_) | Place::Nowhere | Place::Deposed => {}
+                CallRoute::Leader(_) | CallRoute::Nowhere | CallRoute::Deposed => {}
             }
             if !matches!(timeout_at(begun + patience, self.place.changed()).await, Ok(Ok(()))) {
                 return elsewhere(&no_leader(&self.cluster.leaderless().await));
@@ -98,7 +98,7 @@ fn is_of_node(request: &Request<Body>) -> bool {
 impl Service<Request<Body>> for Front {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -107,12 +107,12 @@ impl Service<Request<Body>> for Front {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         origin::resolve(&mut request, &self.cluster.home.config.auth.proxies);
         let here = match &*self.place.borrow() {
-            Place::Here(stack) if !is_of_node(&request) => Some(stack.clone()),
-            Place::Here(_) | Place::Leader(_) | Place::Nowhere | Place::Deposed => None,
+            CallRoute::Here(stack) if !is_of_node(&request) => Some(stack.clone()),
+            CallRoute::Here(_) | CallRoute::Leader(_) | CallRoute::Nowhere | CallRoute::Deposed => None,
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
-        let answer: Answer = match here.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
+        let answer: ResponseFuture = match here.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
             Some(mut stack) => stack.call(request),
             None => {
                 let front = self.clone();

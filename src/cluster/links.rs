@@ -45,7 +45,7 @@ struct Hello {
 }
 
 /// A node, and whether it is for letters with entries.
-type Lane = (u64, bool);
+type LinkKey = (u64, bool);
 
 /// All links of this node.
 pub struct Links {
@@ -53,7 +53,7 @@ pub struct Links {
     /// Who this node is, once it is a member.
     own: watch::Sender<(u64, u64)>,
     charter: watch::Sender<Charter>,
-    lanes: Mutex<HashMap<Lane, mpsc::Sender<Letter>>>,
+    lanes: Mutex<HashMap<LinkKey, mpsc::Sender<Letter>>>,
     /// When somebody was turned away last, and that was told.
     warned: Mutex<Option<Instant>>,
     /// Others say that this node is no member any more.
@@ -177,7 +177,7 @@ impl Links {
         }
     }
 
-    fn lane(self: &Arc<Self>, lane: Lane) -> mpsc::Sender<Letter> {
+    fn lane(self: &Arc<Self>, lane: LinkKey) -> mpsc::Sender<Letter> {
         let open = || {
             let (sender, letters) = mpsc::channel(WAITING_MAX);
             tokio::spawn(Arc::clone(self).send_all(lane.0, letters));

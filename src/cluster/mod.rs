@@ -24,10 +24,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::broker::{BrokerError, Handle, Look, NodeHandle, Office, Order, Parting, Stopped, wall_clock};
-use crate::consensus::{self, Change, Charter, Refused};
+use crate::broker::{
+    BrokerError, ClusterView, Handle, NodeHandle, NodeOrder, Office, Parting, Stopped, wall_clock,
+};
+use crate::consensus::{self, ChangeRefused, Charter, CharterChange};
 use crate::middleware::authenticator::Authenticator;
-use crate::middleware::tokens::Share;
+use crate::middleware::tokens::Replicate;
 use crate::service::ClusterError;
 use crate::transport::nodes::OnFrames;
 use crate::types::WallTime;
@@ -36,7 +38,7 @@ pub use administration::Administration;
 use administration::Joins;
 pub use alone::{Alone, go_alone};
 use forward::Forwarder;
-pub use front::{Front, Place, Stack};
+pub use front::{CallRoute, Front, Stack};
 pub use joining::{join, start};
 pub use links::Links;
 pub use membership::Membership;
@@ -77,7 +79,7 @@ pub struct Cluster {
     links: Arc<Links>,
     callers: Arc<Authenticator>,
     hooks: Hooks,
-    place: watch::Sender<Place>,
+    place: watch::Sender<CallRoute>,
     /// What clients are told of where the nodes are.
     nodes: watch::Sender<Option<HeaderValue>>,
     /// The node that runs now.
@@ -96,21 +98,21 @@ impl Cluster {
             links,
             callers,
             hooks,
-            place: watch::Sender::new(Place::Nowhere),
+            place: watch::Sender::new(CallRoute::Nowhere),
             nodes: watch::Sender::default(),
             node: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             joins: Joins::default(),
         });
         let shared = Arc::downgrade(&cluster);
-        cluster.callers.table.share(Share(Box::new(move |contents, version| {
+        cluster.callers.table.share(Replicate(Box::new(move |contents, version| {
             let Some(cluster) = shared.upgrade().filter(|cluster| cluster.charter().cluster != 0) else {
                 return Ok(());
             };
             if version > 1 && cluster.charter().level < TOKENS_2_LEVEL {
                 return Err(std::io::Error::other(BrokerError::OldNode));
             }
-            let change = Change::Tokens(contents.to_vec().into());
+            let change = CharterChange::Tokens(contents.to_vec().into());
             let changed = tokio::runtime::Handle::current().block_on(cluster.change(&change));
             changed.map_err(std::io::Error::other)
         })));
@@ -119,7 +121,7 @@ impl Cluster {
 
     /// This node ends: calls that it passes on don't hold it up.
     pub fn leave(&self) {
-        if let Place::Leader(leader) = &*self.place.borrow() {
+        if let CallRoute::Leader(leader) = &*self.place.borrow() {
             leader.retire();
         }
     }
@@ -154,7 +156,7 @@ impl Cluster {
 
     /// Where calls are answered now.
     #[must_use]
-    pub fn place(&self) -> watch::Receiver<Place> {
+    pub fn place(&self) -> watch::Receiver<CallRoute> {
         self.place.subscribe()
     }
 
@@ -163,7 +165,7 @@ impl Cluster {
     }
 
     /// Tells the node what to do. If there is none, it has ended.
-    pub fn order(&self, order: Order) {
+    pub fn order(&self, order: NodeOrder) {
         let node = self.node();
         if let Some(node) = &*node {
             _ = node.orders.send(order);
@@ -206,7 +208,7 @@ impl Cluster {
     /// Tells the node to end, and lets no other one begin.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        self.order(Order::Stop);
+        self.order(NodeOrder::Stop);
     }
 
     /// Runs nodes until one is told to end: one after the other, if they have to go on with the leader's state.
@@ -220,7 +222,7 @@ impl Cluster {
             let shown = (handle.standing.clone(), office.clone(), charter.clone());
             *self.node() = Some(handle);
             if self.is_stopping.load(Ordering::SeqCst) {
-                self.order(Order::Stop);
+                self.order(NodeOrder::Stop);
             }
             let _following = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).follow(office, charter)));
             let mut running = std::pin::pin!(node.run());
@@ -240,7 +242,7 @@ impl Cluster {
                     self.data_dir().display()
                 ),
             };
-            self.order(Order::Stop);
+            self.order(NodeOrder::Stop);
             let last = match running.await? {
                 Parting::Led => u64::MAX,
                 Parting::Followed(last) => last,
@@ -278,18 +280,18 @@ impl Cluster {
                 }
             }
             let place = match now {
-                Office::Vacant if matches!(&*self.place.borrow(), Place::Here(_)) => Place::Deposed,
-                Office::Vacant => Place::Nowhere,
+                Office::Vacant if matches!(&*self.place.borrow(), CallRoute::Here(_)) => CallRoute::Deposed,
+                Office::Vacant => CallRoute::Nowhere,
                 Office::Elsewhere(leader) => self.leader(leader).await,
                 Office::Here(handle) => match (self.hooks.build)(handle, Arc::clone(self)) {
-                    Ok(stack) => Place::Here(stack),
+                    Ok(stack) => CallRoute::Here(stack),
                     Err(error) => {
                         tracing::error!(%error, "this node leads, and can't serve");
-                        Place::Nowhere
+                        CallRoute::Nowhere
                     }
                 },
             };
-            if let Place::Leader(before) = self.place.send_replace(place) {
+            if let CallRoute::Leader(before) = self.place.send_replace(place) {
                 before.retire();
             }
             if office.changed().await.is_err() {
@@ -299,16 +301,16 @@ impl Cluster {
     }
 
     /// The way to another node.
-    async fn leader(&self, node: u64) -> Place {
-        let Some(dialer) = self.links.dialer() else { return Place::Nowhere };
+    async fn leader(&self, node: u64) -> CallRoute {
+        let Some(dialer) = self.links.dialer() else { return CallRoute::Nowhere };
         // The entry that says where it is may still be on its way.
         for _ in 0..50 {
             if let Some(address) = self.charter().address(node) {
-                return Place::Leader(Arc::new(Forwarder::new(dialer.clone(), address.to_owned())));
+                return CallRoute::Leader(Arc::new(Forwarder::new(dialer.clone(), address.to_owned())));
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Place::Nowhere
+        CallRoute::Nowhere
     }
 
     async fn follow_charter(&self, mut charter: watch::Receiver<Charter>) {
@@ -331,23 +333,23 @@ impl Cluster {
         }
     }
 
-    async fn look(&self) -> Result<Look, ClusterError> {
+    async fn look(&self) -> Result<ClusterView, ClusterError> {
         let (reply, look) = oneshot::channel();
-        self.order(Order::Look(reply));
+        self.order(NodeOrder::Look(reply));
         look.await.map_err(|_| ClusterError::Unavailable("the server is ending".into()))
     }
 
-    async fn change(&self, change: &Change) -> Result<(), ClusterError> {
+    async fn change(&self, change: &CharterChange) -> Result<(), ClusterError> {
         let busy = || {
             ClusterError::Unavailable("the cluster's members are busy with another change; try again".into())
         };
         let changed = timeout(CHANGE_MAX, async {
             loop {
                 let (reply, changed) = oneshot::channel();
-                self.order(Order::Change(change.clone(), reply));
+                self.order(NodeOrder::Change(change.clone(), reply));
                 match changed.await {
-                    Ok(Err(Refused::Pending)) => sleep(Duration::from_millis(50)).await,
-                    Ok(Err(refused @ Refused::NotLeading)) => {
+                    Ok(Err(ChangeRefused::Pending)) => sleep(Duration::from_millis(50)).await,
+                    Ok(Err(refused @ ChangeRefused::NotLeading)) => {
                         return Err(ClusterError::Unavailable(format!("{refused}; try again")));
                     }
                     Ok(Ok(())) => return Ok(()),

@@ -8,23 +8,21 @@ use anyhow::{Context as _, bail};
 
 use super::links::{Links, Sender};
 use super::membership::Membership;
-use crate::broker::{Mail, Node, NodeHandle};
+use crate::broker::{Mail, NodeHandle, NodeTask};
 use crate::config::Config;
-use crate::consensus::{self, Charter, Part};
+use crate::consensus::{self, Charter, Participant};
 use crate::store::{self, OpenError};
 
 /// How long whoever reads from the last node's files may take to let go.
 const LOCKED_MAX: Duration = Duration::from_secs(30);
 
 /// A node and the way to it.
-pub type Started = (Node, NodeHandle);
+pub type Started = (NodeTask, NodeHandle);
 
 /// Where a server is at home.
 #[derive(Clone)]
 pub struct Home {
-    /// Its configuration.
     pub config: Arc<Config>,
-    /// Where it listens.
     pub listen: SocketAddr,
 }
 
@@ -45,10 +43,10 @@ impl Home {
 }
 
 /// What a node does in its cluster. `tokens` are those of the first node, which begins with them.
-pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> Part {
+pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> Participant {
     let Membership { cluster, node, address, .. } = membership.clone();
     let charter = Charter::of(cluster, vec![consensus::Node { number: node, address }]);
-    Part {
+    Participant {
         node,
         charter: Charter { tokens: tokens.into(), ..charter },
         luck: rand::random(),
@@ -75,15 +73,17 @@ pub(super) async fn open(
     let opened = tokio::task::spawn_blocking(move || {
         let opened = unlocked(|| store::open(&config.data_dir, &config.store), part.is_some());
         let opened = match (opened, &part) {
-            (Err(damage @ OpenError::Corrupt { .. }), Some(Part { node, .. })) => bail!(
+            (Err(damage @ OpenError::Corrupt { .. }), Some(Participant { node, .. })) => bail!(
                 "{damage}. But this is node {node} of a cluster, and the others count on what it has: put no old copy back. Take it out (`bbq cluster \
                  remove {node}`), and let it join anew with an empty data directory"
             ),
             (opened, _) => opened?,
         };
-        let settings =
-            crate::broker::Settings { quotas: config.quotas.namespaces.clone(), ..config.broker.clone() };
-        anyhow::Ok(Node::start(opened, settings, part, mail)?)
+        let settings = crate::broker::BrokerSettings {
+            quotas: config.quotas.namespaces.clone(),
+            ..config.broker.clone()
+        };
+        anyhow::Ok(NodeTask::start(opened, settings, part, mail)?)
     });
     opened.await.context("opening the data directory failed")?
 }

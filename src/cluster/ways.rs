@@ -16,23 +16,23 @@ use crate::types::Owner;
 const WAYS_MAX: usize = 256;
 
 /// The name of a token. All calls without a valid one share a connection, so made-up tokens cause no handshakes.
-pub(super) type Caller = Option<Owner>;
+pub(super) type ForwardedCaller = Option<Owner>;
 
 /// One connection, once there is one.
 type Way = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 
 #[derive(Default)]
-pub(super) struct Ways(Mutex<HashMap<Caller, (Way, Instant)>>);
+pub(super) struct Ways(Mutex<HashMap<ForwardedCaller, (Way, Instant)>>);
 
 /// Whose connection a call takes. The leader decides for itself whether the token counts.
-pub(super) async fn caller(callers: &Authenticator, head: &Parts) -> Caller {
+pub(super) async fn caller(callers: &Authenticator, head: &Parts) -> ForwardedCaller {
     let peer = head.extensions.get::<PeerInfo>()?;
     let caller = callers.caller(&head.headers, peer.certificate.as_ref()).ok()?;
     Some(callers.check(caller, &Owner::at(peer.address)).await.ok()?.owner.clone())
 }
 
 impl Ways {
-    pub(super) fn of(&self, caller: Caller) -> Way {
+    pub(super) fn of(&self, caller: ForwardedCaller) -> Way {
         let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !ways.contains_key(&caller)
             && ways.len() >= WAYS_MAX

@@ -13,8 +13,8 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::trust::{self, Chosen, Untrusted};
-use super::variables::Keys;
+use super::trust::{self, FileOrigin, Untrusted};
+use super::variables::ConfigKeys;
 use super::{Config, Fault};
 
 /// The file that is read, if it is there, when none is named.
@@ -33,18 +33,11 @@ pub struct Override {
 /// Why there is no configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The named file can't be read.
     #[error("configuration {} can't be read: {error}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What went wrong.
-        error: io::Error,
-    },
+    Read { path: PathBuf, error: io::Error },
     /// The file may be somebody else's work.
     #[error(transparent)]
     Untrusted(#[from] Untrusted),
-    /// A source holds what can't be used.
     #[error("{origin}: {reason}")]
     Source {
         /// The file, variable or flag.
@@ -52,15 +45,12 @@ pub enum ConfigError {
         /// What is wrong, and what would be right.
         reason: String,
     },
-    /// A value is out of bounds.
     #[error("{origin}: {} {}", fault.key, fault.reason)]
     Value {
         /// Where the value comes from.
         origin: String,
-        /// What is wrong with it.
         fault: Fault,
     },
-    /// A text is not `KEY=VALUE`.
     #[error("--set {0:?}: give KEY=VALUE, such as limits.calls=1000")]
     Pair(String),
 }
@@ -82,7 +72,7 @@ impl Override {
     }
 
     /// What a variable says, if it is one that sets a key.
-    fn variable(keys: &Keys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
+    fn variable(keys: &ConfigKeys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
         match keys.of(&name) {
             Ok(key) => Ok(key.map(|key| Self { key, value: parsed(&value), origin: name })),
             Err(meant) => {
@@ -123,13 +113,13 @@ pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, Confi
 pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let read = fs::read_to_string(path);
     let text = read.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
-    let source = Source { name: path.display().to_string(), data: Figment::from(Toml::string(&text)) };
+    let source = ConfigSource { name: path.display().to_string(), data: Figment::from(Toml::string(&text)) };
     source.data.extract().map_err(|error| explain(&source, &error))
 }
 
 fn read(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
     let path = file.unwrap_or(Path::new(FILE));
-    trust::verify(path, if file.is_some() { Chosen::Named } else { Chosen::Found })?;
+    trust::verify(path, if file.is_some() { FileOrigin::Named } else { FileOrigin::Found })?;
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some((path.display().to_string(), text))),
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -138,7 +128,7 @@ fn read(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
 }
 
 /// One source, and how errors name it.
-struct Source {
+struct ConfigSource {
     name: String,
     data: Figment,
 }
@@ -151,13 +141,13 @@ pub(super) fn combine(
 ) -> Result<Config, ConfigError> {
     let mut sources = Vec::new();
     if let Some((name, text)) = file {
-        sources.push(Source { name, data: Figment::from(Toml::string(&text)) });
+        sources.push(ConfigSource { name, data: Figment::from(Toml::string(&text)) });
     }
-    let keys = Keys::all();
+    let keys = ConfigKeys::all();
     let variables = variables.filter_map(|variable| Override::variable(&keys, variable).transpose());
     for one in variables.chain(overrides.iter().cloned().map(Ok)) {
         let one = one?;
-        sources.push(Source { name: one.origin.clone(), data: Figment::from(one) });
+        sources.push(ConfigSource { name: one.origin.clone(), data: Figment::from(one) });
     }
 
     let mut all = Figment::from(Serialized::defaults(Config::default()));
@@ -166,7 +156,7 @@ pub(super) fn combine(
         alone.extract::<Config>().map_err(|error| explain(source, &error))?;
         all = all.merge(&source.data);
     }
-    let together = Source { name: "configuration".to_owned(), data: all };
+    let together = ConfigSource { name: "configuration".to_owned(), data: all };
     let config: Config = together.data.extract().map_err(|error| explain(&together, &error))?;
     config.check().map_err(|fault| {
         let giver = sources.iter().rev().find(|source| source.data.contains(fault.key));
@@ -175,7 +165,7 @@ pub(super) fn combine(
     Ok(config)
 }
 
-fn explain(source: &Source, error: &figment::Error) -> ConfigError {
+fn explain(source: &ConfigSource, error: &figment::Error) -> ConfigError {
     let path = error.path.join(".");
     let reason = match &error.kind {
         Kind::UnknownField(field, known) => {

@@ -27,7 +27,7 @@ fn flags_beat_the_environment_and_that_beats_the_file() {
     assert_eq!(config.limits.message_bytes, 3000);
     assert_eq!(config.limits.request_bytes, 1_048_577);
     assert_eq!(config.drain_timeout_ms, 1);
-    assert_eq!(config.limits.in_flight_messages, Limits::default().in_flight_messages);
+    assert_eq!(config.limits.in_flight_messages, RequestLimits::default().in_flight_messages);
 }
 
 #[test]
@@ -145,10 +145,10 @@ fn plaintext_stays_on_this_machine() {
 #[test]
 fn the_brokers_bounds_are_checked() {
     let broken = [
-        crate::broker::Settings { inbox_calls: 0, ..Default::default() },
-        crate::broker::Settings { inbox_bytes: 0, ..Default::default() },
-        crate::broker::Settings { entry_bytes: 0, ..Default::default() },
-        crate::broker::Settings { entries_in_flight: 0, ..Default::default() },
+        crate::broker::BrokerSettings { inbox_calls: 0, ..Default::default() },
+        crate::broker::BrokerSettings { inbox_bytes: 0, ..Default::default() },
+        crate::broker::BrokerSettings { entry_bytes: 0, ..Default::default() },
+        crate::broker::BrokerSettings { entries_in_flight: 0, ..Default::default() },
     ];
     for broker in broken {
         let config = Config { broker, ..Config::default() };

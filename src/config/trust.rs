@@ -10,7 +10,7 @@ const GROUP: u32 = 0o020;
 
 /// How a file came to be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Chosen {
+pub enum FileOrigin {
     /// Somebody named it, whoever it belongs to.
     Named,
     /// It was lying where one is looked for.
@@ -20,31 +20,21 @@ pub enum Chosen {
 /// Why a file is not believed.
 #[derive(Debug, thiserror::Error)]
 pub enum Untrusted {
-    /// It belongs to somebody else.
     #[error(
         "{} belongs to another user (uid {owner}), and is not read unasked; name it if you trust that user, or work in another directory",
         .path.display()
     )]
-    Foreign {
-        /// The file.
-        path: PathBuf,
-        /// Whose it is.
-        owner: u32,
-    },
-    /// Others may write it.
+    Foreign { path: PathBuf, owner: u32 },
     #[error(
         "{0} may be written by other users; look whether it is as it should be, then run `chmod go-w {0}`",
         .path.display()
     )]
-    Writable {
-        /// The file.
-        path: PathBuf,
-    },
+    Writable { path: PathBuf },
 }
 
 /// Who reads.
 #[derive(Clone, Copy, Debug)]
-struct Reader {
+struct ReadingUser {
     user: u32,
     group: u32,
 }
@@ -53,19 +43,19 @@ struct Reader {
 ///
 /// # Errors
 /// Each names the file and the way out.
-pub fn verify(path: &Path, chosen: Chosen) -> Result<(), Untrusted> {
+pub fn verify(path: &Path, chosen: FileOrigin) -> Result<(), Untrusted> {
     let Ok(file) = fs::metadata(path) else { return Ok(()) };
     let reader =
-        Reader { user: rustix::process::geteuid().as_raw(), group: rustix::process::getegid().as_raw() };
+        ReadingUser { user: rustix::process::geteuid().as_raw(), group: rustix::process::getegid().as_raw() };
     judge(path, &file, chosen, reader)
 }
 
-fn judge(path: &Path, file: &Metadata, chosen: Chosen, reader: Reader) -> Result<(), Untrusted> {
+fn judge(path: &Path, file: &Metadata, chosen: FileOrigin, reader: ReadingUser) -> Result<(), Untrusted> {
     // A pipe or a terminal is not kept, so its mode says nothing.
     if !file.is_file() {
         return Ok(());
     }
-    if chosen == Chosen::Found && ![reader.user, 0].contains(&file.uid()) {
+    if chosen == FileOrigin::Found && ![reader.user, 0].contains(&file.uid()) {
         return Err(Untrusted::Foreign { path: path.to_owned(), owner: file.uid() });
     }
     // Many systems give each user a group of its own, which may write what that user makes.
@@ -90,21 +80,21 @@ mod tests {
         let judged = |mode, chosen, user, group| {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             let file = fs::metadata(&path).unwrap();
-            let reader = Reader { user: file.uid() + user, group: file.gid() + group };
+            let reader = ReadingUser { user: file.uid() + user, group: file.gid() + group };
             judge(&path, &file, chosen, reader).map_err(|error| error.to_string())
         };
-        assert_eq!(judged(0o600, Chosen::Found, 0, 0), Ok(()));
-        assert_eq!(judged(0o664, Chosen::Found, 0, 0), Ok(()), "a group of one's own");
+        assert_eq!(judged(0o600, FileOrigin::Found, 0, 0), Ok(()));
+        assert_eq!(judged(0o664, FileOrigin::Found, 0, 0), Ok(()), "a group of one's own");
         for (mode, group) in [(0o666, 0), (0o602, 0), (0o664, 1)] {
-            for chosen in [Chosen::Found, Chosen::Named] {
+            for chosen in [FileOrigin::Found, FileOrigin::Named] {
                 let refused = judged(mode, chosen, 0, group).unwrap_err();
                 assert!(refused.contains("bbq.toml") && refused.contains("chmod go-w"), "{refused}");
             }
         }
-        assert_eq!(judged(0o600, Chosen::Named, 1, 1), Ok(()), "whoever names it trusts its owner");
+        assert_eq!(judged(0o600, FileOrigin::Named, 1, 1), Ok(()), "whoever names it trusts its owner");
         // What is root's is believed by all; tests may run as root.
         if fs::metadata(&path).unwrap().uid() != 0 {
-            assert!(judged(0o600, Chosen::Found, 1, 1).unwrap_err().contains("another user"));
+            assert!(judged(0o600, FileOrigin::Found, 1, 1).unwrap_err().contains("another user"));
         }
     }
 }

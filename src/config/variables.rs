@@ -16,15 +16,15 @@ const NOT_KEYS: [&str; 6] = ["profile", "config", "token", "token_file", "join",
 const BEGINNING_MIN: usize = 3;
 
 /// All keys, sections joined by dots.
-pub(super) struct Keys(Vec<String>);
+pub(super) struct ConfigKeys(Vec<String>);
 
-impl Keys {
+impl ConfigKeys {
     pub(super) fn all() -> Self {
         let path = || Some(PathBuf::new());
         // What is not set by default has no form in TOML.
         let tls =
             Tls { certificate: path(), key: path(), client_ca: path(), client_crl: path(), ..Tls::default() };
-        let audit = audit::Settings { file: path() };
+        let audit = audit::AuditSettings { file: path() };
         let jwt = JwtSettings { ca: path(), ..JwtSettings::default() };
         let all = toml::Table::try_from(Config { tls, jwt, audit, ..Config::default() }).unwrap_or_default();
         let keys = all.into_iter().flat_map(|(name, value)| match value {
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_variable_that_resembles_a_setting_is_an_error_and_others_are_ignored() {
-        let keys = Keys::all();
+        let keys = ConfigKeys::all();
         for (variable, meant) in [
             ("BBQ_LISEN", "BBQ_LISTEN"),
             ("BBQ_DATA", "BBQ_DATA_DIR"),

@@ -72,7 +72,7 @@ pub(super) struct Nodes {
 
 /// How the library has changes of votes.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Votes {
+struct VoterChange {
     #[prost(int32, tag = "1")]
     transition: i32,
     #[prost(message, repeated, tag = "2")]
@@ -100,7 +100,7 @@ pub enum Role {
 
 /// A change of the charter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum CharterChange {
     /// These nodes become voters or learners, or they leave. An empty list completes the last such change.
     Members(Vec<(Node, Option<Role>)>),
     /// These are all tokens from now on.
@@ -148,7 +148,7 @@ impl Charter {
     }
 }
 
-impl Change {
+impl CharterChange {
     /// The entry that makes it.
     pub(super) fn payload(&self, charter: &Charter) -> Bytes {
         let (kind, bytes) = match self {
@@ -163,7 +163,7 @@ impl Change {
 
 fn members(charter: &Charter, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
     let Charter { mut nodes, mut next, .. } = charter.clone();
-    let mut votes = Votes::default();
+    let mut votes = VoterChange::default();
     for (node, role) in changes {
         nodes.retain(|known| known.number != node.number);
         if role.is_some() {
@@ -187,7 +187,7 @@ fn members(charter: &Charter, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
 
 /// What an entry changes of the members: for the library, and besides.
 pub(super) fn read_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<Nodes>)> {
-    let votes = Votes::decode(data.clone()).map_err(io::Error::other)?;
+    let votes = VoterChange::decode(data.clone()).map_err(io::Error::other)?;
     let mut change = ConfChangeV2::default();
     change.set_transition(match votes.transition {
         0 => ConfChangeTransition::Auto,

@@ -9,7 +9,7 @@ use crate::types::{LogId, Timestamp};
 
 /// What each member tells of itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct MemberReport {
     /// The newest entries that its program can carry out, see [`LEVEL`](super::LEVEL).
     pub level: u32,
     /// Its disk is nearly full.
@@ -22,14 +22,14 @@ pub struct Report {
 #[derive(Clone, Debug)]
 pub struct Letter {
     pub(super) message: Message,
-    pub(super) report: Report,
+    pub(super) report: MemberReport,
     /// How late it is by the leader's clock; zero if another node writes.
     time: Timestamp,
 }
 
 /// What is sent of it. The library's own reader of bytes has a flaw that others could use, so it never sees what comes from elsewhere.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Sent {
+struct WireLetter {
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -92,7 +92,7 @@ struct SentState {
 }
 
 impl Letter {
-    pub(super) fn new(message: Message, report: Report) -> Self {
+    pub(super) fn new(message: Message, report: MemberReport) -> Self {
         Self { message, report, time: Timestamp::default() }
     }
 
@@ -101,7 +101,7 @@ impl Letter {
     pub fn gone(from: u64) -> Self {
         let mut message = Message { from, ..Message::default() };
         message.set_msg_type(MessageType::MsgUnreachable);
-        Self::new(message, Report::default())
+        Self::new(message, MemberReport::default())
     }
 
     /// The same from a leader, whose clock shows this time.
@@ -160,7 +160,7 @@ impl Letter {
             let (voters, learners) = (votes.voters.clone(), votes.learners.clone());
             SentState { term: metadata.term, index: metadata.index, voters, learners }
         });
-        let sent = Sent {
+        let sent = WireLetter {
             kind: self.message.get_msg_type() as i32,
             to,
             from,
@@ -186,7 +186,7 @@ impl Letter {
     /// Reads what another member sent; none if it is no letter.
     #[must_use]
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        let sent = Sent::decode(bytes).ok()?;
+        let sent = WireLetter::decode(bytes).ok()?;
         let mut message = Message::default();
         message.set_msg_type(kind(sent.kind)?);
         (message.to, message.from, message.term) = (sent.to, sent.from, sent.term);
@@ -201,7 +201,7 @@ impl Letter {
             (metadata.term, metadata.index) = (term, index);
             metadata.set_conf_state(ConfState::from((voters, learners)));
         }
-        let report = Report { level: sent.level, is_full: sent.is_full, disk_free: sent.disk_free };
+        let report = MemberReport { level: sent.level, is_full: sent.is_full, disk_free: sent.disk_free };
         Some(Self { message, report, time: Timestamp(sent.time) })
     }
 }
@@ -242,7 +242,7 @@ mod tests {
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
-        let report = Report { level: 3, is_full: true, disk_free: 9 };
+        let report = MemberReport { level: 3, is_full: true, disk_free: 9 };
         let read = Letter::decode(Letter::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((read.message, read.report), (message, report));
 
@@ -251,7 +251,7 @@ mod tests {
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
-        let report = Report { level: 3, is_full: true, disk_free: 9 };
+        let report = MemberReport { level: 3, is_full: true, disk_free: 9 };
         let read = Letter::decode(Letter::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((read.message, read.report), (message, report));
     }
@@ -262,7 +262,7 @@ mod tests {
             let mut message = Message::default();
             message.set_msg_type(kind);
             assert!(
-                Letter::decode(Letter::new(message, Report::default()).encode().into()).is_none(),
+                Letter::decode(Letter::new(message, MemberReport::default()).encode().into()).is_none(),
                 "{kind:?}"
             );
         }

@@ -5,13 +5,13 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
 use super::agreed::{self, Agreed};
-use super::letter::{Letter, Report};
+use super::letter::{Letter, MemberReport};
 use super::log::{self, Log};
 use super::others::{Others, SILENT_TICKS, Standing, VOTING_TICKS};
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingLetters;
 use super::patience::{ELECTION_TICKS, Patience};
 use super::steps::Steps;
-use super::{Change, Charter, ConsensusError, Node, Part, Refused};
+use super::{ChangeRefused, Charter, CharterChange, ConsensusError, Node, Participant};
 use crate::replica::Replica;
 use crate::store::{Awaited, DiskRoom, EntryBuilder, Vote, Votes};
 use crate::types::LogId;
@@ -33,10 +33,10 @@ pub struct Member {
     others: Others,
     forgot: Option<ConsensusError>,
     /// What this node tells the others of itself.
-    report: Report,
+    report: MemberReport,
     patience: Patience,
     steps: Steps,
-    outgoing: Outgoing,
+    outgoing: OutgoingLetters,
     /// How many questions were asked, and answered.
     asked: u64,
     confirmed: u64,
@@ -47,8 +47,8 @@ impl Member {
     ///
     /// # Errors
     /// If its votes or its charter can't be read.
-    pub fn new(part: Part, replica: &mut Replica, checkpoint: u64) -> Result<Self, ConsensusError> {
-        let Part { node, charter, luck, level } = part;
+    pub fn new(part: Participant, replica: &mut Replica, checkpoint: u64) -> Result<Self, ConsensusError> {
+        let Participant { node, charter, luck, level } = part;
         let reader = replica.journal.reader();
         let votes = reader.votes().map_err(ConsensusError::Disk)?;
         let agreed = Agreed::open(&reader, charter, level)?;
@@ -76,10 +76,10 @@ impl Member {
             agreed,
             others: Others::new(replica.journal.torn()),
             forgot: None,
-            report: Report { level, ..Report::default() },
+            report: MemberReport { level, ..MemberReport::default() },
             patience: Patience(luck),
             steps: Steps::default(),
-            outgoing: Outgoing::default(),
+            outgoing: OutgoingLetters::default(),
             asked: 0,
             confirmed: 0,
         };
@@ -207,16 +207,17 @@ impl Member {
     ///
     /// # Errors
     /// If this node may not propose it now.
-    pub fn propose(&mut self, change: &Change) -> Result<LogId, Refused> {
+    pub fn propose(&mut self, change: &CharterChange) -> Result<LogId, ChangeRefused> {
         let raft = &self.raft.raft;
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
-            return Err(Refused::NotLeading);
+            return Err(ChangeRefused::NotLeading);
         }
-        if raft.has_pending_conf() && matches!(change, Change::Members { .. }) {
-            return Err(Refused::Pending);
+        if raft.has_pending_conf() && matches!(change, CharterChange::Members { .. }) {
+            return Err(ChangeRefused::Pending);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
-        self.fill(log::entry(id, &change.payload(&self.agreed.charter))).map_err(|_| Refused::Pending)?;
+        self.fill(log::entry(id, &change.payload(&self.agreed.charter)))
+            .map_err(|_| ChangeRefused::Pending)?;
         Ok(id)
     }
 
@@ -251,12 +252,13 @@ impl Member {
 
     /// Says how this node's disk is. The others hear of it.
     pub fn report_disk(&mut self, room: DiskRoom, disk_free: u64) {
-        self.report = Report { is_full: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
+        self.report =
+            MemberReport { is_full: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
     }
 
     /// What a member tells of itself, if it was heard of.
     #[must_use]
-    pub fn report(&self, node: u64) -> Option<Report> {
+    pub fn report(&self, node: u64) -> Option<MemberReport> {
         if node == self.node() { Some(self.report) } else { self.others.report(node) }
     }
 

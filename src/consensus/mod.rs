@@ -23,8 +23,8 @@ use std::io;
 use crate::replica::RecoveryError;
 use crate::types::LogId;
 pub use alone::go_alone;
-pub use charter::{Change, Charter, Node, Role};
-pub use letter::{Letter, Report};
+pub use charter::{Charter, CharterChange, Node, Role};
+pub use letter::{Letter, MemberReport};
 pub use member::Member;
 pub use others::Standing;
 
@@ -34,7 +34,7 @@ pub const LEVEL: u32 = 3;
 
 /// Who takes part.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct Participant {
     /// This node's number, from 1.
     pub node: u64,
     /// Who belongs to the cluster, as long as the journal has no charter.
@@ -53,12 +53,7 @@ pub enum ConsensusError {
     Disk(io::Error),
     /// The leader knows something that this program does not.
     #[error("cannot carry out entry {id} of the leader: {error}; update this node")]
-    Entry {
-        /// Which.
-        id: LogId,
-        /// Why.
-        error: io::Error,
-    },
+    Entry { id: LogId, error: io::Error },
     /// The cluster has agreed on entries that this program does not know.
     #[error(
         "the cluster has entries of level {agreed}, and this program knows those up to {known}; update this node"
@@ -72,7 +67,6 @@ pub enum ConsensusError {
     /// Its state could not be built anew.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    /// Its disk lost entries that it had confirmed.
     #[error(
         "this node had entry {confirmed} and has only {last}: its disk lost what it said was stored. Remove the node from the cluster \
          (`bbq cluster remove`), and let it join anew with an empty data directory"
@@ -95,18 +89,15 @@ pub enum ConsensusError {
         /// The last entry that it has.
         last: u64,
     },
-    /// The library refused.
     #[error("consensus: {0}")]
     Library(#[from] raft::Error),
 }
 
 /// Why a change of the members, or of what they share, can't be made now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
-    /// Another node leads, or none.
+pub enum ChangeRefused {
     #[error("this node does not lead the cluster")]
     NotLeading,
-    /// One at a time.
     #[error("another change of the cluster's members is under way; try again in a moment")]
     Pending,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::letter::Report;
+use super::letter::MemberReport;
 use crate::store::TornTail;
 
 /// How many ticks a node does not vote whose journal had a torn tail. Mostly nobody was told of what was there. But a disk may have damaged
@@ -33,7 +33,7 @@ pub(super) struct Others {
     /// How often time has passed, and when each of them was heard of last.
     ticks: u64,
     heard: BTreeMap<u64, u64>,
-    reports: BTreeMap<u64, Report>,
+    reports: BTreeMap<u64, MemberReport>,
     standing: Standing,
     /// How often the leader was heard of since it sent entries last.
     quiet: u32,
@@ -58,7 +58,7 @@ impl Others {
         self.ticks += 1;
     }
 
-    pub(super) fn hear(&mut self, node: u64, report: Report) {
+    pub(super) fn hear(&mut self, node: u64, report: MemberReport) {
         self.heard.insert(node, self.ticks);
         self.reports.insert(node, report);
     }
@@ -102,7 +102,7 @@ impl Others {
         self.heard.get(&node).is_some_and(|heard| heard + silence > self.ticks)
     }
 
-    pub(super) fn report(&self, node: u64) -> Option<Report> {
+    pub(super) fn report(&self, node: u64) -> Option<MemberReport> {
         self.reports.get(&node).copied()
     }
 }

@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Message, MessageType};
 
 #[derive(Default)]
-pub(super) struct Outgoing {
+pub(super) struct OutgoingLetters {
     ready: Vec<Message>,
-    unsaved: VecDeque<Unsaved>,
+    unsaved: VecDeque<UnsavedLetter>,
 }
 
-struct Unsaved {
+struct UnsavedLetter {
     number: u64,
     /// The last entry that they wait for.
     last: u64,
     letters: Vec<Message>,
 }
 
-impl Outgoing {
+impl OutgoingLetters {
     /// These leave at once.
     pub(super) fn send(&mut self, letters: Vec<Message>) {
         self.ready.extend(letters);
@@ -29,7 +29,7 @@ impl Outgoing {
         let is_answer = |letter: &Message| letter.get_msg_type() == MessageType::MsgHeartbeatResponse;
         let (now, letters): (Vec<_>, _) = letters.into_iter().partition(is_answer);
         self.send(now);
-        self.unsaved.push_back(Unsaved { number, last, letters });
+        self.unsaved.push_back(UnsavedLetter { number, last, letters });
     }
 
     /// The log goes on with another entry at `index`: letters that say that this node has the old one don't leave.

@@ -20,7 +20,6 @@ const TRANSACTION_IDS: usize = 16;
 pub struct Sifted {
     /// How many messages are to be stored.
     pub messages: u64,
-    /// Their bytes.
     pub bytes: u64,
     /// The places of duplicates, in ascending order, with the message that is there.
     pub duplicates: Vec<(u32, Sequence)>,

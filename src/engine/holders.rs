@@ -5,6 +5,7 @@
 //!
 //! Always true: a holder is known if and only if it holds something, or did so in a queue that was just deleted.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::types::{Epoch, Holder, HolderId, Lease, QueueId, Sequence, SessionId};
@@ -15,17 +16,17 @@ pub(super) fn holder_key(lease: &Lease) -> (Epoch, HolderId) {
 }
 
 /// A holder, and the queue in which it holds something.
-type Key = (Epoch, HolderId, QueueId);
+type HolderKey = (Epoch, HolderId, QueueId);
 
 /// What each holder of a kind has.
-type Held = BTreeMap<Key, BTreeSet<Sequence>>;
+type LeasesByHolder = BTreeMap<HolderKey, BTreeSet<Sequence>>;
 
 /// A holder in the list of its queue: those of one session are neighbours.
-type Listed = (QueueId, Kind, Epoch, HolderId);
+type Listed = (QueueId, HolderKind, Epoch, HolderId);
 
 /// How the leases of a holder end besides by their deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum HolderKind {
     /// With its stream.
     Stream,
     /// In no other way: a Receive call.
@@ -37,15 +38,15 @@ enum Kind {
 /// All holders, and what each has.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
-    streams: Held,
-    sessions: Held,
-    receives: Held,
+    streams: LeasesByHolder,
+    sessions: LeasesByHolder,
+    receives: LeasesByHolder,
     listed: BTreeSet<Listed>,
     /// Deleted queues, whose holders are forgotten a few at a time.
     deleted: VecDeque<QueueId>,
 }
 
-impl Kind {
+impl HolderKind {
     fn of(lease: &Lease) -> Self {
         match (lease.holder, lease.consumer.session) {
             (Holder::Receive(_), _) => Self::Receive,
@@ -56,16 +57,16 @@ impl Kind {
 }
 
 impl Holders {
-    fn side(&mut self, kind: Kind) -> &mut Held {
+    fn side(&mut self, kind: HolderKind) -> &mut LeasesByHolder {
         match kind {
-            Kind::Stream => &mut self.streams,
-            Kind::Receive => &mut self.receives,
-            Kind::Session(_) => &mut self.sessions,
+            HolderKind::Stream => &mut self.streams,
+            HolderKind::Receive => &mut self.receives,
+            HolderKind::Session(_) => &mut self.sessions,
         }
     }
 
     pub(super) fn insert(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, holder) = (Kind::of(lease), lease.holder.id());
+        let (kind, holder) = (HolderKind::of(lease), lease.holder.id());
         let held = self.side(kind).entry((lease.epoch, holder, queue)).or_default();
         let is_new = held.is_empty();
         held.insert(sequence);
@@ -75,21 +76,20 @@ impl Holders {
     }
 
     pub(super) fn remove(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, key) = (Kind::of(lease), (lease.epoch, lease.holder.id(), queue));
-        let side = self.side(kind);
-        let Some(held) = side.get_mut(&key) else { return };
-        held.remove(&sequence);
-        if !held.is_empty() {
-            return;
+        let (kind, key) = (HolderKind::of(lease), (lease.epoch, lease.holder.id(), queue));
+        let Entry::Occupied(mut held) = self.side(kind).entry(key) else { return };
+        if held.get().len() > 1 {
+            held.get_mut().remove(&sequence);
+        } else if held.get().contains(&sequence) {
+            held.remove();
+            self.listed.remove(&(queue, kind, key.0, key.1));
         }
-        side.remove(&key);
-        self.listed.remove(&(queue, kind, key.0, key.1));
     }
 
     /// The queue in which a holder has something, and whether it is a stream.
     pub(super) fn find(&self, epoch: Epoch, holder: HolderId) -> Option<(QueueId, Holder)> {
         let of = (epoch, holder, QueueId(0))..=(epoch, holder, QueueId(u32::MAX));
-        let first = |side: &Held| side.range(of.clone()).map(|(&(.., queue), _)| queue).next();
+        let first = |side: &LeasesByHolder| side.range(of.clone()).map(|(&(.., queue), _)| queue).next();
         let stream = first(&self.streams).or_else(|| first(&self.sessions));
         let stream = stream.map(|queue| (queue, Holder::Stream(holder)));
         stream.or_else(|| Some((first(&self.receives)?, Holder::Receive(holder))))
@@ -113,26 +113,26 @@ impl Holders {
         queue: QueueId,
         session: SessionId,
     ) -> impl Iterator<Item = (Epoch, HolderId)> {
-        let kind = Kind::Session(session);
+        let kind = HolderKind::Session(session);
         let of = (queue, kind, Epoch(0), HolderId(0))..=(queue, kind, Epoch(u32::MAX), HolderId(u64::MAX));
         self.listed.range(of).map(|&(.., epoch, holder)| (epoch, holder))
     }
 
     /// A holder with a session that has something in a queue.
     pub(super) fn any_session(&self, queue: QueueId) -> Option<(Epoch, HolderId)> {
-        let last_other = (queue, Kind::Receive, Epoch(u32::MAX), HolderId(u64::MAX));
+        let last_other = (queue, HolderKind::Receive, Epoch(u32::MAX), HolderId(u64::MAX));
         let &(of, _, epoch, holder) = self.listed.range(last_other..).next()?;
         (of == queue).then_some((epoch, holder))
     }
 
     /// A stream of an epoch before this one that still has something, and where: one with a session, or one without.
-    pub(super) fn stream_before(&self, epoch: Epoch, session: bool) -> Option<Key> {
+    pub(super) fn stream_before(&self, epoch: Epoch, session: bool) -> Option<HolderKey> {
         let side = if session { &self.sessions } else { &self.streams };
         side.first_key_value().map(|(&key, _)| key).filter(|&(of, ..)| of < epoch)
     }
 
     /// Forgets a stream whose queue is deleted.
-    pub(super) fn forget_stream(&mut self, stream: Key) {
+    pub(super) fn forget_stream(&mut self, stream: HolderKey) {
         self.streams.remove(&stream);
         self.sessions.remove(&stream);
     }
@@ -146,7 +146,7 @@ impl Holders {
     pub(super) fn tidy(&mut self, limit: usize) {
         for _ in 0..limit {
             let Some(&queue) = self.deleted.front() else { return };
-            let first = self.listed.range((queue, Kind::Stream, Epoch(0), HolderId(0))..).next();
+            let first = self.listed.range((queue, HolderKind::Stream, Epoch(0), HolderId(0))..).next();
             match first.copied().filter(|&(of, ..)| of == queue) {
                 Some(listed @ (_, kind, epoch, holder)) => {
                     self.listed.remove(&listed);
@@ -158,7 +158,7 @@ impl Holders {
     }
 
     /// What each holder has, but for deleted queues.
-    pub(super) fn all(&self, is_there: impl Fn(QueueId) -> bool) -> BTreeMap<Key, &BTreeSet<Sequence>> {
+    pub(super) fn all(&self, is_there: impl Fn(QueueId) -> bool) -> BTreeMap<HolderKey, &BTreeSet<Sequence>> {
         let all = self.streams.iter().chain(&self.sessions).chain(&self.receives);
         all.filter(|((.., queue), _)| is_there(*queue)).map(|(&key, held)| (key, held)).collect()
     }

@@ -11,9 +11,9 @@
 //! - memory follows what was tracked and is not settled, never the backlog.
 
 mod catalog;
-mod choosing;
 mod duplicate;
 mod holders;
+mod leases;
 mod outcome;
 mod producers;
 mod publication;
@@ -23,7 +23,7 @@ mod relocation;
 mod requeue;
 mod routing;
 mod sessions;
-mod settle;
+mod single_messages;
 mod timer;
 mod topic;
 mod transactions;
@@ -39,7 +39,7 @@ pub use outcome::{
     Created, Effects, Freed, Granted, LeaseEnd, Outcome, Recalled, Resumed, Stale, TopicOutcome, Unpublished,
     Updated,
 };
-pub use publishing::Leaving;
+pub use publishing::Removals;
 pub use queue::{Depth, Queue, Turn};
 pub use topic::{COMPARISONS_MAX, NoRoute, RouteBudget, Topic};
 
@@ -77,7 +77,6 @@ pub struct Engine {
     postponed: usize,
     /// How many messages of all queues are blocked.
     blocked: u64,
-    /// How many are tracked.
     tracked: usize,
     remains: Vec<Remains>,
 }

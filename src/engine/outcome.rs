@@ -12,7 +12,6 @@ pub enum Outcome {
     NoQueue,
     /// A new epoch has begun.
     Started {
-        /// Its number.
         epoch: Epoch,
         /// How many leases of dead streams it ended.
         released: u64,
@@ -20,17 +19,9 @@ pub enum Outcome {
     /// See [`Created`].
     Created(Created),
     /// The queue is gone.
-    Deleted {
-        /// How many messages went with it.
-        messages: u64,
-    },
+    Deleted { messages: u64 },
     /// The queue stays: a binding names it.
-    QueueBound {
-        /// The topic.
-        topic: TopicName,
-        /// The binding.
-        binding: Binding,
-    },
+    QueueBound { topic: TopicName, binding: Binding },
     /// See [`TopicOutcome`].
     Topic(TopicOutcome),
     /// All of a publication is done: what became of each of its copies.
@@ -38,27 +29,17 @@ pub enum Outcome {
     /// See [`Unpublished`].
     Unpublished(Unpublished),
     /// The queue holds only what is leased.
-    Purged {
-        /// How many messages went.
-        messages: u64,
-    },
+    Purged { messages: u64 },
     /// A part of a large purge is done.
     PurgedPart {
-        /// How many messages went.
         messages: u64,
         /// The next message to look at; none if all were.
         next: Option<Sequence>,
     },
     /// Messages went, to make room or because somebody wanted it.
-    Dropped {
-        /// How many.
-        messages: u64,
-    },
+    Dropped { messages: u64 },
     /// Messages went whose time to live is over.
-    Expired {
-        /// How many.
-        messages: u64,
-    },
+    Expired { messages: u64 },
     /// The wall clock's offset is known.
     ClockSet,
     /// Deduplication ids whose time is over are forgotten.
@@ -70,19 +51,13 @@ pub enum Outcome {
     /// See [`Resumed`].
     Resumed(Resumed),
     /// Leases ended, or delays.
-    Returned {
-        /// How many.
-        messages: u64,
-    },
+    Returned { messages: u64 },
     /// See [`Updated`].
     Updated(Updated),
     /// The queue stays: this one names it as its dead-letter queue.
     Named(QueueName),
     /// Messages were moved.
-    Moved {
-        /// How many.
-        messages: u64,
-    },
+    Moved { messages: u64 },
 }
 
 /// What became of a queue that was to be made.
@@ -123,7 +98,6 @@ pub struct Resumed {
 /// A message that was leased, or handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// The message.
     pub sequence: Sequence,
     /// Which lease of it this is.
     pub attempt: Attempt,
@@ -151,7 +125,6 @@ pub enum LeaseEnd {
 /// A lease of this epoch that ended: credit comes back to its holder. Leases that outlived their epoch free nobody's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Freed {
-    /// The attempt.
     pub receipt: Receipt,
     /// Whose lease.
     pub holder: HolderId,
@@ -226,6 +199,5 @@ pub struct Stale {
     pub ack: usize,
     /// Its place there.
     pub claim: usize,
-    /// Why.
     pub why: ReceiptFailure,
 }

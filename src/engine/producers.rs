@@ -39,15 +39,15 @@ pub(super) struct Producers {
 #[derive(Debug, Default)]
 struct Owned {
     producers: HashMap<ProducerId, Producer>,
-    order: BTreeSet<Place>,
+    order: BTreeSet<ProducerRank>,
     /// How many calls all of them have.
     calls: usize,
 }
 
 /// The place of a producer among those of its owner: first those that have calls, the longest silent first.
-type Place = (bool, Timestamp, ProducerId);
+type ProducerRank = (bool, Timestamp, ProducerId);
 
-fn place(id: ProducerId, producer: &Producer) -> Place {
+fn place(id: ProducerId, producer: &Producer) -> ProducerRank {
     (producer.calls.is_empty(), producer.at, id)
 }
 
@@ -231,7 +231,7 @@ impl Producers {
 
 impl Owned {
     /// The producer that has been silent for longest, if that is long enough.
-    fn due(&self, now: Timestamp) -> Option<Place> {
+    fn due(&self, now: Timestamp) -> Option<ProducerRank> {
         let without_calls = (true, Timestamp(0), ProducerId([0; 2]));
         let longest = [self.order.first(), self.order.range(without_calls..).next()];
         longest.into_iter().flatten().find(|(_, at, _)| at.after(PRODUCER_REMEMBERED) <= now).copied()

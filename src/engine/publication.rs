@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::duplicate::Sifted;
 use super::outcome::{Effects, Outcome, Recalled, Stale, Unpublished};
-use super::publishing::Leaving;
+use super::publishing::Removals;
 use super::{Engine, Queue};
 use crate::types::{
     CallId, Claim, Content, Copies, Few, Publication, Published, QueueId, StoredCopies, Timestamp,
@@ -14,7 +14,7 @@ use crate::types::{
 };
 
 /// What goes from each queue first.
-type Freed = BTreeMap<QueueId, Leaving>;
+type FreedByQueue = BTreeMap<QueueId, Removals>;
 
 impl Publication {
     /// Whether nothing in it may be a duplicate or wait for its time, and each queue gets a single run of messages.
@@ -63,8 +63,8 @@ impl Engine {
 
     /// What acks take out of each queue.
     #[must_use]
-    pub fn freed(&self, acks: &[(QueueId, Vec<Claim>)]) -> BTreeMap<QueueId, Leaving> {
-        let mut freed = Freed::new();
+    pub fn freed(&self, acks: &[(QueueId, Vec<Claim>)]) -> BTreeMap<QueueId, Removals> {
+        let mut freed = FreedByQueue::new();
         for (id, claims) in acks {
             let track =
                 |claim: &Claim| self.queues.get(id).and_then(|queue: &Queue| queue.track(claim.sequence));
@@ -99,8 +99,8 @@ impl Engine {
     }
 
     /// Whether every queue takes what it is to get, once what is freed has gone.
-    fn takes(&self, publication: &Publication, freed: &Freed) -> Result<(), Unpublished> {
-        let none = Leaving::default();
+    fn takes(&self, publication: &Publication, freed: &FreedByQueue) -> Result<(), Unpublished> {
+        let none = Removals::default();
         let has_room = |queue: &Queue, messages: u64, bytes: u64| {
             let id = queue.record().id;
             let full = queue.full(freed.get(&id).unwrap_or(&none), messages, bytes);

@@ -12,12 +12,9 @@ use crate::types::{
 
 /// What leaves a queue before something else comes in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Leaving {
-    /// How many.
+pub struct Removals {
     pub messages: u64,
-    /// Their bytes.
     pub bytes: u64,
-    /// Which they are.
     pub sequences: BTreeSet<Sequence>,
 }
 
@@ -39,7 +36,7 @@ impl Queue {
 
     /// By how much so many messages and bytes more would be over the queue's limits, once others have gone.
     #[must_use]
-    pub fn excess(&self, gone: &Leaving, messages: u64, bytes: u64) -> Excess {
+    pub fn excess(&self, gone: &Removals, messages: u64, bytes: u64) -> Excess {
         let limits = self.record().settings.limits();
         if limits.messages == 0 && limits.bytes == 0 {
             return Excess::default();
@@ -49,14 +46,14 @@ impl Queue {
     }
 
     /// Messages and bytes that are there once others have gone.
-    fn held_after(&self, gone: &Leaving) -> (u64, u64) {
+    fn held_after(&self, gone: &Removals) -> (u64, u64) {
         let depth = self.depth();
         (depth.messages().saturating_sub(gone.messages), depth.bytes.saturating_sub(gone.bytes))
     }
 
     /// Why so many messages and bytes more don't fit once others have gone, if they don't.
     #[must_use]
-    pub fn full(&self, gone: &Leaving, messages: u64, bytes: u64) -> Option<Full> {
+    pub fn full(&self, gone: &Removals, messages: u64, bytes: u64) -> Option<Full> {
         let limits = self.record().settings.limits();
         if limits.messages == 0 && limits.bytes == 0 {
             return None;

@@ -23,12 +23,12 @@ use crate::types::{
     Sequence, Track, TrackState,
 };
 use deleted::Deleted;
-use keys::Keys;
+use keys::OrderingKeys;
 use remembered::Remembered;
 
 /// Where a tracked message stands in the order of delivery. Between its priority and its number stand the attempts that count, if
 /// a consumer vanished with it: so the messages that go alone are the last of their priority.
-type Key = (Reverse<Priority>, u8, Sequence);
+type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
 
 /// One queue's state.
 #[derive(Debug)]
@@ -36,29 +36,29 @@ pub struct Queue {
     record: QueueRecord,
     tracked: BTreeMap<Sequence, Track>,
     /// The tracked messages that are ready, the most urgent first; so are the other sets. Of an ordering key only the first.
-    pub(super) returned: BTreeSet<Key>,
-    delayed: BTreeSet<Key>,
-    dead: BTreeSet<Key>,
+    pub(super) returned: BTreeSet<DeliveryOrder>,
+    delayed: BTreeSet<DeliveryOrder>,
+    dead: BTreeSet<DeliveryOrder>,
     /// Those that are leased, where there is an order; elsewhere nobody asks.
-    leased: BTreeSet<Key>,
+    leased: BTreeSet<DeliveryOrder>,
     tracked_bytes: u64,
     /// How many of the tracked messages were published with a delay.
     postponed: usize,
     pub(super) remembered: Remembered,
-    keys: Keys,
+    keys: OrderingKeys,
     deleted: Deleted,
 }
 
 /// Which set of its queue a tracked message is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum TrackedSet {
     Returned,
     Delayed,
     Dead,
     Leased,
 }
 
-impl Place {
+impl TrackedSet {
     fn of(track: &Track) -> Self {
         match track.state {
             TrackState::Ready => Self::Returned,
@@ -71,7 +71,7 @@ impl Place {
 }
 
 /// Where a message stands in the set of its place.
-fn key(sequence: Sequence, track: &Track) -> Key {
+fn key(sequence: Sequence, track: &Track) -> DeliveryOrder {
     let vanished = if track.suspect && track.is_ready() { track.counted() } else { 0 };
     (Reverse(track.lane.priority()), u8::try_from(vanished).unwrap_or(u8::MAX), sequence)
 }
@@ -88,7 +88,7 @@ impl Queue {
             tracked_bytes: 0,
             postponed: 0,
             remembered: Remembered::default(),
-            keys: Keys::default(),
+            keys: OrderingKeys::default(),
             deleted: Deleted::default(),
         }
     }
@@ -333,7 +333,7 @@ impl Queue {
 
     /// Sets the delivery state of a message.
     pub(super) fn put(&mut self, sequence: Sequence, track: Track) {
-        let (place, at) = (Place::of(&track), key(sequence, &track));
+        let (place, at) = (TrackedSet::of(&track), key(sequence, &track));
         let of = track.key;
         self.tracked_bytes += u64::from(track.size);
         self.postponed += usize::from(track.lane.is_delayed());
@@ -342,7 +342,7 @@ impl Queue {
             self.tracked_bytes -= u64::from(old.size);
             self.postponed -= usize::from(old.lane.is_delayed());
         }
-        let was = old.as_ref().map(|old| (Place::of(old), key(sequence, old)));
+        let was = old.as_ref().map(|old| (TrackedSet::of(old), key(sequence, old)));
         if was == Some((place, at)) {
             return;
         }
@@ -352,7 +352,7 @@ impl Queue {
             set.remove(&at);
         }
         // Only the first message of an ordering key is ready.
-        let set = self.set_of(place).filter(|_| of.is_none() || place != Place::Returned);
+        let set = self.set_of(place).filter(|_| of.is_none() || place != TrackedSet::Returned);
         if let Some(set) = set {
             set.insert(at);
         }
@@ -364,7 +364,7 @@ impl Queue {
     /// Forgets a tracked message: it is settled.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Track> {
         let track = self.tracked.remove(&sequence)?;
-        if let Some(set) = self.set_of(Place::of(&track)) {
+        if let Some(set) = self.set_of(TrackedSet::of(&track)) {
             set.remove(&key(sequence, &track));
         }
         self.tracked_bytes -= u64::from(track.size);
@@ -376,12 +376,12 @@ impl Queue {
     }
 
     /// The set of a place, if it is kept.
-    fn set_of(&mut self, place: Place) -> Option<&mut BTreeSet<Key>> {
+    fn set_of(&mut self, place: TrackedSet) -> Option<&mut BTreeSet<DeliveryOrder>> {
         match place {
-            Place::Returned => Some(&mut self.returned),
-            Place::Delayed => Some(&mut self.delayed),
-            Place::Dead => Some(&mut self.dead),
-            Place::Leased => self.is_ordered().then_some(&mut self.leased),
+            TrackedSet::Returned => Some(&mut self.returned),
+            TrackedSet::Delayed => Some(&mut self.delayed),
+            TrackedSet::Dead => Some(&mut self.dead),
+            TrackedSet::Leased => self.is_ordered().then_some(&mut self.leased),
         }
     }
 

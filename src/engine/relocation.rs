@@ -6,7 +6,7 @@
 use super::outcome::{Effects, Outcome};
 use super::{Engine, Queue};
 use crate::types::{
-    Arrival, Change, Dropped, Lane, Moved, Moving, OrderingKey, Priority, QueueId, Track, TrackState,
+    Change, Dropped, Lane, Moved, MovedContent, Moving, OrderingKey, Priority, QueueId, Track, TrackState,
 };
 
 impl Engine {
@@ -68,7 +68,12 @@ impl Engine {
     }
 
     /// A message keeps its priority, unless all of its new queue are of one.
-    fn arrive(&mut self, Arrival { queue: id, content }: Arrival, priority: Priority, effects: &mut Effects) {
+    fn arrive(
+        &mut self,
+        MovedContent { queue: id, content }: MovedContent,
+        priority: Priority,
+        effects: &mut Effects,
+    ) {
         let now = self.record.now;
         let Some(queue) = self.queues.get_mut(&id) else { return };
         let lane = queue.lane_for(priority);

@@ -14,7 +14,7 @@ use crate::types::{
 
 /// How a lease ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ending<'a> {
+pub(super) enum RequeueCause<'a> {
     /// Its consumer gave the message back, and may have said why.
     Nack(Retry, &'a Arc<str>),
     /// Its deadline came.
@@ -25,7 +25,7 @@ pub(super) enum Ending<'a> {
     Server,
 }
 
-impl Ending<'_> {
+impl RequeueCause<'_> {
     fn counts(self) -> bool {
         match self {
             Self::Nack(Retry::Backoff | Retry::After(_) | Retry::Never, _)
@@ -59,7 +59,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         sequence: Sequence,
-        ending: Ending<'_>,
+        ending: RequeueCause<'_>,
         effects: &mut Effects,
     ) -> u64 {
         let Some(queue) = self.queues.get(&id) else { return 0 };
@@ -116,12 +116,17 @@ impl Engine {
         }
         // While no server ran the consumer could not extend it.
         let is_old = matches!(lease.holder, Holder::Stream(_)) && lease.epoch < self.record.epoch;
-        self.give_back(id, sequence, if is_old { Ending::Server } else { Ending::Deadline }, effects)
+        self.give_back(
+            id,
+            sequence,
+            if is_old { RequeueCause::Server } else { RequeueCause::Deadline },
+            effects,
+        )
     }
 }
 
 /// Where a message stands after so many attempts that count, the last of which ended now.
-fn next(settings: &QueueSettings, attempts: u32, ending: Ending<'_>, now: Timestamp) -> TrackState {
+fn next(settings: &QueueSettings, attempts: u32, ending: RequeueCause<'_>, now: Timestamp) -> TrackState {
     let used_up = settings.max_attempts > 0 && attempts >= settings.max_attempts;
     let dead = |said: &str, standard: &str| TrackState::Dead {
         reason: if said.is_empty() { standard.into() } else { said.into() },
@@ -134,12 +139,12 @@ fn next(settings: &QueueSettings, attempts: u32, ending: Ending<'_>, now: Timest
         backoff.map_or(TrackState::Ready, |backoff| after(backoff.delay(attempts)))
     };
     match ending {
-        Ending::Nack(Retry::Unstarted, _) => TrackState::Ready,
-        Ending::Nack(Retry::Never, said) => dead(said, NACKED),
-        Ending::Nack(_, said) if used_up => dead(said, ATTEMPTS_USED_UP),
-        Ending::Deadline | Ending::Release if used_up => dead("", ATTEMPTS_USED_UP),
-        Ending::Nack(Retry::After(delay), _) => after(delay),
-        Ending::Nack(Retry::Backoff, _) | Ending::Deadline => backoff(settings.retry_backoff),
-        Ending::Release | Ending::Server => TrackState::Ready,
+        RequeueCause::Nack(Retry::Unstarted, _) => TrackState::Ready,
+        RequeueCause::Nack(Retry::Never, said) => dead(said, NACKED),
+        RequeueCause::Nack(_, said) if used_up => dead(said, ATTEMPTS_USED_UP),
+        RequeueCause::Deadline | RequeueCause::Release if used_up => dead("", ATTEMPTS_USED_UP),
+        RequeueCause::Nack(Retry::After(delay), _) => after(delay),
+        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Deadline => backoff(settings.retry_backoff),
+        RequeueCause::Release | RequeueCause::Server => TrackState::Ready,
     }
 }

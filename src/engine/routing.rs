@@ -16,14 +16,14 @@ const ROOT: usize = 0;
 /// The bindings of one topic, by what they match.
 #[derive(Debug)]
 pub(super) struct Routing {
-    nodes: Vec<Node>,
+    nodes: Vec<PatternNode>,
     /// Places in `nodes` that are free.
     free: Vec<usize>,
 }
 
 /// What the words from the root to here lead to.
 #[derive(Debug, Default)]
-struct Node {
+struct PatternNode {
     literals: BTreeMap<String, usize>,
     one: Option<usize>,
     any: Option<usize>,
@@ -37,16 +37,16 @@ struct Node {
 
 /// The nodes that a whole key leads to.
 pub(super) struct Reached<'a> {
-    nodes: Vec<&'a Node>,
+    nodes: Vec<&'a PatternNode>,
 }
 
 impl Default for Routing {
     fn default() -> Self {
-        Self { nodes: vec![Node::default()], free: Vec::new() }
+        Self { nodes: vec![PatternNode::default()], free: Vec::new() }
     }
 }
 
-impl Node {
+impl PatternNode {
     fn child(&self, word: PatternWord<'_>) -> Option<usize> {
         match word {
             PatternWord::Literal(word) => self.literals.get(word).copied(),
@@ -115,7 +115,7 @@ impl Routing {
                 Some(child) => child,
                 None => {
                     let child = self.free.pop().unwrap_or_else(|| {
-                        self.nodes.push(Node::default());
+                        self.nodes.push(PatternNode::default());
                         self.nodes.len() - 1
                     });
                     self.nodes[child].stays = word == PatternWord::Any;
@@ -163,7 +163,7 @@ impl Routing {
         for word in key.words() {
             let mut next = BTreeSet::new();
             for &at in &here {
-                let Node { literals, one, stays, .. } = &self.nodes[at];
+                let PatternNode { literals, one, stays, .. } = &self.nodes[at];
                 for child in [literals.get(word).copied(), *one, stays.then_some(at)].into_iter().flatten() {
                     self.enter(child, &mut next, left)?;
                 }
@@ -199,9 +199,10 @@ impl Routing {
             );
             count += 1;
         }
-        let wanting =
-            |node: &Node| node.wanting.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum::<usize>();
-        let held = |node: &Node| node.plain.len() + wanting(node);
+        let wanting = |node: &PatternNode| {
+            node.wanting.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum::<usize>()
+        };
+        let held = |node: &PatternNode| node.plain.len() + wanting(node);
         assert_eq!(
             self.nodes.iter().map(held).sum::<usize>(),
             count,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::Engine;
 use super::outcome::{Effects, Outcome, Resumed};
-use super::requeue::Ending;
+use super::requeue::RequeueCause;
 use crate::types::{
     Claim, Epoch, Holder, HolderId, Lease, Offer, QueueId, ReceiptFailure, Sequence, SessionId, Track,
     TrackState,
@@ -74,7 +74,7 @@ impl Engine {
             let rest: Vec<_> = rest.filter(|sequence| wanted.binary_search(sequence).is_err()).collect();
             // The last first: where there is an order, what was leased after one that goes back goes with it.
             for sequence in rest.into_iter().rev() {
-                self.give_back(id, sequence, Ending::Server, effects);
+                self.give_back(id, sequence, RequeueCause::Server, effects);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the engine remembers of callers. `broker/dispatch/tests` has what it does with messages.
+//! What the engine remembers of callers. `leader/dispatch/tests` has what it does with messages.
 
 mod producers;
 mod transactions;

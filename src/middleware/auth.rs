@@ -25,7 +25,6 @@ pub struct AuthLayer {
     open_prefixes: Arc<[&'static str]>,
 }
 
-/// See [`AuthLayer`].
 #[derive(Clone)]
 pub struct Auth<S> {
     inner: S,

@@ -19,7 +19,6 @@ pub struct ConnectionLayer<K> {
     keep: K,
 }
 
-/// See [`ConnectionLayer`].
 #[derive(Clone, Debug)]
 pub struct Connected<S, K> {
     inner: S,

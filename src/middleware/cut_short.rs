@@ -1,59 +1,41 @@
 //! Ends a response early, with a status of its own, once something has happened.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::Poll;
 
-use bytes::Bytes;
 use http::HeaderMap;
-use http_body::{Body as HttpBody, Frame, SizeHint};
-use pin_project_lite::pin_project;
+use http_body::{Body as _, Frame};
 use tonic::body::Body;
 
-/// The response, until `over` gives the trailers that end it.
-pub(super) fn cut_short(inner: Body, over: impl Future<Output = HeaderMap> + Send + 'static) -> Body {
-    if inner.is_end_stream() { inner } else { Body::new(CutShort { over, inner: Some(inner) }) }
-}
+use crate::body;
 
-pin_project! {
-    struct CutShort<F> {
-        #[pin]
-        over: F,
-        inner: Option<Body>,
-    }
-}
-
-impl<F: Future<Output = HeaderMap>> HttpBody for CutShort<F> {
-    type Data = Bytes;
-    type Error = <Body as HttpBody>::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let this = self.project();
-        let Some(inner) = this.inner else { return Poll::Ready(None) };
-        // The end goes first: a stream that always has something to send would otherwise never see it.
-        if !inner.is_end_stream()
-            && let Poll::Ready(trailers) = this.over.poll(context)
-        {
-            *this.inner = None;
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+/// The response, until `is_over` gives the trailers that end it. `wait` returns by then. It is only called if the response has to wait, which most
+/// never do.
+pub(super) fn cut_short<W: Future<Output = ()> + Send + 'static>(
+    response: Body,
+    is_over: impl Fn() -> Option<HeaderMap> + Send + Unpin + 'static,
+    wait: impl Fn() -> W + Send + Unpin + 'static,
+) -> Body {
+    let mut waiting = None;
+    body::wrap(response, move |response, context| {
+        if response.is_end_stream() {
+            return Poll::Ready(None);
         }
-        let polled = Pin::new(inner).poll_frame(context);
-        // Trailers end a response; an end that comes after them must not add a second status.
-        if let Poll::Ready(Some(Ok(frame))) = &polled
-            && frame.is_trailers()
-        {
-            *this.inner = None;
+        // The end goes first: a stream that always has something to send would otherwise never see it.
+        let polled = match is_over() {
+            Some(trailers) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+            None => body::poll(response, context),
+        };
+        match &polled {
+            // An end that comes after the trailers must not add a second status.
+            Poll::Ready(Some(Ok(frame))) if frame.is_trailers() => *response = Body::empty(),
+            Poll::Ready(_) => {}
+            Poll::Pending => {
+                if waiting.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context).is_ready() {
+                    waiting = None;
+                    context.waker().wake_by_ref();
+                }
+            }
         }
         polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.as_ref().is_none_or(HttpBody::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
-    }
+    })
 }

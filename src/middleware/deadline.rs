@@ -4,8 +4,7 @@
 //! Whatever serves the call is dropped at that moment, which is how it learns of it. Without the header there is no
 //! deadline.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -24,7 +23,6 @@ const HEADER: &str = "grpc-timeout";
 #[derive(Clone, Copy, Debug)]
 pub struct DeadlineLayer(());
 
-/// See [`DeadlineLayer`].
 #[derive(Clone, Debug)]
 pub struct Deadline<S> {
     inner: S,
@@ -147,16 +145,8 @@ where
 }
 
 fn limited(inner: Body, limit: Limit) -> Body {
-    cut_short(inner, async move {
-        let mut timer = pin!(sleep_until(limit.at));
-        // The clock is asked as well, because a timer is pending, whatever the time, once its task's budget is used up.
-        poll_fn(|context| match timer.as_mut().poll(context) {
-            Poll::Pending if Instant::now() < limit.at => Poll::Pending,
-            Poll::Pending | Poll::Ready(()) => Poll::Ready(()),
-        })
-        .await;
-        limit.refusal().trailers()
-    })
+    let is_over = move || (Instant::now() >= limit.at).then(|| limit.refusal().trailers());
+    cut_short(inner, is_over, move || sleep_until(limit.at))
 }
 
 #[cfg(test)]

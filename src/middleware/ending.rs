@@ -100,10 +100,8 @@ where
 }
 
 fn until_told(inner: Body, notice: EndNotice) -> Body {
-    cut_short(inner, async move {
-        notice.given.cancelled().await;
-        notice.why().trailers()
-    })
+    let EndNotice { given, why } = notice;
+    cut_short(inner, move || why.get().map(Refusal::trailers), move || given.clone().cancelled_owned())
 }
 
 #[cfg(test)]

@@ -6,23 +6,11 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use http::Response;
-use http_body::Frame;
 use pin_project_lite::pin_project;
-use tonic::Status;
 use tonic::body::Body;
 
-use super::watched::{Watch, watched};
-
-impl<T: Send + Unpin + 'static> Watch for Option<T> {
-    fn passes(&mut self, frame: Option<&Result<Frame<Bytes>, Status>>, is_last: bool) -> Result<(), Status> {
-        if is_last || matches!(frame, None | Some(Err(_))) {
-            *self = None;
-        }
-        Ok(())
-    }
-}
+use crate::body;
 
 pin_project! {
     /// The future of a call that holds `T` until its response has ended.
@@ -51,7 +39,7 @@ where
         let this = self.project();
         this.future.poll(context).map(|answer| {
             let Some(held) = this.held.take() else { return answer };
-            answer.map(|response| response.map(|inner| watched(inner, Some(held))))
+            answer.map(|response| response.map(|inner| body::holding(inner, held)))
         })
     }
 }

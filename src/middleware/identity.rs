@@ -28,19 +28,16 @@ pub enum QueuePattern {
 /// Why a text is not a pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
-    /// It is too long.
     #[error("queue pattern is {length} bytes, the limit is {}", QueuePattern::BYTES_MAX)]
     Long {
         /// Its length in bytes.
         length: usize,
     },
-    /// A character can't be part of it.
     #[error(
         "queue pattern {pattern:?}: {character:?} is not allowed here; give a queue's name, or its beginning \
          and a `*` at the end"
     )]
     Character {
-        /// The pattern.
         pattern: String,
         /// The first character that is wrong.
         character: char,

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::identity::Identity;
-use super::refusal::{Refusal, Shared};
+use super::refusal::{Refusal, SharedLimit};
 use crate::types::{Owner, Pool, Shares};
 use keys::IssuerKey;
 
@@ -94,7 +94,7 @@ impl Jwts {
         from: &Owner,
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Refusal> {
-        let no_share = |room| Refusal::NoShare { of: Shared::NEW_JWTS, owner: from.clone(), room };
+        let no_share = |room| Refusal::NoShare { of: SharedLimit::NEW_JWTS, owner: from.clone(), room };
         let waits = self.waiting.take(from, 1).map_err(no_share)?;
         match self.in_turn(jwt, clock).await {
             Err(Refusal::UnknownKey) => drop(waits),

@@ -16,19 +16,17 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use http::{Request, Response};
-use http_body::{Body as HttpBody, Frame};
+use http_body::Body as HttpBody;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use pin_project_lite::pin_project;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::outcome::Outcome;
+use super::outcome::CallOutcome;
 use super::peer::Peer;
-use super::watched::{Watch, watched};
+use crate::body;
 
 /// The histogram that needs buckets.
 pub const DURATION: &str = "bbq_call_duration_seconds";
@@ -37,9 +35,9 @@ const OTHER: &str = "other";
 const TRANSPORTS: [&str; 5] = ["h3", "h2", "h2c", "web", OTHER];
 
 /// Is told of each call that begins, and may add something to its extensions. If it returns something, that is told how the call ended.
-pub type Follow = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<Ended> + Send + Sync>;
+pub type Follow = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<OnEnd> + Send + Sync>;
 /// See [`Follow`].
-pub type Ended = Box<dyn FnOnce(Outcome) + Send>;
+pub type OnEnd = Box<dyn FnOnce(CallOutcome) + Send>;
 
 /// Counts calls.
 #[derive(Clone)]
@@ -48,7 +46,6 @@ pub struct MetricsLayer {
     follow: Arc<[Follow]>,
 }
 
-/// See [`MetricsLayer`].
 #[derive(Clone)]
 pub struct Metrics<S> {
     inner: S,
@@ -89,7 +86,7 @@ struct Series {
     method: &'static str,
     transport: &'static str,
     live: OnceLock<(Gauge, Histogram)>,
-    ended: [OnceLock<Counter>; Outcome::COUNT],
+    ended: [OnceLock<Counter>; CallOutcome::COUNT],
 }
 
 impl Methods {
@@ -104,7 +101,7 @@ impl Methods {
 impl ByTransport {
     fn new(method: &'static str) -> Self {
         Self(TRANSPORTS.map(|transport| {
-            let ended = [const { OnceLock::new() }; Outcome::COUNT];
+            let ended = [const { OnceLock::new() }; CallOutcome::COUNT];
             Arc::new(Series { method, transport, live: OnceLock::new(), ended })
         }))
     }
@@ -119,7 +116,7 @@ impl Series {
         })
     }
 
-    fn ended(&self, outcome: Outcome) -> Option<&Counter> {
+    fn ended(&self, outcome: CallOutcome) -> Option<&Counter> {
         let Self { method, transport, .. } = *self;
         let counter = self.ended.get(outcome.index())?;
         Some(counter.get_or_init(|| {
@@ -133,15 +130,15 @@ impl Series {
 struct OpenCall {
     series: Arc<Series>,
     begun: Instant,
-    outcome: Outcome,
-    ended: Vec<Ended>,
+    outcome: CallOutcome,
+    ended: Vec<OnEnd>,
 }
 
 impl OpenCall {
-    fn new(series: &Arc<Series>, ended: Vec<Ended>) -> Self {
+    fn new(series: &Arc<Series>, ended: Vec<OnEnd>) -> Self {
         series.live().0.increment(1.0);
         // Who drops a call before its end has cancelled it.
-        Self { series: Arc::clone(series), begun: Instant::now(), outcome: Outcome::CANCELLED, ended }
+        Self { series: Arc::clone(series), begun: Instant::now(), outcome: CallOutcome::CANCELLED, ended }
     }
 }
 
@@ -206,41 +203,38 @@ where
         let this = self.project();
         this.future.poll(context).map(|answer| {
             let mut open = this.open.take();
-            let response = answer.inspect_err(|_| settle(&mut open, Outcome::UNKNOWN))?;
-            let outcome = Outcome::of_headers(response.headers());
+            let response = answer.inspect_err(|_| settle(&mut open, CallOutcome::UNKNOWN))?;
+            let outcome = CallOutcome::of_headers(response.headers());
             if response.body().is_end_stream() || outcome.is_some() {
-                settle(&mut open, outcome.unwrap_or(Outcome::UNKNOWN));
+                settle(&mut open, outcome.unwrap_or(CallOutcome::UNKNOWN));
                 return Ok(response);
             }
-            Ok(response.map(|inner| watched(inner, Answered(open))))
+            Ok(response.map(|inner| counted(inner, open)))
         })
     }
 }
 
 /// Counts the call as ended so, unless its end was counted before.
-fn settle(open: &mut Option<OpenCall>, outcome: Outcome) {
+fn settle(open: &mut Option<OpenCall>, outcome: CallOutcome) {
     if let Some(mut call) = open.take() {
         call.outcome = outcome;
     }
 }
 
-/// The call whose answer passes, until its end is counted.
-struct Answered(Option<OpenCall>);
-
-impl Watch for Answered {
-    fn passes(&mut self, frame: Option<&Result<Frame<Bytes>, Status>>, _: bool) -> Result<(), Status> {
-        let Self(open) = self;
-        match frame {
+fn counted(response: Body, mut open: Option<OpenCall>) -> Body {
+    body::wrap(response, move |response, context| {
+        let frame = std::task::ready!(body::poll(response, context));
+        match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    settle(open, Outcome::of_headers(trailers).unwrap_or(Outcome::UNKNOWN));
+                    settle(&mut open, CallOutcome::of_headers(trailers).unwrap_or(CallOutcome::UNKNOWN));
                 }
             }
-            Some(Err(error)) => settle(open, Outcome::of_error(error)),
-            None => settle(open, Outcome::UNKNOWN),
+            Some(Err(error)) => settle(&mut open, CallOutcome::of_error(error)),
+            None => settle(&mut open, CallOutcome::UNKNOWN),
         }
-        Ok(())
-    }
+        Poll::Ready(frame)
+    })
 }
 
 #[cfg(test)]

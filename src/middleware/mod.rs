@@ -27,7 +27,6 @@ pub mod revocation;
 pub mod shed;
 pub mod tokens;
 pub mod upload;
-mod watched;
 
 #[cfg(test)]
 mod testing;

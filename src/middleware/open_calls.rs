@@ -14,7 +14,7 @@ use super::ending::{EndNotice, Ending};
 use super::held::Held;
 use super::identity::Identity;
 use super::peer::Peer;
-use super::refusal::{Refusable, Refusal, Shared};
+use super::refusal::{Refusable, Refusal, SharedLimit};
 use crate::types::{Owner, Place, Places};
 
 /// Bounds the calls that nobody has authenticated for.
@@ -23,7 +23,6 @@ pub struct OpenCallsLayer {
     places: Places<Owner, Guest>,
 }
 
-/// See [`OpenCallsLayer`].
 #[derive(Clone, Debug)]
 pub struct OpenCalls<S> {
     inner: S,
@@ -56,7 +55,7 @@ impl OpenCallsLayer {
                 }
                 Ok((place, notice))
             }
-            Err(room) => Err(Refusal::NoShare { of: Shared::OPEN_CALLS, owner, room }),
+            Err(room) => Err(Refusal::NoShare { of: SharedLimit::OPEN_CALLS, owner, room }),
         }
     }
 }

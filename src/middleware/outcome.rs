@@ -5,9 +5,9 @@ use tonic::{Code, Status};
 
 /// A call's outcome as gRPC names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outcome(Code);
+pub struct CallOutcome(Code);
 
-impl Outcome {
+impl CallOutcome {
     /// The caller went away first.
     pub const CANCELLED: Self = Self(Code::Cancelled);
     /// The response ended without a status.
@@ -64,8 +64,8 @@ mod tests {
 
     #[test]
     fn every_code_has_a_place() {
-        let places = (0..=16).map(|code| Outcome(Code::from(code)).index()).collect::<Vec<_>>();
-        assert_eq!(places, (0..Outcome::COUNT).collect::<Vec<_>>());
-        assert_eq!(Outcome(Code::Unauthenticated).name(), "UNAUTHENTICATED");
+        let places = (0..=16).map(|code| CallOutcome(Code::from(code)).index()).collect::<Vec<_>>();
+        assert_eq!(places, (0..CallOutcome::COUNT).collect::<Vec<_>>());
+        assert_eq!(CallOutcome(Code::Unauthenticated).name(), "UNAUTHENTICATED");
     }
 }

@@ -1,19 +1,19 @@
 //! Who is on the other end of the connection, and the span that everything logged during a call belongs to.
 //!
 //! The transport keeps what it knows of a connection in a type of its own; a closure given to [`layer`] translates it, so
-//! that neither has to know the other. The span covers the body too.
+//! that neither has to know the other. The span covers the body too. It has the level `debug`, because its fields are
+//! formatted for each call, whether anything is logged or not.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use http::{Request, Response};
-use http_body::{Body as HttpBody, Frame, SizeHint};
 use pin_project_lite::pin_project;
 use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::Span;
 
+use crate::body;
 use crate::types::{CertificateNames, Owner};
 
 /// The other end of a connection.
@@ -35,7 +35,6 @@ pub struct PeerLayer<P> {
     peer_of: P,
 }
 
-/// See [`PeerLayer`].
 #[derive(Clone, Debug)]
 pub struct WithPeer<S, P> {
     inner: S,
@@ -75,11 +74,12 @@ where
         let path = request.uri().path();
         let span = match (self.peer_of)(&request) {
             Some(peer) => {
-                let span = tracing::info_span!("call", path, peer = peer.address, transport = peer.transport);
+                let span =
+                    tracing::debug_span!("call", path, peer = peer.address, transport = peer.transport);
                 request.extensions_mut().insert(peer);
                 span
             }
-            None => tracing::info_span!("call", path),
+            None => tracing::debug_span!("call", path),
         };
         let future = span.in_scope(|| self.inner.call(request));
         Traced { future, span }
@@ -106,47 +106,13 @@ where
         let entered = this.span.enter();
         let polled = this.future.poll(context);
         drop(entered);
-        polled.map(|answer| {
-            answer.map(|response| {
-                response.map(|inner| Body::new(TracedBody { inner: Some(inner), span: this.span.clone() }))
-            })
-        })
-    }
-}
-
-struct TracedBody {
-    // Only `drop` takes it out, so that what the body logs while it goes is inside the span as well.
-    inner: Option<Body>,
-    span: Span,
-}
-
-impl Drop for TracedBody {
-    fn drop(&mut self) {
-        let _entered = self.span.enter();
-        self.inner = None;
-    }
-}
-
-impl HttpBody for TracedBody {
-    type Data = Bytes;
-    type Error = <Body as HttpBody>::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Self { inner, span } = &mut *self;
-        let Some(inner) = inner else { return Poll::Ready(None) };
-        let _entered = span.enter();
-        Pin::new(inner).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.as_ref().is_none_or(HttpBody::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.as_ref().map(HttpBody::size_hint).unwrap_or_default()
+        if this.span.is_disabled() {
+            return polled;
+        }
+        let span = this.span.clone();
+        let traced =
+            |inner| body::wrap(inner, move |inner, context| span.in_scope(|| body::poll(inner, context)));
+        polled.map_ok(|response| response.map(traced))
     }
 }
 
@@ -154,6 +120,8 @@ impl HttpBody for TracedBody {
 mod tests {
     use std::sync::{Arc, Mutex};
 
+    use bytes::Bytes;
+    use http_body::Frame;
     use tower::ServiceExt as _;
     use tracing_subscriber::fmt::MakeWriter;
 
@@ -199,7 +167,11 @@ mod tests {
     #[tokio::test]
     async fn what_a_body_logs_names_the_peer() {
         let lines = Lines::default();
-        let subscriber = tracing_subscriber::fmt().with_writer(lines.clone()).with_ansi(false).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(tracing::Level::DEBUG)
+            .with_writer(lines.clone())
+            .with_ansi(false)
+            .finish();
         let _guard = tracing::subscriber::set_default(subscriber);
         let peer = |_: &Request<Body>| Some(peer_at("192.0.2.9:1", "h2"));
         let service = layer(peer).layer(answering(|_| {

@@ -23,7 +23,6 @@ pub struct PermissionLayer {
     needs: Arc<HashMap<&'static str, &'static [Permission]>>,
 }
 
-/// See [`PermissionLayer`].
 #[derive(Clone, Debug)]
 pub struct WithPermission<S> {
     inner: S,

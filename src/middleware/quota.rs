@@ -27,7 +27,6 @@ struct Counts {
     streams: Pool<Owner>,
 }
 
-/// See [`QuotaLayer`].
 #[derive(Clone, Debug)]
 pub struct WithQuota<S> {
     inner: S,

@@ -37,9 +37,7 @@ pub enum Refusal {
     },
     /// The caller has its share of what all callers use.
     NoShare {
-        /// What it is.
-        of: Shared,
-        /// The caller.
+        of: SharedLimit,
         owner: Owner,
         /// How much it has, and all may have together.
         room: NoRoom,
@@ -67,7 +65,6 @@ pub enum Refusal {
         name: String,
         /// `calls` or `streams`.
         things: &'static str,
-        /// The quota.
         limit: u64,
     },
     /// The token of a call that was open was revoked.
@@ -96,7 +93,7 @@ pub enum Refusal {
 
 /// Something that all callers use and of which each may have a share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shared {
+pub struct SharedLimit {
     /// The reason of a refusal.
     pub reason: &'static str,
     /// What there is a number of.
@@ -107,7 +104,7 @@ pub struct Shared {
     pub advice: &'static str,
 }
 
-impl Shared {
+impl SharedLimit {
     /// Calls with a token, streams among them.
     pub const CALLS: Self = Self {
         reason: "TOO_MANY_CALLS",
@@ -184,7 +181,7 @@ impl Refusal {
             }
             Self::DeadlineExceeded { timeout } => format!("the call's deadline of {timeout:?} has passed"),
             Self::NoShare {
-                of: Shared { things, setting, advice, .. },
+                of: SharedLimit { things, setting, advice, .. },
                 owner,
                 room: NoRoom { held, limit },
             } => {
@@ -361,7 +358,7 @@ mod tests {
     #[test]
     fn a_refusal_carries_its_details() {
         let owner = Owner::Token("shop".into());
-        let refusal = Refusal::NoShare { of: Shared::CALLS, owner, room: NoRoom { held: 3, limit: 6 } };
+        let refusal = Refusal::NoShare { of: SharedLimit::CALLS, owner, room: NoRoom { held: 3, limit: 6 } };
         let response = refusal.response();
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted);

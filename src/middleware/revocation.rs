@@ -19,7 +19,6 @@ pub struct RevocationLayer {
     lasting: Arc<[&'static str]>,
 }
 
-/// See [`RevocationLayer`].
 #[derive(Clone, Debug)]
 pub struct Revocable<S> {
     inner: S,

@@ -15,7 +15,7 @@ use tower::{Layer, Service};
 
 use super::held::Held;
 use super::identity::Identity;
-use super::refusal::{Refusable, Refusal, Shared};
+use super::refusal::{Refusable, Refusal, SharedLimit};
 use crate::types::{Owner, Pool, Share, Shares};
 
 /// Bounds the calls in flight over all services and connections made through it.
@@ -26,7 +26,6 @@ pub struct ShedLayer {
     admin: Option<(&'static str, Pool<Owner>)>,
 }
 
-/// See [`ShedLayer`].
 #[derive(Clone, Debug)]
 pub struct Shed<S> {
     inner: S,
@@ -67,7 +66,7 @@ impl ShedLayer {
         {
             return Ok(Some(share));
         }
-        Err(Refusal::NoShare { of: Shared::CALLS, owner: owner.clone(), room })
+        Err(Refusal::NoShare { of: SharedLimit::CALLS, owner: owner.clone(), room })
     }
 }
 

@@ -20,10 +20,10 @@ use std::time::{Duration, SystemTime};
 
 use super::identity::{Grant, Identity};
 use crate::types::{CertificateNames, CertificatePattern};
-use entry::{Entry, Lookup, Tokens};
+use entry::{TokenEntry, TokenLookup, TokensById};
 use secret::SecretHash;
 
-pub use error::{CreateError, OpenError, RevokeError, RotateError};
+pub use error::{CreateError, RevokeError, RotateError, TokenFileError};
 
 /// How many tokens there may be; each costs a few hundred bytes of memory and of every change to the file.
 pub const TOKENS_MAX: usize = 10_000;
@@ -77,17 +77,17 @@ pub struct TokenTable {
     path: PathBuf,
     /// Held while the file is written, so that changes happen one after the other and lookups never wait for a disk.
     writing: Mutex<()>,
-    tokens: RwLock<Lookup>,
-    share: OnceLock<Share>,
+    tokens: RwLock<TokenLookup>,
+    share: OnceLock<Replicate>,
 }
 
 /// Tells others of what the file will say, before it does. Blocks.
-pub struct Share(pub Tell);
+pub struct Replicate(pub Tell);
 
 /// Takes all that the file will say, and its version.
 pub type Tell = Box<dyn Fn(&[u8], u32) -> io::Result<()> + Send + Sync>;
 
-impl fmt::Debug for Share {
+impl fmt::Debug for Replicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Share(..)")
     }
@@ -95,18 +95,18 @@ impl fmt::Debug for Share {
 
 impl TokenTable {
     /// Reads the tokens in this file; there are none if it does not exist. Blocks.
-    pub fn open(path: &Path) -> Result<Self, OpenError> {
+    pub fn open(path: &Path) -> Result<Self, TokenFileError> {
         let tokens = file::read(path)?;
         Ok(Self {
             path: path.to_owned(),
             writing: Mutex::new(()),
-            tokens: RwLock::new(Lookup::new(tokens)),
+            tokens: RwLock::new(TokenLookup::new(tokens)),
             share: OnceLock::new(),
         })
     }
 
     /// From now on, no change counts that others were not told of.
-    pub fn share(&self, share: Share) {
+    pub fn share(&self, share: Replicate) {
         _ = self.share.set(share);
     }
 
@@ -119,8 +119,8 @@ impl TokenTable {
     }
 
     /// Others changed the tokens. They count even if the file can't be written. Blocks.
-    pub fn adopt(&self, contents: &[u8]) -> Result<(), OpenError> {
-        let corrupt = |reason| OpenError::Corrupt { path: self.path.clone(), reason };
+    pub fn adopt(&self, contents: &[u8]) -> Result<(), TokenFileError> {
+        let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
         let mut tokens = file::parse(contents).map_err(corrupt)?;
         let (_writing, before) = self.begin_change();
         if tokens.values().map(|entry| &entry.token).eq(before.values().map(|entry| &entry.token)) {
@@ -133,7 +133,8 @@ impl TokenTable {
             }
         }
         self.set(tokens.clone());
-        file::write(&self.path, &tokens).map_err(|error| OpenError::Read { path: self.path.clone(), error })
+        file::write(&self.path, &tokens)
+            .map_err(|error| TokenFileError::Read { path: self.path.clone(), error })
     }
 
     /// Who bears this secret at this time.
@@ -262,26 +263,26 @@ impl TokenTable {
         self.read().by_id.values().any(|entry| entry.is_admin(now))
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Lookup> {
+    fn read(&self) -> RwLockReadGuard<'_, TokenLookup> {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn snapshot(&self) -> Tokens {
+    fn snapshot(&self) -> TokensById {
         self.read().by_id.clone()
     }
 
-    fn begin_change(&self) -> (MutexGuard<'_, ()>, Tokens) {
+    fn begin_change(&self) -> (MutexGuard<'_, ()>, TokensById) {
         (self.writing.lock().unwrap_or_else(PoisonError::into_inner), self.snapshot())
     }
 
-    fn add(&self, mut tokens: Tokens, token: &Token, secret: Option<&Secret>) -> Result<(), CreateError> {
+    fn add(&self, mut tokens: TokensById, token: &Token, secret: Option<&Secret>) -> Result<(), CreateError> {
         let hash = secret.map(|secret| SecretHash::of(&secret.0));
-        tokens.insert(token.id.clone(), Arc::new(Entry::new(token.clone(), hash)));
+        tokens.insert(token.id.clone(), Arc::new(TokenEntry::new(token.clone(), hash)));
         self.commit(tokens).map_err(|error| CreateError::Write { path: self.path.clone(), error })
     }
 
-    fn commit(&self, tokens: Tokens) -> io::Result<()> {
-        if let Some(Share(share)) = self.share.get() {
+    fn commit(&self, tokens: TokensById) -> io::Result<()> {
+        if let Some(Replicate(share)) = self.share.get() {
             share(&file::contents(&tokens)?, file::version(&tokens))?;
         }
         file::write(&self.path, &tokens)?;
@@ -289,15 +290,15 @@ impl TokenTable {
         Ok(())
     }
 
-    fn set(&self, tokens: Tokens) {
-        let tokens = Lookup::new(tokens);
+    fn set(&self, tokens: TokensById) {
+        let tokens = TokenLookup::new(tokens);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
     }
 }
 
 /// A token that is not among `tokens` yet. Expired ones go if it needs their room.
 fn draft(
-    tokens: &mut Tokens,
+    tokens: &mut TokensById,
     name: &str,
     grants: Vec<Grant>,
     time_to_live: Option<Duration>,
@@ -335,7 +336,7 @@ fn draft(
 }
 
 /// Whether nobody could make tokens without this one, now or later.
-fn is_last_admin(tokens: &Tokens, entry: &Entry, now: SystemTime) -> bool {
+fn is_last_admin(tokens: &TokensById, entry: &TokenEntry, now: SystemTime) -> bool {
     let mut others = tokens.values().filter(|other| other.token.id != entry.token.id && other.is_admin(now));
     // A token that ends would only put off the day on which nobody is left.
     entry.is_admin(now)

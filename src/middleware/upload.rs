@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body::{Body as HttpBody, Frame};
+use http_body::Body as HttpBody;
 use pin_project_lite::pin_project;
-use tokio::time::{Instant, Sleep, sleep};
-use tonic::Status;
+use tokio::time::sleep;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::identity::Identity;
 use super::peer::Peer;
-use super::refusal::{Refusal, Shared};
-use super::watched::{Watch, watched};
+use super::refusal::{Refusal, SharedLimit};
+use crate::body;
 use crate::types::{NoRoom, Owner, Pool, Share, Shares};
 
 /// Bounds the bytes of requests over all services and connections made through it.
@@ -30,7 +29,6 @@ pub struct UploadLayer {
     idle: Duration,
 }
 
-/// See [`UploadLayer`].
 #[derive(Clone, Debug)]
 pub struct Upload<S> {
     inner: S,
@@ -68,8 +66,7 @@ where
             return Uploading { call: self.inner.call(request), received: None };
         }
         let received = Received::new(&self.layer.bytes, owner(&request));
-        let (idle, counted) = (self.layer.idle, received.clone());
-        let request = request.map(|inner| watched(inner, Counted { received: counted, idle, timer: None }));
+        let request = request.map(|inner| counted(inner, received.clone(), self.layer.idle));
         Uploading { call: self.inner.call(request), received: Some(received) }
     }
 }
@@ -113,7 +110,7 @@ impl Received {
         let mut share = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let grown = share.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
         grown.map_err(|room: NoRoom| Refusal::NoShare {
-            of: Shared::UPLOADS,
+            of: SharedLimit::UPLOADS,
             owner: share.owner().clone(),
             room,
         })
@@ -121,53 +118,29 @@ impl Received {
 }
 
 /// Counts what comes, and how long nothing does.
-struct Counted {
-    received: Received,
-    idle: Duration,
-    /// Only if it was ever waited for, which most requests are not.
-    timer: Option<Timer>,
-}
-
-struct Timer {
-    sleep: Pin<Box<Sleep>>,
-    runs: bool,
-}
-
-impl Counted {
-    /// Waits for the moment at which nothing has come for too long.
-    fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let idle = self.idle;
-        let timer = self.timer.get_or_insert_with(|| Timer { sleep: Box::pin(sleep(idle)), runs: true });
-        if !timer.runs {
-            timer.sleep.as_mut().reset(Instant::now() + idle);
-            timer.runs = true;
-        }
-        timer.sleep.as_mut().poll(context)
-    }
-}
-
-impl Watch for Counted {
-    fn passes(&mut self, frame: Option<&Result<Frame<Bytes>, Status>>, _: bool) -> Result<(), Status> {
-        if let Some(timer) = &mut self.timer {
-            timer.runs = false;
-        }
-        match frame {
-            Some(Ok(frame)) => {
-                let bytes = frame.data_ref().map_or(0, Bytes::len);
-                self.received.count(bytes).map_err(|refusal| refusal.status())
-            }
-            Some(Err(_)) | None => Ok(()),
-        }
-    }
-
-    fn waits(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        self.poll_idle(context).map(|()| Refusal::UploadStalled { idle: self.idle }.status())
-    }
+fn counted(request: Body, received: Received, idle: Duration) -> Body {
+    // Most requests are never waited for, and need none.
+    let mut timer = None;
+    body::wrap(request, move |request, context| {
+        let Poll::Ready(frame) = body::poll(request, context) else {
+            ready!(timer.get_or_insert_with(|| Box::pin(sleep(idle))).as_mut().poll(context));
+            return Poll::Ready(Some(Err(Refusal::UploadStalled { idle }.status())));
+        };
+        timer = None;
+        Poll::Ready(frame.map(|frame| {
+            let frame = frame?;
+            received.count(frame.data_ref().map_or(0, Bytes::len)).map_err(|refusal| refusal.status())?;
+            Ok(frame)
+        }))
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use http_body::Frame;
     use std::convert::Infallible;
+    use tokio::time::Instant;
+    use tonic::Status;
 
     use futures_util::{FutureExt as _, StreamExt as _};
     use http_body_util::{BodyExt as _, StreamBody};

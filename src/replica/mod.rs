@@ -30,12 +30,7 @@ pub enum RecoveryError {
     Journal(io::Error),
     /// The file for state hashes could not be written.
     #[error("cannot write state hashes to {path} (broker.state_hashes): {error}")]
-    Hashes {
-        /// Its path.
-        path: PathBuf,
-        /// Why.
-        error: io::Error,
-    },
+    Hashes { path: PathBuf, error: io::Error },
 }
 
 /// The state of all queues, in memory and on disk.

@@ -9,10 +9,10 @@ use super::methods::AUDITED;
 use super::tokens::now;
 use crate::middleware::identity::Identity;
 use crate::middleware::metrics::Follow;
-use crate::middleware::outcome::Outcome;
+use crate::middleware::outcome::CallOutcome;
 use crate::middleware::peer::Peer;
 use crate::service::About;
-use crate::telemetry::audit::{AuditLog, Entry};
+use crate::telemetry::audit::{AuditEntry, AuditLog};
 
 /// What becomes known of a call on its way. Among the extensions of each request while there is an audit log.
 #[derive(Clone, Default)]
@@ -36,13 +36,13 @@ pub(super) fn follow(log: Arc<AuditLog>) -> Follow {
         let peer = request.extensions().get::<Peer>().cloned();
         request.extensions_mut().insert(trail.clone());
         let log = Arc::clone(&log);
-        Some(Box::new(move |outcome: Outcome| {
+        Some(Box::new(move |outcome: CallOutcome| {
             let is_refused = ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&outcome.name());
             if !is_refused && !AUDITED.contains(&method) {
                 return;
             }
             let by = trail.by.get();
-            let entry = Entry {
+            let entry = AuditEntry {
                 time: now(),
                 token: by.map(|by| by.name.as_str()),
                 token_id: by.map(|by| by.token_id.as_str()).filter(|id| !id.is_empty()),

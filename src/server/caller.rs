@@ -9,7 +9,7 @@ use super::audit::{self, Trail};
 use super::tokens::Bearer;
 use crate::middleware::identity::Identity;
 use crate::middleware::peer::Peer;
-use crate::middleware::refusal::{Refusal, Shared};
+use crate::middleware::refusal::{Refusal, SharedLimit};
 use crate::service::Caller;
 use crate::transport::{ConnectionPlace, PeerInfo};
 use crate::types::Owner;
@@ -33,7 +33,7 @@ pub(super) fn keep_connection(request: &mut Request<Body>, identity: &Identity) 
     let Some(place) = request.extensions_mut().remove::<Arc<ConnectionPlace>>() else { return Ok(()) };
     let kept = place.keep(&identity.owner, identity.ended.token());
     kept.map_err(|room| Refusal::NoShare {
-        of: Shared::connections(place.setting()),
+        of: SharedLimit::connections(place.setting()),
         owner: identity.owner.clone(),
         room,
     })

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bbq_client::Profile;
 
 use super::first_start::{PROFILE, TOKENS};
-use crate::middleware::tokens::{OpenError, TokenTable};
+use crate::middleware::tokens::{TokenFileError, TokenTable};
 use crate::store::check::{Finding, Report};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
@@ -23,9 +23,11 @@ pub fn check(directory: &Path, report: &mut Report) {
     }
     match TokenTable::open(&directory.join(TOKENS)) {
         Ok(_) => {}
-        Err(OpenError::Corrupt { path, reason }) => report.add(finding(path, reason, OpenError::ADVICE)),
-        Err(OpenError::Read { path, error }) => {
-            report.add(finding(path, error.to_string(), OpenError::ADVICE));
+        Err(TokenFileError::Corrupt { path, reason }) => {
+            report.add(finding(path, reason, TokenFileError::ADVICE));
+        }
+        Err(TokenFileError::Read { path, error }) => {
+            report.add(finding(path, error.to_string(), TokenFileError::ADVICE));
         }
     }
     let profile = directory.join(PROFILE);

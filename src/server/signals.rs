@@ -4,7 +4,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What a signal says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum SignalMeaning {
     /// Finish.
     End,
     /// Read the certificate again.
@@ -30,15 +30,15 @@ impl Signals {
 
     /// Waits for one that ends the server. Cancel safe.
     pub(super) async fn end(&mut self) {
-        while self.next().await != Told::End {}
+        while self.next().await != SignalMeaning::End {}
     }
 
     /// Waits for the next one. Cancel safe.
-    pub(super) async fn next(&mut self) -> Told {
+    pub(super) async fn next(&mut self) -> SignalMeaning {
         tokio::select! {
-            _ = self.terminate.recv() => Told::End,
-            _ = self.interrupt.recv() => Told::End,
-            _ = self.hangup.recv() => Told::Reload,
+            _ = self.terminate.recv() => SignalMeaning::End,
+            _ = self.interrupt.recv() => SignalMeaning::End,
+            _ = self.hangup.recv() => SignalMeaning::Reload,
         }
     }
 }

@@ -38,7 +38,7 @@ impl Rig {
         let (_, secret) = table.create("test", vec![all], None, tokens::now()).unwrap();
         let authenticator =
             tokens::authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
-        let shared = Arc::new(tokens::Table::new(&config, Arc::clone(&authenticator)));
+        let shared = Arc::new(tokens::ServedTokens::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let (_, health) = tonic_health::server::health_reporter();
         let home = Home { config: Arc::new(config.clone()), listen: config.listen };

@@ -19,7 +19,7 @@ use crate::service::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, T
 use crate::types::{CertificatePattern, Duration, Owner, Permission, WallTime};
 
 /// The table behind the service.
-pub(super) struct Table {
+pub(super) struct ServedTokens {
     known: Arc<Authenticator>,
     life_max: Option<StdDuration>,
 }
@@ -93,7 +93,7 @@ pub(super) async fn save_uses(table: &Arc<TokenTable>, cluster: &Cluster) {
     }
 }
 
-impl Table {
+impl ServedTokens {
     pub(super) fn new(config: &Config, known: Arc<Authenticator>) -> Self {
         let life_max = Some(StdDuration::from_millis(config.auth.token_life_max_ms));
         Self { known, life_max: life_max.filter(|most| !most.is_zero()) }
@@ -112,7 +112,7 @@ impl Table {
     }
 }
 
-impl Tokens for Table {
+impl Tokens for ServedTokens {
     fn create(
         &self,
         name: &str,

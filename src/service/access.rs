@@ -72,7 +72,6 @@ impl About {
 pub struct Caller {
     /// What it may do.
     pub authority: Arc<dyn Authority>,
-    /// Its address.
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: &'static str,

@@ -18,7 +18,7 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 const AHEAD: usize = 4;
 
 /// A piece, or the end.
-type Piece = Result<Option<bytes::Bytes>, BrokerError>;
+type BackupPiece = Result<Option<bytes::Bytes>, BrokerError>;
 
 impl Services {
     pub(super) async fn back_up(
@@ -56,7 +56,7 @@ pub fn pieces(backup: Backup, taken: impl Fn() + Send) -> impl Stream<Item = Res
 }
 
 /// Reads a backup to its end, or until nobody takes it any more.
-async fn read(mut backup: Backup, pieces: mpsc::Sender<Piece>) {
+async fn read(mut backup: Backup, pieces: mpsc::Sender<BackupPiece>) {
     loop {
         let next = tokio::task::spawn_blocking(move || {
             let piece = backup.next_piece();

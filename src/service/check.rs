@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::settings::Limits;
+use super::settings::RequestLimits;
 use super::status::Invalid;
 use crate::broker::Window;
 use crate::types::{
@@ -66,7 +66,7 @@ pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, Invalid> 
 /// Messages as they are stored, and the attributes of each. Feeds `hasher` with what they say.
 pub(super) fn messages(
     messages: &[Bytes],
-    limits: &Limits,
+    limits: &RequestLimits,
     mut hasher: Option<&mut Xxh3>,
 ) -> Result<(Vec<Content>, Vec<Attributes>), Invalid> {
     count("messages", messages.len(), limits.batch_items)?;
@@ -116,7 +116,7 @@ fn digest(hasher: &mut Xxh3, encoded: &Bytes, checked: &mut Checked) {
     hasher.update(&checked.encode_length_delimited_to_vec());
 }
 
-fn message(place: usize, encoded: &Bytes, limits: &Limits) -> Result<Checked, Invalid> {
+fn message(place: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<Checked, Invalid> {
     let checked = Checked::decode(encoded.clone())
         .map_err(|error| Invalid::new(format!("messages[{place}]"), format!("is not a Message: {error}")))?;
     let (size, limit) = (checked.body.len(), limits.message_bytes);
@@ -230,7 +230,7 @@ pub(super) fn attributes(field: &str, attributes: &Attributes) -> Result<(), Inv
 /// Receipts of a settlement. Those that are none fail one by one, not the call.
 pub(super) fn receipts(
     receipts: &[String],
-    limits: &Limits,
+    limits: &RequestLimits,
 ) -> Result<Vec<Result<Receipt, ReceiptFailure>>, Invalid> {
     count("receipts", receipts.len(), limits.batch_items)?;
     Ok(receipts.iter().map(|receipt| receipt.parse()).collect())
@@ -316,7 +316,7 @@ mod tests {
     }
 
     fn check(message: &Checked) -> Result<Option<Envelope>, Invalid> {
-        let limits = Limits { message_bytes: 8, ..Limits::default() };
+        let limits = RequestLimits { message_bytes: 8, ..RequestLimits::default() };
         messages(&encoded(message), &limits, None).map(|(contents, _)| contents[0].envelope())
     }
 
@@ -324,7 +324,7 @@ mod tests {
     fn a_message_passes_unchanged_with_fields_that_are_unknown() {
         let mut bytes = Checked { body: "12345678".into(), ..Checked::default() }.encode_to_vec();
         bytes.extend([0xfa, 0x7f, 0x01, b'x']);
-        let (passed, _) = messages(&[bytes.clone().into()], &Limits::default(), None).unwrap();
+        let (passed, _) = messages(&[bytes.clone().into()], &RequestLimits::default(), None).unwrap();
         assert_eq!(passed, [Content(bytes.into())]);
     }
 
@@ -356,8 +356,8 @@ mod tests {
         ] {
             assert_eq!(check(&bad).unwrap_err().field, format!("messages[0].{field}"));
         }
-        assert!(messages(&[Bytes::from_static(b"\xff")], &Limits::default(), None).is_err());
-        assert!(messages(&[], &Limits::default(), None).is_err());
+        assert!(messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default(), None).is_err());
+        assert!(messages(&[], &RequestLimits::default(), None).is_err());
     }
 
     #[test]
@@ -389,7 +389,7 @@ mod tests {
         request.encode(&mut wire).unwrap();
         let buffer = wire.as_ptr_range().start..wire.as_ptr_range().start.wrapping_add(8192);
         let decoded = proto::PublishRequest::decode(&mut wire).unwrap();
-        let (passed, _) = messages(&decoded.messages, &Limits::default(), None).unwrap();
+        let (passed, _) = messages(&decoded.messages, &RequestLimits::default(), None).unwrap();
         assert!(!buffer.contains(&passed[0].0.as_ptr()), "10 bytes hold 8 KiB, and count as 74");
     }
 
@@ -398,7 +398,7 @@ mod tests {
     fn what_is_stored_is_bounded_by_the_limit_of_a_message() {
         let mut twice = Checked { body: vec![1; 4 << 20].into(), ..Checked::default() }.encode_to_vec();
         twice.extend(twice.clone());
-        let passed = messages(&[twice.into()], &Limits::default(), None);
+        let passed = messages(&[twice.into()], &RequestLimits::default(), None);
         assert!(passed.is_err(), "8 MiB passed a limit of 4 MiB");
     }
 }

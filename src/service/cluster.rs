@@ -7,15 +7,12 @@ use super::proto;
 /// Why a cluster did not do what it was asked to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    /// A field of the request is wrong.
     #[error("{field}: {problem}")]
     Invalid {
         /// Its name on the wire.
         field: &'static str,
-        /// What is wrong with it.
         problem: String,
     },
-    /// There is no such node.
     #[error("the cluster has no node {0}; `bbq cluster status` shows those that it has")]
     NoNode(u64),
     /// Something has to be done first.
@@ -27,18 +24,18 @@ pub enum ClusterError {
 }
 
 /// What comes of a request.
-pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
+pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
 
 /// The cluster that this server belongs to, or could.
-pub trait Cluster: Send + Sync + 'static {
+pub trait ClusterControl: Send + Sync + 'static {
     /// How it is.
-    fn get(&self) -> Answer<'_, proto::GetClusterResponse>;
+    fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
     /// Makes a ticket for one more node.
-    fn invite(&self) -> Answer<'_, proto::InviteNodeResponse>;
+    fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse>;
     /// Takes a node in.
-    fn join(&self, request: proto::JoinClusterRequest) -> Answer<'_, proto::JoinClusterResponse>;
+    fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse>;
     /// Lets another node lead: the best, if it has no number.
-    fn move_leader(&self, node: u64) -> Answer<'_, ()>;
+    fn move_leader(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Takes a node out.
-    fn remove(&self, node: u64) -> Answer<'_, ()>;
+    fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
 }

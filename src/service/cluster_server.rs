@@ -5,18 +5,18 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::access::Caller;
-use super::cluster::Cluster;
+use super::cluster::ClusterControl;
 use super::proto;
 use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
 
 /// The service. Each of its calls needs an admin.
 #[derive(Clone)]
-pub struct ClusterServer(Arc<dyn Cluster>);
+pub struct ClusterServer(Arc<dyn ClusterControl>);
 
 impl ClusterServer {
     /// The service of this cluster.
     #[must_use]
-    pub fn new(cluster: Arc<dyn Cluster>) -> Self {
+    pub fn new(cluster: Arc<dyn ClusterControl>) -> Self {
         Self(cluster)
     }
 
@@ -31,7 +31,7 @@ impl ClusterServer {
         &self,
         request: Request<T>,
         object: impl Fn(&T) -> String,
-    ) -> Result<(&dyn Cluster, T), Status> {
+    ) -> Result<(&dyn ClusterControl, T), Status> {
         Caller::of(&request)?.administers(&object(request.get_ref()))?;
         Ok((&*self.0, request.into_inner()))
     }

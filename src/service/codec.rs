@@ -5,12 +5,12 @@
 
 use std::any::type_name;
 
+use bbq_client::codec::SizedCodec;
 use bytes::Buf as _;
 use prost::Message;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
-use tonic_prost::ProstCodec;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 
 use super::proto::{
     AckRequest, ExtendRequest, NackRequest, PublishRequest, SubscribeRequest, TransactRequest,
@@ -25,27 +25,27 @@ const FEW: usize = 10_000;
 /// A request of which decoding takes long enough to hold up others on the same thread.
 const LARGE: usize = 1 << 20;
 
-/// tonic's codec with that bound.
-pub struct Bounded<T, U>(ProstCodec<T, U>);
+/// The codec with that bound.
+pub struct BoundedCodec<T, U>(SizedCodec<T, U>);
 
-/// See [`Bounded`].
+/// See [`BoundedCodec`].
 pub struct BoundedDecoder<D>(D);
 
-impl<T, U> Default for Bounded<T, U> {
+impl<T, U> Default for BoundedCodec<T, U> {
     fn default() -> Self {
-        Self(ProstCodec::new())
+        Self(SizedCodec::default())
     }
 }
 
-impl<T, U> Codec for Bounded<T, U>
+impl<T, U> Codec for BoundedCodec<T, U>
 where
     T: Message + Send + 'static,
     U: Message + Default + Send + 'static,
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = <ProstCodec<T, U> as Codec>::Encoder;
-    type Decoder = BoundedDecoder<<ProstCodec<T, U> as Codec>::Decoder>;
+    type Encoder = <SizedCodec<T, U> as Codec>::Encoder;
+    type Decoder = BoundedDecoder<<SizedCodec<T, U> as Codec>::Decoder>;
 
     fn encoder(&mut self) -> Self::Encoder {
         self.0.encoder()
@@ -66,11 +66,15 @@ impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
         }
         self.decode_counted(request)
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.0.buffer_settings()
+    }
 }
 
 impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
     fn decode_counted(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
-        let Bound { most, within } = Bound::of::<D::Item>();
+        let FieldLimit { most, within } = FieldLimit::of::<D::Item>();
         if fields(request.chunk(), within, most) > most {
             return Err(status::too_many_parts(most));
         }
@@ -79,13 +83,13 @@ impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
 }
 
 /// How many fields a request may have.
-struct Bound {
+struct FieldLimit {
     most: usize,
     /// Whether those within its fields count. What a publish has there are messages, which nobody takes apart.
     within: bool,
 }
 
-impl Bound {
+impl FieldLimit {
     fn of<T>() -> Self {
         let flat = [
             type_name::<PublishRequest>(),
@@ -178,7 +182,7 @@ mod tests {
     #[test]
     fn only_requests_with_batches_may_have_many_fields() {
         let decode = |request: &[u8]| {
-            let Bound { most, within } = Bound::of::<UpdateQueueRequest>();
+            let FieldLimit { most, within } = FieldLimit::of::<UpdateQueueRequest>();
             super::fields(request, within, most) <= most
         };
         let update = |paths: usize| UpdateQueueRequest {
@@ -187,8 +191,8 @@ mod tests {
         };
         assert!(decode(&update(14).encode_to_vec()));
         assert!(!decode(&update(FEW).encode_to_vec()), "each is a hundred times as large in memory");
-        assert_eq!(Bound::of::<GetQueueRequest>().most, FEW);
-        assert_eq!(Bound::of::<AckRequest>().most, FIELDS_MAX);
+        assert_eq!(FieldLimit::of::<GetQueueRequest>().most, FEW);
+        assert_eq!(FieldLimit::of::<AckRequest>().most, FIELDS_MAX);
     }
 
     #[test]

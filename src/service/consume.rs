@@ -23,7 +23,7 @@ use super::status::Invalid;
 use super::tokens::Authority;
 use super::{check, retry, status, wire};
 use crate::broker::{
-    ANSWER_BYTES, ClockView, Credit, DELIVERY_OVERHEAD, Fed, Settlement, Subscription, Terms,
+    ANSWER_BYTES, ClockView, Credit, DELIVERY_OVERHEAD, Settlement, Subscription, SubscriptionEvent, Terms,
 };
 use crate::types::{Consumer, Duration, SessionId};
 
@@ -232,14 +232,14 @@ impl Stream for Deliveries {
             self.subscription.end_for_now();
             return Poll::Ready(Some(Err(status::old_connection())));
         }
-        let next = ready!(self.subscription.poll_fed(cx));
+        let next = ready!(self.subscription.poll_event(cx));
         Poll::Ready(next.map(|fed| match fed {
-            Ok(Fed::Deliveries(deliveries)) => {
+            Ok(SubscriptionEvent::Deliveries(deliveries)) => {
                 let delivery = |delivery| wire::delivery(delivery, &self.clock);
                 let deliveries = deliveries.into_iter().map(delivery).collect();
                 Ok(SubscribeResponse { deliveries, lost: Vec::new() })
             }
-            Ok(Fed::Lost(lost)) => {
+            Ok(SubscriptionEvent::Lost(lost)) => {
                 Ok(SubscribeResponse { deliveries: Vec::new(), lost: lost.iter().map(wire::lost).collect() })
             }
             Err(why) => Err(why.into()),

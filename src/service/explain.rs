@@ -29,7 +29,7 @@ impl Services {
         }
         let obstacle = self.broker.explain(queue.clone(), asked).await?;
         let about =
-            About { queue: &queue, message: asked.map(|asked| asked.sequence), clock: self.broker.clock() };
+            Subject { queue: &queue, message: asked.map(|asked| asked.sequence), clock: self.broker.clock() };
         Ok(about.say(&obstacle).into())
     }
 
@@ -53,13 +53,13 @@ impl From<Said> for proto::ExplainDeliveryResponse {
 }
 
 /// What the sentence is about.
-struct About<'a> {
+struct Subject<'a> {
     queue: &'a QueueName,
     message: Option<Sequence>,
     clock: &'a ClockView,
 }
 
-impl About<'_> {
+impl Subject<'_> {
     fn say(&self, obstacle: &Obstacle) -> Said {
         let Self { queue, message, .. } = self;
         let it = message.map_or("The next message".to_owned(), |sequence| format!("Message {sequence}"));

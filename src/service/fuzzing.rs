@@ -16,10 +16,12 @@ use tonic::codec::Codec as _;
 use tonic::{Code, Status, Streaming};
 use tower_service::Service as _;
 
-use super::codec::Bounded;
+use super::codec::BoundedCodec;
 use super::proto::{self, PublishRequest};
-use super::{Authority, Caller, Limits, NewToken, Services, TokenError, TokenGrant, TokenRecord, Tokens};
-use crate::broker::fuzzing::{Bounds, listen};
+use super::{
+    Authority, Caller, NewToken, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, Tokens,
+};
+use crate::broker::fuzzing::{ConfiguredBounds, listen};
 use crate::types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
 
 /// Every call; a request's first byte is its place here.
@@ -74,7 +76,7 @@ pub fn messages(bytes: &[u8]) {
         let pieces: Vec<_> = body.chunks(length.max(1)).map(|piece| body.slice_ref(piece)).collect();
         let frames = pieces.into_iter().map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
         let frames = StreamBody::new(futures_util::stream::iter(frames));
-        let decoder = Bounded::<PublishRequest, PublishRequest>::default().decoder();
+        let decoder = BoundedCodec::<PublishRequest, PublishRequest>::default().decoder();
         let mut stream = Streaming::new_request(decoder, frames, None, Some(1 << 20));
         let mut found = Vec::new();
         // All is there, so nothing has to be waited for.
@@ -99,14 +101,14 @@ pub fn requests(bytes: &[u8]) {
     let Some((&which, request)) = bytes.split_first() else { return };
     let call = CALLS[usize::from(which) % CALLS.len()];
     // Small, so that short requests reach them.
-    let limits = Limits {
+    let limits = RequestLimits {
         message_bytes: 64,
         batch_items: 8,
         in_flight_messages: 50,
         in_flight_bytes: 8 << 20,
-        ..Limits::default()
+        ..RequestLimits::default()
     };
-    let (handle, mut listener) = listen(Bounds {
+    let (handle, mut listener) = listen(ConfiguredBounds {
         message_bytes: limits.message_bytes + (68 << 10),
         items: limits.batch_items,
         in_flight_messages: limits.in_flight_messages,

@@ -3,20 +3,18 @@
 //! The grant travels in the response's extensions and then in its body. A body that is dropped before its end gives
 //! the grant back.
 
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use http::Response;
-use http_body::{Body as HttpBody, Frame, SizeHint};
 use tonic::body::Body;
 
+use crate::body;
 use crate::broker::Handout;
 use crate::types::Share;
 
 /// Room for a large answer, until all of it has left.
-pub(super) type Reading = Arc<Share<Arc<str>>>;
+pub(super) type AnswerShare = Arc<Share<Arc<str>>>;
 
 /// A grant on its way out. Clones are the same one.
 #[derive(Clone)]
@@ -36,46 +34,23 @@ impl Handover {
 #[must_use]
 pub fn hand_over(mut response: Response<Body>) -> Response<Body> {
     let extensions = response.extensions_mut();
-    let handout = extensions.remove::<Handover>().and_then(|handover| handover.take());
-    let reading = extensions.remove::<Reading>();
+    let mut handout = extensions.remove::<Handover>().and_then(|handover| handover.take());
+    let reading = extensions.remove::<AnswerShare>();
     if handout.is_none() && reading.is_none() {
         return response;
     }
-    response.map(|inner| Body::new(Handing { inner, handout, _reading: reading }))
-}
-
-struct Handing {
-    inner: Body,
-    handout: Option<Handout>,
-    _reading: Option<Reading>,
-}
-
-impl HttpBody for Handing {
-    type Data = Bytes;
-    type Error = <Body as HttpBody>::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let polled = Pin::new(&mut self.inner).poll_frame(context);
+    let keep_at_end = move |inner: &mut Body, context: &mut Context<'_>| {
+        let _room = &reading;
+        let polled = body::poll(inner, context);
         let ended = match &polled {
             Poll::Ready(Some(Ok(frame))) => frame.is_trailers(),
             Poll::Ready(None) => true,
             Poll::Ready(Some(Err(_))) | Poll::Pending => false,
         };
         if ended {
-            self.handout.take().into_iter().for_each(Handout::keep);
+            handout.take().into_iter().for_each(Handout::keep);
         }
         polled
-    }
-
-    // It must be polled to its end, so it never says that it is there already.
-    fn is_end_stream(&self) -> bool {
-        self.handout.is_none() && self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
-    }
+    };
+    response.map(|inner| body::wrap(inner, keep_at_end))
 }

@@ -19,6 +19,7 @@ mod heartbeat;
 mod producer;
 pub mod proto;
 mod publish;
+mod queue_service;
 mod queue_settings;
 mod redrive;
 mod retry;
@@ -38,10 +39,10 @@ mod wire;
 
 pub use access::{About, Caller};
 pub use backup::pieces;
-pub use cluster::{Answer, Cluster, ClusterError};
+pub use cluster::{ClusterControl, ClusterError, ClusterReply};
 pub use cluster_server::ClusterServer;
 pub use handover::hand_over;
-pub use settings::Limits;
+pub use settings::RequestLimits;
 pub use tokens::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, Tokens};
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
 use tonic::{Request, Response, Status};
 
-use self::handover::Reading;
+use self::handover::AnswerShare;
 use crate::broker::Handle;
 use crate::types::{Pool, Shares};
 
@@ -61,7 +62,7 @@ const READS_MAX: u64 = 32;
 #[derive(Clone)]
 pub struct Services {
     pub(crate) broker: Handle,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) limits: Arc<RequestLimits>,
     pub(crate) tokens: Arc<dyn Tokens>,
     reads: Pool<Arc<str>>,
 }
@@ -69,7 +70,7 @@ pub struct Services {
 impl Services {
     /// Services that ask `broker`, within `limits`, and keep tokens in `tokens`.
     #[must_use]
-    pub fn new(broker: Handle, limits: Limits, tokens: Arc<dyn Tokens>) -> Self {
+    pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn Tokens>) -> Self {
         Self { broker, limits: Arc::new(limits), tokens, reads: Pool::new(Shares::new(READS_MAX)) }
     }
 
@@ -89,7 +90,7 @@ impl Services {
         let name: Arc<str> = caller.authority.name().into();
         let room = self.reads.take(&name, 1).map_err(|_| status::too_many_reads(&name))?;
         let mut response = Response::new(answer.await?);
-        response.extensions_mut().insert::<Reading>(Arc::new(room));
+        response.extensions_mut().insert::<AnswerShare>(Arc::new(room));
         Ok(response)
     }
 

@@ -1,25 +1,22 @@
-//! Publish, and the data plane's list of calls.
+//! Publish: checks the call, and reads each message once.
 
-use tonic::{Request, Response, Status};
+use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::access::{Caller, Permission};
-use super::consume::Deliveries;
-use super::heartbeat::Heartbeats;
 use super::proto::publish_request::Target as WireTarget;
-use super::proto::queue_service_server::QueueService;
-use super::proto::{
-    AckRequest, AckResponse, ExtendRequest, ExtendResponse, NackRequest, NackResponse, PublishRequest,
-    PublishResponse, PublishResult, ReceiveRequest, ReceiveResponse, SubscribeRequest, TransactRequest,
-    TransactResponse,
-};
+use super::proto::{PublishRequest, PublishResponse, PublishResult};
 use super::status::Invalid;
-use super::{Limits, Services, check, producer, topics};
+use super::{RequestLimits, Services, check, producer, topics};
 use crate::broker::{Part, PartResult, Submission, Target};
 use crate::types::{CallId, ProducerCall};
 
 impl Services {
-    async fn publish_all(&self, caller: &Caller, request: PublishRequest) -> Result<PublishResponse, Status> {
+    pub(super) async fn publish_all(
+        &self,
+        caller: &Caller,
+        request: PublishRequest,
+    ) -> Result<PublishResponse, Status> {
         let call = producer::call(caller, &request)?;
         let target = target(&request)?;
         may_publish(caller, &target)?;
@@ -64,7 +61,7 @@ pub(super) fn may_publish(caller: &Caller, target: &Target) -> Result<(), Status
 pub(super) fn part(
     target: Target,
     request: &PublishRequest,
-    limits: &Limits,
+    limits: &RequestLimits,
     hasher: Option<&mut Xxh3>,
 ) -> Result<Part, Invalid> {
     let (messages, attributes) = check::messages(&request.messages, limits, hasher)?;
@@ -113,56 +110,6 @@ pub(super) fn response(caller: &Caller, result: PartResult, count: usize) -> Pub
     };
     PublishResponse { results }
 }
-
-#[tonic::async_trait]
-impl QueueService for Services {
-    type SubscribeStream = Heartbeats<Deliveries>;
-
-    async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        services.publish_all(&caller, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn subscribe(
-        &self,
-        request: Request<SubscribeRequest>,
-    ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        services.open_stream(&caller, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        services.long_poll(&caller, request.into_inner()).await
-    }
-
-    async fn ack(&self, request: Request<AckRequest>) -> Result<Response<AckResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        let failures = services.ack_all(&caller, request.into_inner()).await?;
-        Ok(Response::new(AckResponse { failures }))
-    }
-
-    async fn nack(&self, request: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        let failures = services.nack_all(&caller, request.into_inner()).await?;
-        Ok(Response::new(NackResponse { failures }))
-    }
-
-    async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        let failures = services.extend_all(&caller, request.into_inner()).await?;
-        Ok(Response::new(ExtendResponse { failures }))
-    }
-
-    async fn transact(
-        &self,
-        request: Request<TransactRequest>,
-    ) -> Result<Response<TransactResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
-        services.transact_all(&caller, request.into_inner()).await.map(Response::new)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
@@ -187,7 +134,7 @@ mod tests {
 
     fn digest(request: &PublishRequest) -> u64 {
         let mut hasher = hasher(request);
-        check::messages(&request.messages, &Limits::default(), Some(&mut hasher)).unwrap();
+        check::messages(&request.messages, &RequestLimits::default(), Some(&mut hasher)).unwrap();
         hasher.digest()
     }
 

@@ -15,7 +15,7 @@ use super::access::{Caller, Permission};
 use super::admin::Answers;
 use super::status::{self, Invalid};
 use super::{Services, check, proto};
-use crate::broker::{BrokerError, MessageState, Moved, Page, Peeked, Relocation, Window, came_from};
+use crate::broker::{BrokerError, MessageState, MoveResult, Page, Peeked, Relocation, Window, came_from};
 use crate::types::{QueueName, Sequence};
 
 /// The most messages and bytes of a step.
@@ -25,7 +25,7 @@ const STEP_BYTES: usize = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A redrive under way.
-struct Run {
+struct RedriveRun {
     services: Services,
     caller: Caller,
     queue: QueueName,
@@ -78,7 +78,7 @@ impl Services {
         };
         let view = self.broker.show(queue.clone()).await?;
         let left = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
-        let run = Run {
+        let run = RedriveRun {
             services: self.clone(),
             caller,
             queue,
@@ -101,7 +101,7 @@ impl Services {
     }
 }
 
-impl Run {
+impl RedriveRun {
     /// Looks at one page, and moves what it holds. Nothing comes after the last.
     async fn step(mut self) -> Result<(proto::RedriveMessagesResponse, Option<Self>), Status> {
         if let Some(failed) = self.failed.take() {
@@ -128,7 +128,7 @@ impl Run {
         if relocations.is_empty() {
             return Ok(page.next);
         }
-        let Moved { messages: moved, full } = self.relocate(relocations).await?;
+        let MoveResult { messages: moved, full } = self.relocate(relocations).await?;
         self.moved += moved;
         self.left = self.left.saturating_sub(moved);
         if let Some(full) = full {
@@ -155,7 +155,7 @@ impl Run {
     }
 
     /// Waits while the store is behind, as a publisher would.
-    async fn relocate(&self, relocations: Vec<Relocation>) -> Result<Moved, Status> {
+    async fn relocate(&self, relocations: Vec<Relocation>) -> Result<MoveResult, Status> {
         loop {
             match self.services.broker.relocate(self.queue.clone(), relocations.clone()).await {
                 Err(BrokerError::Behind) => tokio::time::sleep(PAUSE).await,

@@ -7,7 +7,7 @@ use super::proto;
 /// The bounds of what may be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Limits {
+pub struct RequestLimits {
     /// The largest body, in bytes. Stock clients take answers of 4 MiB; larger bodies need clients that are told so.
     pub message_bytes: usize,
     /// The largest request, in bytes. Each call under way may hold that much memory.
@@ -39,7 +39,7 @@ pub struct Limits {
     pub admin_calls: usize,
 }
 
-impl Limits {
+impl RequestLimits {
     /// Those that a client has to keep to.
     pub(super) fn shown(&self) -> proto::ServerLimits {
         let size = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
@@ -53,7 +53,7 @@ impl Limits {
     }
 }
 
-impl Default for Limits {
+impl Default for RequestLimits {
     fn default() -> Self {
         Self {
             message_bytes: 4 << 20,

@@ -49,7 +49,6 @@ pub struct TokenRecord {
 /// A token that was just made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
-    /// The token.
     pub token: TokenRecord,
     /// What its bearer sends. Kept nowhere.
     pub secret: String,
@@ -58,13 +57,11 @@ pub struct NewToken {
 /// Why a token could not be made or revoked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// There is no such token.
     #[error("there is no token {0}; ListTokens (`bbq token list`) shows the ids")]
     NotFound(String),
     /// It is the last one that may do everything.
     #[error("token {0} is the last with admin permission; create another before you revoke it")]
     LastAdmin(String),
-    /// The queues of a grant are no pattern.
     #[error("grant {place}: {problem}")]
     Pattern {
         /// Which grant, from 0.
@@ -72,18 +69,15 @@ pub enum TokenError {
         /// What is wrong with its pattern.
         problem: String,
     },
-    /// Something else of it is wrong.
     #[error("{field}: {problem}")]
     Invalid {
         /// The field's name on the wire.
         field: &'static str,
-        /// What is wrong with it.
         problem: String,
     },
     /// There are as many as there may be.
     #[error("{0}")]
     TooMany(String),
-    /// It could not be written down.
     #[error("the token could not be stored: {0}")]
     Store(String),
 }

@@ -7,7 +7,7 @@ use tonic::Status;
 use super::access::{Caller, Permission};
 use super::status::Invalid;
 use super::{Services, check, proto, queue_settings, wire};
-use crate::broker::{Patch, Run};
+use crate::broker::{Patch, RunMode};
 use crate::types::{QueueName, QueueSettings, SettingsField};
 
 /// A setting as a mask names it.
@@ -45,12 +45,12 @@ impl Services {
 }
 
 /// What `validate_only` asks for.
-pub(super) fn run(caller: &Caller, validate_only: bool) -> Run {
+pub(super) fn run(caller: &Caller, validate_only: bool) -> RunMode {
     if validate_only {
         caller.about.add("validate_only");
-        Run::Dry
+        RunMode::Dry
     } else {
-        Run::Real
+        RunMode::Real
     }
 }
 

@@ -4,7 +4,7 @@ use super::access::Permission;
 use super::time::{duration, timestamp};
 use super::tokens::{TokenGrant, TokenRecord};
 use super::{proto, queue_settings};
-use crate::broker::{ClockView, Delivery, Depth, LeaseView, MessageState, Peeked, QueueView, Refused};
+use crate::broker::{ClockView, Delivery, Depth, LeaseView, MessageState, Peeked, QueueView, RefusedReceipt};
 use crate::types::{Holder, Receipt, ReceiptFailure, Sequence};
 
 /// As long as receipts are as a rule; a few are longer.
@@ -59,7 +59,7 @@ pub(super) fn lost((receipt, why): &(Receipt, ReceiptFailure)) -> proto::Receipt
 }
 
 /// The failures of a settlement, with the receipts as they were sent.
-pub(super) fn failures(refused: &[Refused], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
+pub(super) fn failures(refused: &[RefusedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
     refused
         .iter()
         .map(|&(place, why)| proto::ReceiptFailure {

@@ -28,7 +28,7 @@ use super::codec::{self, Input, Malformed, length, put_bytes, put_varint};
 pub(super) const VALUE_BYTES_MAX: usize = 32 << 10;
 /// The most messages in a chunk, so that one tracked among them costs little.
 pub(super) const MESSAGES_MAX: usize = 512;
-const HEADER_BYTES: usize = 19;
+pub(super) const HEADER_BYTES: usize = 19;
 /// The header, and the length of what is compressed.
 const PACKED_HEADER_BYTES: usize = HEADER_BYTES + 4;
 /// The most that a message takes besides its content: three varints.
@@ -173,7 +173,7 @@ fn last(input: &mut Input<'_>) -> Result<Sequence, Malformed> {
 
 /// Where a message's content is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum ContentPlace {
     /// In the chunk's value.
     Here(Range<usize>),
     /// In parts.
@@ -185,7 +185,7 @@ pub(super) enum Place {
 pub(super) struct Slot {
     pub(super) sequence: Sequence,
     pub(super) published_at: Timestamp,
-    pub(super) place: Place,
+    pub(super) place: ContentPlace,
 }
 
 /// What is in a chunk.
@@ -241,8 +241,8 @@ fn slots(
         sequence = Sequence(sequence.0.checked_add(more).ok_or(Malformed("a sequence is too large"))?);
         let published_at = Timestamp(input.varint()?);
         let place = match kind {
-            0 => Place::Here(input.sized()?),
-            1 => Place::Parts { length: input.varint()?, checksum: input.u64()?, count: input.u16()? },
+            0 => ContentPlace::Here(input.sized()?),
+            1 => ContentPlace::Parts { length: input.varint()?, checksum: input.u64()?, count: input.u16()? },
             _ => return Err(Malformed("a chunk is of a kind that this program does not know")),
         };
         slots.push(Slot { sequence, published_at, place });

@@ -11,7 +11,7 @@
 //! Always true: where there is a `state/`, it is whole, and of what else there is nothing counts; where there is none, a stop came
 //! between steps 2 and 3, and `state.next/` is whole. `exchange::resume` puts that in order before anything else looks.
 //!
-//! What fails before step 2 changes nothing: the store goes on with the files that it has. What fails later ends it.
+//! If step 1 fails, the store goes on with the files that it has. Any later failure ends it.
 //!
 //! A copy takes time, while a start waits, or the next checkpoint. So its rows are bounded as its bytes are, and one that takes nearly as
 //! much room as the files in use is given up: small rows cost sled more than any estimate says.
@@ -163,7 +163,7 @@ fn take_over(
     options: &StoreOptions,
 ) -> Result<(State, Option<Compacted>), OpenError> {
     let path = state.path().to_owned();
-    drop(state);
+    state.close()?;
     if database::is_closed(&path) && database::is_closed(&copied.next) {
         copied.taken = true;
         switch(&copied.directory)?;
@@ -214,13 +214,13 @@ fn copy(state: &State, copied: &Copied, options: &StoreOptions) -> Result<(), Op
     directory::create(&*directory.disk, next)?;
     let copy = State::open_at(Arc::clone(directory), next, options)?;
     fill(state, &copy, most).map_err(failed)?;
-    drop(copy);
+    copy.close()?;
     // Not what is in memory, but what is found when it is opened.
     let copy = State::open_at(Arc::clone(directory), next, options)?;
     if !are_equal(state, &copy).map_err(failed)? {
         return Err(failed(ReadError::State("the copy differs".to_owned())));
     }
-    Ok(())
+    copy.close()
 }
 
 /// Writes all rows of one state into another, which has none, unless its files come to take more than `most`.

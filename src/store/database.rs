@@ -36,7 +36,8 @@ const CLOSE_TRIES: u32 = 500;
 /// sled, open. Written by one thread.
 #[derive(Debug)]
 pub(super) struct Database {
-    db: Db,
+    /// None once it is closed.
+    db: Option<Db>,
     file: File,
     path: PathBuf,
     disk: Arc<dyn Disk>,
@@ -66,12 +67,12 @@ impl Database {
         let opened = guarded(|| Ok::<_, ReadError>(open_patiently(&config)?));
         let db = opened.map_err(|error| refused(&path, &error))?;
         let file = File::open(path.join("db")).context("open", &path.join("db"))?;
-        Ok(Self { db, file, path, disk, failed: AtomicBool::new(false), directory })
+        Ok(Self { db: Some(db), file, path, disk, failed: AtomicBool::new(false), directory })
     }
 
     /// A tree, made if it is not there.
     pub(super) fn tree(&self, name: &str) -> Result<Tree, OpenError> {
-        let tree = guarded(|| Ok::<_, ReadError>(Tree::Sled(self.db.open_tree(name)?)));
+        let tree = guarded(|| Ok::<_, ReadError>(Tree::Sled(self.db()?.open_tree(name)?)));
         tree.map_err(|error| refused(&self.path, &error))
     }
 
@@ -86,23 +87,22 @@ impl Database {
     /// All trees that hold rows, by name.
     pub(super) fn trees(&self) -> Result<Vec<(String, Tree)>, ReadError> {
         let mut trees = Vec::new();
-        for name in self.db.tree_names() {
+        for name in self.db()?.tree_names() {
             let text = String::from_utf8_lossy(&name).into_owned();
             if !text.starts_with("__sled__") {
-                trees.push((text, Tree::Sled(self.db.open_tree(name)?)));
+                trees.push((text, Tree::Sled(self.db()?.open_tree(name)?)));
             }
         }
         Ok(trees)
     }
 
-    /// Where they are.
     pub(super) fn directory(&self) -> Arc<Directory> {
         Arc::clone(&self.directory)
     }
 
     /// See `State::drain`.
     pub(super) fn drain(&self) -> Result<(), ReadError> {
-        self.unless_failed(|| Ok(self.db.flush().map(drop)?))
+        self.unless_failed(|| Ok(self.db()?.flush().map(drop)?))
     }
 
     /// See `State::persist`.
@@ -111,10 +111,33 @@ impl Database {
         self.unless_failed(|| {
             let blobs = sync_all(&*self.disk, &self.path.join("blobs"));
             let blobs = blobs.map_err(|error| failed("fsync blobs", &error))?;
-            self.db.flush()?;
+            self.db()?.flush()?;
             self.file.sync_data().map_err(|error| failed("fdatasync db", &error))?;
             Ok(blobs)
         })
+    }
+
+    /// Closes sled. All trees must have been dropped.
+    pub(super) fn close(&mut self) -> Result<(), OpenError> {
+        if let Err(error) = guarded(|| self.persist()) {
+            // Closing would repeat the fsync that failed. So sled stays open until the process ends.
+            std::mem::forget(self.db.take());
+            return Err(refused(&self.path, &error));
+        }
+        // sled syncs once more, and unwraps the result.
+        let closed = guarded(|| {
+            self.db = None;
+            Ok(())
+        });
+        closed.map_err(|panic: ReadError| {
+            let panic = panic.to_string();
+            let cause = panic.rsplit_once("value: ").map_or(&*panic, |(_, cause)| cause);
+            refused(&self.path, &ReadError::State(format!("closing them failed: {cause}")))
+        })
+    }
+
+    fn db(&self) -> Result<&Db, ReadError> {
+        self.db.as_ref().ok_or_else(|| ReadError::State("they are closed".to_owned()))
     }
 
     /// Writes or syncs something, for the last time if that fails.
@@ -130,11 +153,10 @@ impl Database {
 }
 
 impl Drop for Database {
-    /// The last one who closes sled has it sync its file, and panics where that fails. So it is synced before; and an fsync that
-    /// failed is never tried again: sled stays open then, until the process ends.
     fn drop(&mut self) {
-        if guarded(|| self.persist()).is_err() {
-            std::mem::forget(self.db.clone());
+        if self.db.is_some() {
+            // Each checkpoint was synced by itself, so a failure here loses nothing.
+            _ = self.close();
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The data directory: who may open it, and what makes it one.
 //!
-//! It holds `FORMAT`, `LOCK`, `journal/`, `state/`, `spare`, and what `compaction` may be about to put in its place. Made from nothing in an order that leaves, at any power cut, either a
+//! It holds `FORMAT`, `LOCK`, `journal/`, `state/`, `bodies/`, `spare`, and what `compaction` may be about to put in its place. Made from nothing in an order that leaves, at any power cut, either a
 //! directory that counts as empty or one that opens: every file and directory is fsynced before the next step. So are directories
 //! that were found: whoever made them may have been killed before that.
 
@@ -14,7 +14,7 @@ use rustix::fs::FlockOperation;
 
 use super::error::Context;
 use super::host::Disk;
-use super::{FORMAT, OpenError, exchange, space};
+use super::{FORMAT, FORMAT_MIN, OpenError, exchange, space};
 
 const NAMES: [&str; 2] = ["LOCK", "FORMAT.new"];
 
@@ -25,7 +25,17 @@ pub(super) struct Directory {
     /// Segment size of the state files, fixed when they were made.
     pub(super) sled_segment_bytes: u64,
     pub(super) disk: Arc<dyn Disk>,
-    _lock: Option<File>,
+    _lock: Option<DirectoryLock>,
+}
+
+#[derive(Debug)]
+pub(super) struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    /// Closing is not enough: a child process that is just starting has the file open, too.
+    fn drop(&mut self) {
+        _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
+    }
 }
 
 impl Directory {
@@ -42,7 +52,7 @@ impl Directory {
         }
         let lock = lock(&*disk, root)?;
         let sled_segment_bytes = match format(root)? {
-            Some(bytes) => bytes,
+            Some((_, bytes)) => bytes,
             None => {
                 empty(root)?;
                 write_format(&*disk, root, sled_segment_bytes)?;
@@ -53,6 +63,7 @@ impl Directory {
         exchange::resume(&*directory.disk, root)?;
         create(&*directory.disk, &directory.journal())?;
         create(&*directory.disk, &directory.state())?;
+        create(&*directory.disk, &directory.bodies())?;
         Ok(Arc::new(directory))
     }
 
@@ -62,7 +73,7 @@ impl Directory {
         root: &Path,
         sled_segment_bytes: u64,
     ) -> Result<Arc<Self>, OpenError> {
-        let sled_segment_bytes = format(root)?.unwrap_or(sled_segment_bytes);
+        let sled_segment_bytes = format(root)?.map_or(sled_segment_bytes, |(_, bytes)| bytes);
         Ok(Arc::new(Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: None }))
     }
 
@@ -77,6 +88,10 @@ impl Directory {
 
     pub(super) fn journal(&self) -> PathBuf {
         self.root.join("journal")
+    }
+
+    pub(super) fn bodies(&self) -> PathBuf {
+        self.root.join("bodies")
     }
 
     pub(super) fn state(&self) -> PathBuf {
@@ -111,7 +126,7 @@ pub(super) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
 }
 
 /// Makes sure that nobody else uses a data directory.
-pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<File, OpenError> {
+pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenError> {
     let path = root.join("LOCK");
     let options = OpenOptions::new().read(true).write(true).create(true).truncate(false).clone();
     let mut file = options.open(&path).context("open", &path)?;
@@ -133,11 +148,25 @@ pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<File, OpenError> {
         writeln!(file, "{}", std::process::id())
     };
     write(&mut file).context("write", &path)?;
-    Ok(file)
+    Ok(DirectoryLock(file))
 }
 
-/// The segment size in the format file, if there is one.
-fn format(root: &Path) -> Result<Option<u64>, OpenError> {
+/// Marks an older directory as one of this format, before anything is written that an older program would take for damage.
+/// Format 2 is format 3 without body files, so nothing else changes.
+pub(super) fn upgrade(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
+    if let Some((from @ ..FORMAT, sled_segment_bytes)) = format(root)? {
+        write_format(disk, root, sled_segment_bytes)?;
+        tracing::info!(
+            from,
+            to = FORMAT,
+            "the data directory has a newer format now; older versions can't open it"
+        );
+    }
+    Ok(())
+}
+
+/// The format and the segment size in the format file, if there is one.
+fn format(root: &Path) -> Result<Option<(u32, u64)>, OpenError> {
     let path = root.join("FORMAT");
     let corrupt = || OpenError::Corrupt {
         file: path.clone(),
@@ -155,7 +184,7 @@ fn format(root: &Path) -> Result<Option<u64>, OpenError> {
         return Err(corrupt());
     }
     let found: u32 = words.next().and_then(|word| word.parse().ok()).ok_or_else(corrupt)?;
-    if found != FORMAT {
+    if !(FORMAT_MIN..=FORMAT).contains(&found) {
         return Err(OpenError::OtherFormat { directory: root.to_owned(), found });
     }
     if words.next() != Some("sled-segment-bytes") {
@@ -165,7 +194,7 @@ fn format(root: &Path) -> Result<Option<u64>, OpenError> {
     if words.next().is_some() {
         return Err(corrupt());
     }
-    bytes.ok_or_else(corrupt).map(Some)
+    Ok(Some((found, bytes.ok_or_else(corrupt)?)))
 }
 
 /// Refuses a directory that holds anything but what an interrupted first start leaves.

@@ -70,13 +70,17 @@ impl EntryBuilder {
 
     /// Adds a command.
     pub fn push(&mut self, command: &Command) {
+        let bytes = if let Command::Publish(publication) = command {
+            publication::contents_bytes(&publication.messages)
+        } else {
+            0
+        };
+        // With room for the grants that follow: all bodies are copied when the buffer grows.
+        let bytes = bytes + bytes / 8;
         if self.buffer.is_empty() {
-            self.begin(if let Command::Publish(publication) = command {
-                publication::contents_bytes(&publication.messages)
-            } else {
-                0
-            });
+            self.begin(bytes);
         }
+        self.buffer.reserve(bytes);
         put_command(&mut self.buffer, command);
     }
 

@@ -6,24 +6,20 @@ use std::path::{Path, PathBuf};
 /// Why a data directory can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it.
     #[error(
         "data directory {} is in use by process {pid}; stop it, or name another directory",
         .directory.display()
     )]
     Locked {
-        /// The directory.
         directory: PathBuf,
         /// What that process wrote into the lock file; `unknown` if nothing.
         pid: String,
     },
-    /// It holds something else.
     #[error(
         "{} is not a data directory of bbq: it holds {found:?} and no file FORMAT; name an empty or new directory",
         .directory.display()
     )]
     Foreign {
-        /// The directory.
         directory: PathBuf,
         /// One of the files found.
         found: String,
@@ -36,41 +32,29 @@ pub enum OpenError {
         /// What it is instead.
         problem: &'static str,
     },
-    /// A program with another format wrote it.
     #[error(
-        "data directory {} has format {found}, this program knows format {} alone; use the version of bbq that wrote it, or name a \
+        "data directory {} has format {found}, this program knows formats {} to {}; use the version of bbq that wrote it, or name a \
          new directory",
-        .directory.display(), super::FORMAT
+        .directory.display(), super::FORMAT_MIN, super::FORMAT
     )]
-    OtherFormat {
-        /// The directory.
-        directory: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// Stored bytes are not what was written.
+    OtherFormat { directory: PathBuf, found: u32 },
     #[error(
         "{} is damaged at byte {offset}: {reason}. The server does not start, because confirmed messages may be lost. \
          Restore a backup, or a copy of the file from before the damage",
         .file.display()
     )]
     Corrupt {
-        /// Which file.
         file: PathBuf,
-        /// Where in it.
         offset: u64,
         /// How that is known.
         reason: String,
     },
-    /// The state files can't be opened or read.
     #[error("state in {}: {reason}{}", .directory.display(), state_advice(.reason))]
     State {
         /// The directory of the state files.
         directory: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// The operating system refused something.
     #[error("could not {action} {}: {error}{}", .path.display(), advice(&.error.to_string()).unwrap_or_default())]
     Io {
         /// What was tried.
@@ -80,16 +64,8 @@ pub enum OpenError {
         /// Why not; not as the source, which whoever prints the whole chain would print a second time.
         error: io::Error,
     },
-    /// A setting is out of its bounds.
     #[error("store.{field} is {value}, it must be {bound}")]
-    Options {
-        /// The setting.
-        field: &'static str,
-        /// Its value.
-        value: u64,
-        /// What it may be.
-        bound: String,
-    },
+    Options { field: &'static str, value: u64, bound: String },
 }
 
 /// Why stored messages can't be read.
@@ -98,18 +74,18 @@ pub enum ReadError {
     /// The state files fail; the store must be given up.
     #[error("state files: {0}")]
     State(String),
-    /// What was read is not what was written.
     #[error("{tree} of queue {queue} at message {first} is damaged: {reason}; restore a backup")]
     Corrupt {
-        /// In which tree.
         tree: &'static str,
-        /// Of which queue.
         queue: u32,
         /// The first message of the value.
         first: u64,
         /// How that is known.
         reason: &'static str,
     },
+    /// A body file is not as it was written.
+    #[error("{} is damaged at byte {offset}: {reason}; restore a backup", .file.display())]
+    BodyFile { file: PathBuf, offset: u64, reason: &'static str },
 }
 
 impl From<sled::Error> for ReadError {

@@ -66,7 +66,7 @@ pub enum StoreEvent {
     /// The state files gave room back to the disk.
     Compacted(Compacted),
     /// The disk was looked at, for how much room it has.
-    Looked(Look),
+    Looked(DiskCheck),
 }
 
 /// What a compaction came to.
@@ -80,7 +80,7 @@ pub struct Compacted {
 
 /// What a look at the disk saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct DiskCheck {
     /// Bytes that are free.
     pub free: u64,
     /// Whether the spare file is missing, and room has to be kept for it.

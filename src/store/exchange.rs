@@ -19,10 +19,10 @@ pub(super) fn is_between_names(root: &Path) -> bool {
 
 /// Says that journal and state of another node, which lie beside this one's, are whole and take their place.
 const INSTALL: &str = "install";
-const INSTALLED: [&str; 2] = ["journal", "state"];
+const INSTALLED: [&str; 3] = ["journal", "state", "bodies"];
 
 /// Where journal and state of another node are built.
-pub(super) fn install_places(root: &Path) -> [PathBuf; 2] {
+pub(super) fn install_places(root: &Path) -> [PathBuf; 3] {
     INSTALLED.map(|name| root.join(format!("{name}.{INSTALL}")))
 }
 

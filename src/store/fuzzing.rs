@@ -79,8 +79,8 @@ pub fn chunks(bytes: &[u8]) {
         let text = decoded.text(&value).len();
         for slot in &decoded.slots {
             match &slot.place {
-                chunk::Place::Here(range) => assert!(range.start <= range.end && range.end <= text),
-                chunk::Place::Parts { .. } => {}
+                chunk::ContentPlace::Here(range) => assert!(range.start <= range.end && range.end <= text),
+                chunk::ContentPlace::Parts { .. } => {}
             }
         }
         assert_eq!(

@@ -85,9 +85,9 @@ mod tests {
         assert_eq!(due_after(64 << 10, 64 << 20, u64::MAX), 64 << 20, "nothing would be saved");
         assert_eq!(due_after(64 << 10, 0, 1 << 30), 128 << 20);
         assert_eq!(due_after(64 << 10, 0, 100 << 20), 64 << 20, "a small disk waits for nothing");
-        let mut crowded = Growth::of(1 << 20);
-        assert!(crowded.is_due(&options, 0, (0, 1 << 20)));
-        crowded.freeze();
-        assert!(!crowded.is_new());
+        let mut full = Growth::of(1 << 20);
+        assert!(full.is_due(&options, 0, (0, 1 << 20)));
+        full.freeze();
+        assert!(!full.is_new());
     }
 }

@@ -34,13 +34,15 @@ pub struct Host {
     pub disk: Arc<dyn Disk>,
     /// The directory of the journal there.
     pub journal: PathBuf,
+    /// The directory of the body files there.
+    pub bodies: PathBuf,
     /// Where the state's rows go.
     pub rows: Arc<dyn Rows>,
     /// Who runs the store's tasks.
     pub threads: Arc<dyn Threads>,
 }
 
-/// The file operations of the journal. What is not synced may be lost, in part and in any order.
+/// The file operations of the journal and the body files. What is not synced may be lost, in part and in any order.
 pub trait Disk: Debug + Send + Sync {
     /// The files of a directory, in any order.
     ///
@@ -57,6 +59,8 @@ pub trait Disk: Debug + Send + Sync {
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Opens a file for writing.
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
+    /// Gives a file another name in its directory.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, file: &Path) -> io::Result<()>;
     /// Makes what is new in a directory last, and what is gone from it stay away.
@@ -91,9 +95,7 @@ pub trait DiskFile: Debug + Send {
 /// A change of one row.
 #[derive(Clone, Debug)]
 pub struct RowChange {
-    /// In which tree.
     pub tree: &'static str,
-    /// Its key.
     pub key: Vec<u8>,
     /// Its new value; none removes it.
     pub value: Option<Vec<u8>>,

@@ -27,7 +27,6 @@ pub struct Inspection {
     pub sweeps: usize,
     /// Rows of the `parts` tree: pieces of large messages.
     pub parts: u64,
-    /// The journal.
     pub journal: JournalSummary,
     /// The entries after the checkpoint.
     pub replay: Replay,
@@ -36,9 +35,7 @@ pub struct Inspection {
 /// The chunks of one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueChunks {
-    /// The queue.
     pub queue: QueueId,
-    /// How many chunks.
     pub chunks: u64,
     /// How many of them have a record.
     pub records: u64,
@@ -97,6 +94,7 @@ fn count(state: &State) -> Result<Vec<QueueChunks>, ReadError> {
     let mut queues: Vec<QueueChunks> = Vec::new();
     for row in &state.chunks {
         let (key, value) = row?;
+        let Some(value) = state.value(&key, value)? else { continue };
         let key = chunk_key(&key)?;
         located(key, &value)?;
         let decoded = chunk::decode(&value, key.first)

@@ -23,6 +23,9 @@ pub(super) struct ChunkKey {
 }
 
 impl ChunkKey {
+    pub(super) const BYTES: usize = 13;
+    pub(super) const PART_BYTES: usize = 15;
+
     pub(super) fn new(lane: impl Into<LaneId>, first: Sequence) -> Self {
         Self { lane: lane.into(), first }
     }

@@ -12,6 +12,8 @@
 //!   is true.
 
 mod backup;
+mod bodies;
+mod body_writer;
 pub mod check;
 mod checkpoint;
 mod chunk;
@@ -77,7 +79,7 @@ pub use backup::{
 pub use disposal::dispose;
 pub use entry::EntryBuilder;
 pub use error::{OpenError, ReadError};
-pub use event::{Awaited, Compacted, Look, StoreEvent};
+pub use event::{Awaited, Compacted, DiskCheck, StoreEvent};
 pub use journal::{
     CharterFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote, Votes,
 };
@@ -89,8 +91,10 @@ pub use reader::Reader;
 pub use snapshot::{Recovered, RememberedId, Snapshot};
 pub use space::DiskRoom;
 
-/// The format of a data directory that this program reads and writes.
-pub const FORMAT: u32 = 2;
+/// The format of a data directory that this program writes.
+pub const FORMAT: u32 = 3;
+/// The oldest format that it reads, and upgrades.
+const FORMAT_MIN: u32 = 2;
 
 /// The state on disk, and what happened since the latest checkpoint. It has one owner, and its calls never block.
 ///

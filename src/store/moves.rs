@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::codec::{Input, Malformed, length, put_bytes, put_varint};
 use super::fields::{flag, list, queue};
 use super::picks::{order, put_order};
-use crate::types::{Arrival, Content, Moved, Moving, Sequence};
+use crate::types::{Content, Moved, MovedContent, Moving, Sequence};
 
 pub(super) fn put_moves(out: &mut Vec<u8>, which: Moving, messages: &[Moved]) {
     out.push(match which {
@@ -23,7 +23,7 @@ pub(super) fn put_moves(out: &mut Vec<u8>, which: Moving, messages: &[Moved]) {
         put_varint(out, u64::from(*size));
         put_order(out, *priority, *key);
         out.push(u8::from(to.is_some()));
-        if let Some(Arrival { queue, content }) = to {
+        if let Some(MovedContent { queue, content }) = to {
             put_varint(out, u64::from(queue.0));
             put_bytes(out, &content.0);
         }
@@ -42,7 +42,9 @@ pub(super) fn moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(Moving, V
         let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
         let (priority, key) = order(input)?;
         let to = match flag(input)? {
-            true => Some(Arrival { queue: queue(input)?, content: Content(payload.slice(input.sized()?)) }),
+            true => {
+                Some(MovedContent { queue: queue(input)?, content: Content(payload.slice(input.sized()?)) })
+            }
             false => None,
         };
         Ok(Moved { sequence, size, priority, key, to })

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::checkpoint::Checkpointer;
+use super::checkpoint::{Checkpointer, SegmentRecycler};
 use super::current::Current;
 use super::error::Context;
 use super::growth::Growth;
@@ -23,9 +23,7 @@ use super::{
 /// A store as opening found it.
 #[derive(Debug)]
 pub struct Opened {
-    /// The journal.
     pub journal: Journal,
-    /// The state.
     pub store: Store,
     /// The state of the latest checkpoint.
     pub snapshot: Snapshot,
@@ -59,9 +57,6 @@ pub(crate) fn open_through(
 }
 
 /// Makes a data directory, if there is none yet, and looks whether this process may use it. Blocking.
-///
-/// # Errors
-/// As `open`.
 pub fn prepare(path: &Path, options: &StoreOptions) -> Result<(), OpenError> {
     options.validate()?;
     directory::Directory::open(Arc::new(Machine), path, options.sled_segment_bytes).map(drop)
@@ -74,9 +69,6 @@ pub fn has_charter(path: &Path) -> bool {
 }
 
 /// Opens a store on another host. Blocking as far as that blocks.
-///
-/// # Errors
-/// As `open`.
 pub fn open_on(host: &Host, options: &StoreOptions) -> Result<Opened, OpenError> {
     options.validate()?;
     open_state(State::on(host)?, (Arc::clone(&host.disk), host.journal.clone()), options)
@@ -94,17 +86,21 @@ fn open_state(
     let (sender, events) = unbounded_channel();
     let machine = (&disk, &current.threads);
     let found = journal::open(machine, &journal, options, snapshot.applied, sender.clone())?;
-    let journal::Found { journal: log, replay, bytes } = found;
+    let journal::OpenedJournal { journal: log, replay, bytes } = found;
     let progress = log.progress.clone();
     let path = state.path().to_owned();
-    // Another host has no spare file: nobody else fills its disk.
     let root = state.directory().map(|directory| directory.root().to_owned());
+    if let Some(root) = &root {
+        directory::upgrade(&*disk, root)?;
+    }
+    // Another host has no spare file: nobody else fills its disk.
     let spare = root.as_ref().map(|root| root.join(space::SPARE));
     let places = (root.as_deref().unwrap_or(&journal), spare.as_deref());
     let space = space::Space::open((Arc::clone(&disk), &current.threads), places, options, sender.clone())
         .context("start the thread that looks at", &path)?;
+    let recycler = SegmentRecycler::new(disk, journal, &log);
     let checkpointer =
-        Checkpointer::start(state, &current, (disk, journal), (sweeps, options), progress.clone(), sender)
+        Checkpointer::start(state, &current, recycler, (sweeps, options), progress.clone(), sender)
             .context("start the checkpoint thread for", &path)?;
     let store = Store {
         progress,

@@ -44,6 +44,10 @@ pub struct StoreOptions {
     /// So much of the journal stays behind a checkpoint, in whole segments, for nodes of a cluster that were away. Larger: they may
     /// have been away longer, at a price of as much disk space. A server that is alone keeps none.
     pub journal_keep_bytes: u64,
+    /// Writes no body files, like format 2.
+    #[cfg(test)]
+    #[serde(skip)]
+    pub(crate) bodies_in_sled: bool,
 }
 
 impl Default for StoreOptions {
@@ -61,6 +65,8 @@ impl Default for StoreOptions {
             reserve_bytes: 64 << 20,
             sled_segment_bytes: 8 << 20,
             journal_keep_bytes: 1 << 30,
+            #[cfg(test)]
+            bodies_in_sled: false,
         }
     }
 }
@@ -70,6 +76,15 @@ impl StoreOptions {
     pub(super) fn segments_kept(&self, disk: &dyn Disk, journal: &Path) -> usize {
         let free = disk.free(journal).unwrap_or(u64::MAX);
         size(self.journal_keep_bytes.min(free / 10) / self.segment_bytes)
+    }
+
+    /// The size of a full body file. A checkpoint holds one in memory.
+    pub(super) fn body_file_bytes(&self) -> usize {
+        #[cfg(test)]
+        if self.bodies_in_sled {
+            return usize::MAX;
+        }
+        size(self.segment_bytes.min(8 << 20))
     }
 
     pub(super) fn validate(&self) -> Result<(), OpenError> {

@@ -15,7 +15,7 @@ use super::disposal::dispose;
 
 /// What a message costs besides its bytes, and a track altogether: measured roughly, on the safe side.
 const MESSAGE_COST: u64 = 64;
-const TOUCH_COST: u64 = 200;
+const TRACK_COST: u64 = 200;
 /// What a remembered id costs.
 const ID_COST: u64 = 100;
 const RUN_MAX: usize = 512;
@@ -39,14 +39,14 @@ pub(super) enum Found {
 
 /// Neighbours in their lane that were stored in this overlay. Mostly there is no gap between their numbers.
 #[derive(Debug, Default)]
-struct Run {
-    messages: Vec<Slot>,
+struct MessageRun {
+    messages: Vec<RunSlot>,
     live: usize,
 }
 
 /// A place in a run.
 #[derive(Debug)]
-struct Slot {
+struct RunSlot {
     /// How much its number is more than the run's first.
     offset: u32,
     published_at: Timestamp,
@@ -64,7 +64,7 @@ pub(super) struct Span {
 /// What happened in one lane.
 #[derive(Debug, Default)]
 pub(super) struct LaneOverlay {
-    runs: BTreeMap<Sequence, Run>,
+    runs: BTreeMap<Sequence, MessageRun>,
     pub(super) deltas: BTreeMap<Sequence, Delta>,
     pub(super) purged: Vec<Span>,
     /// The first message stored since the overlay began: older layers know none from here on.
@@ -88,7 +88,7 @@ pub(super) struct Overlay {
 impl Overlay {
     /// Memory that it takes, roughly.
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.tracked * TOUCH_COST).saturating_add(length(self.ids.len()) * ID_COST)
+        self.bytes.saturating_add(self.tracked * TRACK_COST).saturating_add(length(self.ids.len()) * ID_COST)
     }
 
     /// Messages of which it knows more than that they were stored.
@@ -167,7 +167,7 @@ impl Overlay {
     fn delete(&mut self, queue: QueueId) {
         for lane in Lane::all() {
             let Some(before) = self.lanes.remove(&LaneId::new(queue, lane)) else { continue };
-            self.bytes -= before.runs.values().map(Run::bytes).sum::<u64>();
+            self.bytes -= before.runs.values().map(MessageRun::bytes).sum::<u64>();
             self.tracked -= length(before.deltas.len());
             if before.deltas.len() + before.runs.len() * RUN_MAX > DISPOSED_MIN {
                 dispose(before);
@@ -197,7 +197,7 @@ impl LaneOverlay {
     fn store(&mut self, sequence: Sequence, published_at: Timestamp, content: Content) -> u64 {
         let bytes = cost(&content);
         let (run, offset) = self.run_at(sequence);
-        run.messages.push(Slot { offset, published_at, content: Some(content) });
+        run.messages.push(RunSlot { offset, published_at, content: Some(content) });
         run.live += 1;
         self.stored_first.get_or_insert(sequence);
         self.stored_last = Some(sequence);
@@ -205,7 +205,7 @@ impl LaneOverlay {
     }
 
     /// The run whose next message is `sequence`, and its offset there.
-    fn run_at(&mut self, sequence: Sequence) -> (&mut Run, u32) {
+    fn run_at(&mut self, sequence: Sequence) -> (&mut MessageRun, u32) {
         let (first, offset) = match self.runs.last_key_value() {
             Some((&first, run)) if run.messages.len() < RUN_MAX => {
                 match u32::try_from(sequence.0 - first.0) {
@@ -245,7 +245,7 @@ impl LaneOverlay {
         if whole.last_key_value().is_some_and(|(&first, run)| run.end(first) > span.until) {
             self.runs.append(&mut whole);
         }
-        freed += whole.values().map(Run::bytes).sum::<u64>();
+        freed += whole.values().map(MessageRun::bytes).sum::<u64>();
         if whole.len() * RUN_MAX > DISPOSED_MIN {
             dispose(whole);
         }
@@ -298,7 +298,7 @@ impl LaneOverlay {
     }
 }
 
-impl Run {
+impl MessageRun {
     /// Memory that its messages take.
     fn bytes(&self) -> u64 {
         self.messages.iter().filter_map(|slot| slot.content.as_ref()).map(cost).sum()
@@ -320,7 +320,7 @@ impl Run {
     }
 }
 
-impl Slot {
+impl RunSlot {
     fn message(&self, first: Sequence) -> Option<StoredMessage> {
         let content = self.content.clone()?;
         let sequence = first.plus(u64::from(self.offset));

@@ -26,9 +26,9 @@ const VERSION: u8 = 1;
 const PAGE_BYTES: usize = 16 << 10;
 
 /// A row's key, and its value unless it is removed.
-type Row = (Vec<u8>, Option<Vec<u8>>);
+type ProducerRow = (Vec<u8>, Option<Vec<u8>>);
 /// What a row holds.
-pub(super) type Page = (ProducerName, u16, Vec<u8>);
+pub(super) type ProducerPage = (ProducerName, u16, Vec<u8>);
 
 fn put_name(out: &mut Vec<u8>, ProducerName { owner, id }: &ProducerName) {
     put_bytes(out, owner.as_bytes());
@@ -80,7 +80,7 @@ fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
 pub(super) fn rows(
     state: &State,
     changed: &BTreeMap<ProducerName, Option<Producer>>,
-) -> Result<Vec<Row>, ReadError> {
+) -> Result<Vec<ProducerRow>, ReadError> {
     let mut rows = Vec::with_capacity(changed.len());
     for (name, producer) in changed {
         let kept = producer.as_ref().map(encode).unwrap_or_default();
@@ -96,7 +96,7 @@ pub(super) fn rows(
     Ok(rows)
 }
 
-pub(super) fn page(key: &[u8], value: &[u8]) -> Result<Page, Malformed> {
+pub(super) fn page(key: &[u8], value: &[u8]) -> Result<ProducerPage, Malformed> {
     let mut input = Input::new(key);
     let (name, page) = (name(&mut input)?, input.u16()?);
     input.finish()?;
@@ -104,7 +104,7 @@ pub(super) fn page(key: &[u8], value: &[u8]) -> Result<Page, Malformed> {
 }
 
 /// Puts together what is kept of each producer, from all rows in their order.
-pub(super) fn join(pages: Vec<Page>) -> Result<Vec<(ProducerName, Producer)>, Malformed> {
+pub(super) fn join(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, Producer)>, Malformed> {
     let mut kept: Vec<(ProducerName, u16, Vec<u8>)> = Vec::new();
     for (name, page, part) in pages {
         match kept.last_mut() {

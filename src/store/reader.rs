@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::types::{Content, LaneId, Sequence, StoredMessage};
 
-use super::chunk::{Decoded, Place, Slot};
+use super::chunk::{ContentPlace, Decoded, Slot};
 use super::codec::Malformed;
 use super::current::Current;
 use super::guard::guarded;
@@ -160,12 +160,19 @@ impl Reading {
         if from >= until {
             return Ok(None);
         }
-        if let Some((key, value)) = self.state.chunk_before(lane, from)?
-            && located(key, &value)?.last >= from
+        if let Some((key, row)) = self.state.chunk_before(lane, from)?
+            && located(key, &row)?.last >= from
+            && let Some(chunk) = self.load((key, row))?
         {
-            return Ok(Some((key, value)));
+            return Ok(Some(chunk));
         }
-        self.state.chunks_between(lane, from, until).next().transpose()
+        let mut rows = self.state.chunks_between(lane, from, until);
+        rows.find_map(|row| row.and_then(|row| self.load(row)).transpose()).transpose()
+    }
+
+    /// The chunk of a row; `None` if it went in the meantime.
+    fn load(&self, (key, row): (ChunkKey, IVec)) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
+        Ok(self.state.value(&key.encode(), row)?.map(|value| (key, value)))
     }
 
     fn messages(
@@ -181,7 +188,8 @@ impl Reading {
                 (key.first..=last).contains(&sequence)
             };
             if !chunk.as_ref().is_some_and(holds) {
-                let located = self.state.chunk_before(lane, sequence)?;
+                let located =
+                    self.state.chunk_before(lane, sequence)?.map_or(Ok(None), |row| self.load(row))?;
                 let decoded = |(key, value): (ChunkKey, IVec)| {
                     let messages = decode(key, &value)?;
                     Ok::<_, ReadError>((key, value, messages))
@@ -210,8 +218,8 @@ impl Reading {
         slots: &[Slot],
     ) -> Result<Option<Vec<StoredMessage>>, ReadError> {
         let mut ranges = slots.iter().filter_map(|slot| match &slot.place {
-            Place::Here(range) => Some(range),
-            Place::Parts { .. } => None,
+            ContentPlace::Here(range) => Some(range),
+            ContentPlace::Parts { .. } => None,
         });
         let (begin, first_end) = ranges.next().map_or((0, 0), |range| (range.start, range.end));
         let end = ranges.next_back().map_or(first_end, |range| range.end);
@@ -219,8 +227,8 @@ impl Reading {
         let mut messages = Vec::with_capacity(slots.len());
         for slot in slots {
             let content = match &slot.place {
-                Place::Here(range) => shared.slice(range.start - begin..range.end - begin),
-                Place::Parts { length, checksum, count } => {
+                ContentPlace::Here(range) => shared.slice(range.start - begin..range.end - begin),
+                ContentPlace::Parts { length, checksum, count } => {
                     match self.join(key, *length, *checksum, *count)? {
                         Some(content) => content,
                         None => return Ok(None),
@@ -242,8 +250,8 @@ impl Reading {
     ) -> Result<Option<Bytes>, ReadError> {
         let mut parts = Vec::with_capacity(usize::from(count));
         for part in 0..count {
-            match self.state.parts.get(key.part(part))? {
-                Some(value) => parts.push(Bytes::copy_from_slice(&value)),
+            match self.state.part(key, part)? {
+                Some(value) => parts.push(Bytes::from_owner(value)),
                 // The chunk goes before its parts: if it is still there, the part should be, too.
                 None if self.state.chunks.contains_key(key.encode())? => {
                     return Err(corrupt("parts", key, Malformed("a part is missing")));
@@ -262,8 +270,8 @@ fn decode(key: ChunkKey, value: &[u8]) -> Result<Decoded, ReadError> {
 
 fn content_length(slot: &Slot) -> usize {
     match &slot.place {
-        Place::Here(range) => range.len(),
-        Place::Parts { length, .. } => super::codec::size(*length),
+        ContentPlace::Here(range) => range.len(),
+        ContentPlace::Parts { length, .. } => super::codec::size(*length),
     }
 }
 

@@ -38,10 +38,10 @@ pub(super) type Tracks = BTreeMap<Sequence, Track>;
 
 /// The pieces of a chunk's record, the first of which stands under the chunk's own key.
 pub(super) fn encode(first: Sequence, tracks: &Tracks) -> Vec<Vec<u8>> {
-    let mut pieces = vec![Piece::default()];
+    let mut pieces = vec![RecordPiece::default()];
     for (sequence, track) in tracks {
         if !pieces.last_mut().is_some_and(|piece| piece.push(first, *sequence, track)) {
-            let mut piece = Piece::default();
+            let mut piece = RecordPiece::default();
             piece.push(first, *sequence, track);
             pieces.push(piece);
         }
@@ -51,14 +51,14 @@ pub(super) fn encode(first: Sequence, tracks: &Tracks) -> Vec<Vec<u8>> {
 }
 
 #[derive(Default)]
-struct Piece {
+struct RecordPiece {
     consumers: Vec<u8>,
     known: HashMap<Arc<Consumer>, u64>,
     tracks: Vec<u8>,
     count: u64,
 }
 
-impl Piece {
+impl RecordPiece {
     /// False if it is full, and unchanged.
     fn push(&mut self, first: Sequence, sequence: Sequence, track: &Track) -> bool {
         let mut bytes = Vec::new();

@@ -21,6 +21,7 @@ use super::{ReadError, producer, remembered, sums, topic, transaction};
 /// Reads the checkpoint, and removes what no transaction named. Also says which removals are still to be done.
 pub(super) fn recover(state: &State) -> Result<(Recovered, Vec<Sweep>), ReadError> {
     let snapshot = snapshot(state)?;
+    state.bodies.verify_complete(&state.meta)?;
     let (_, sweeps) = remove_unnamed(state, &snapshot.queues)?;
     let cold = cold_ends(state, &snapshot.queues)?;
     Ok((Recovered { snapshot, cold }, sweeps))
@@ -103,7 +104,7 @@ fn remove_from(state: &State, tree: &Tree, lane: LaneId, from: Sequence) -> Resu
         }
         removed += length(keys.len());
         for key in keys {
-            tree.remove(key)?;
+            state.remove(tree, &key)?;
         }
         state.drain()?;
     }

@@ -123,7 +123,7 @@ fn remove(
 
 /// What the tree holds.
 #[derive(Default)]
-pub(super) struct Loaded {
+pub(super) struct LoadedIds {
     /// The ids that the latest checkpoint holds, by queue and sequence.
     pub(super) ids: Vec<RememberedId>,
     pub(super) sums: Sums,
@@ -132,8 +132,8 @@ pub(super) struct Loaded {
 }
 
 /// Reads all of the tree.
-pub(super) fn load(state: &State, queues: &[QueueRecord]) -> Result<Loaded, ReadError> {
-    let mut loaded = Loaded::default();
+pub(super) fn load(state: &State, queues: &[QueueRecord]) -> Result<LoadedIds, ReadError> {
+    let mut loaded = LoadedIds::default();
     for row in &state.ids {
         let (key, value) = row?;
         let id = decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
@@ -149,7 +149,7 @@ pub(super) fn load(state: &State, queues: &[QueueRecord]) -> Result<Loaded, Read
     Ok(loaded)
 }
 
-impl Loaded {
+impl LoadedIds {
     /// Removes rows that the checkpoint does not name: their sequences will be used again.
     pub(super) fn remove_unnamed(self, state: &State) -> Result<Vec<RememberedId>, ReadError> {
         for keys in self.unnamed.chunks(DRAIN_ROWS) {

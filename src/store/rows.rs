@@ -16,10 +16,10 @@ pub(super) enum Tree {
     Hosted(&'static str, Arc<dyn Rows>),
 }
 
-type Entry = sled::Result<(IVec, IVec)>;
+type RowResult = sled::Result<(IVec, IVec)>;
 
 /// Where the bounds of a range are kept while it is walked through.
-type Span = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
 impl Tree {
     pub(super) fn get(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
@@ -47,11 +47,13 @@ impl Tree {
         }
     }
 
-    pub(super) fn remove(&self, key: impl AsRef<[u8]>) -> sled::Result<()> {
+    pub(super) fn remove(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
         match self {
-            Self::Sled(tree) => tree.remove(key).map(drop),
+            Self::Sled(tree) => tree.remove(key),
             Self::Hosted(name, rows) => {
-                Ok(rows.change(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?)
+                let old = self.get(&key)?;
+                rows.change(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?;
+                Ok(old)
             }
         }
     }
@@ -85,7 +87,7 @@ impl Tree {
 }
 
 impl IntoIterator for &Tree {
-    type Item = Entry;
+    type Item = RowResult;
     type IntoIter = Range;
 
     fn into_iter(self) -> Range {
@@ -96,7 +98,7 @@ impl IntoIterator for &Tree {
 /// The rows of a range, from both ends.
 pub(super) enum Range {
     Sled(Box<sled::Iter>),
-    Hosted { name: &'static str, rows: Arc<dyn Rows>, span: Span },
+    Hosted { name: &'static str, rows: Arc<dyn Rows>, span: KeyRange },
 }
 
 impl Range {
@@ -105,14 +107,14 @@ impl Range {
     }
 }
 
-fn borrowed(span: &Span) -> (Bound<&[u8]>, Bound<&[u8]>) {
+fn borrowed(span: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (span.0.as_ref().map(Vec::as_slice), span.1.as_ref().map(Vec::as_slice))
 }
 
 impl Iterator for Range {
-    type Item = Entry;
+    type Item = RowResult;
 
-    fn next(&mut self) -> Option<Entry> {
+    fn next(&mut self) -> Option<RowResult> {
         match self {
             Self::Sled(range) => range.next(),
             Self::Hosted { name, rows, span } => {
@@ -125,7 +127,7 @@ impl Iterator for Range {
 }
 
 impl DoubleEndedIterator for Range {
-    fn next_back(&mut self) -> Option<Entry> {
+    fn next_back(&mut self) -> Option<RowResult> {
         match self {
             Self::Sled(range) => range.next_back(),
             Self::Hosted { name, rows, span } => {

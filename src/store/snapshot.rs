@@ -15,7 +15,6 @@ pub type RememberedId = (QueueId, Sequence, DeduplicationId, Timestamp);
 pub struct Snapshot {
     /// The last entry in it; zero before the first checkpoint.
     pub applied: LogId,
-    /// The engine.
     pub engine: EngineRecord,
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
@@ -23,7 +22,6 @@ pub struct Snapshot {
     pub tracked: Vec<(QueueId, Sequence, Track)>,
     /// All topics, by name, with the time when each was created.
     pub topics: Vec<(TopicName, Timestamp)>,
-    /// Their bindings.
     pub bindings: Vec<(BindingKey, Binding)>,
     /// Transactions that are remembered.
     pub transactions: Vec<(u64, Transaction)>,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::codec::length;
 use super::host::{Disk, Threads};
-use super::{Look, StoreEvent, StoreOptions};
+use super::{DiskCheck, StoreEvent, StoreOptions};
 use keeper::Keeper;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -40,7 +40,7 @@ pub enum DiskRoom {
 pub(super) struct Space {
     keeper: Keeper,
     reserve: u64,
-    last: Look,
+    last: DiskCheck,
     /// Whether the last look found less than the reserve. It ends only with some more than that, so that what is refused stays
     /// refused while a journal file comes and goes.
     is_low: bool,
@@ -71,7 +71,7 @@ impl Space {
     }
 
     /// Takes note of what was seen.
-    pub(super) fn saw(&mut self, look: Look) {
+    pub(super) fn saw(&mut self, look: DiskCheck) {
         self.last = look;
         self.is_low = look.free < self.needed();
     }

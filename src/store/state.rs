@@ -9,13 +9,14 @@ use sled::IVec;
 
 use crate::types::{EngineRecord, LaneId, LogId, QueueId, QueueRecord, Sequence};
 
-use super::codec::Malformed;
+use super::bodies::{self, BodyFiles, Pointer};
+use super::codec::{Input, Malformed};
 use super::database::Database;
 use super::directory::Directory;
 use super::host::{Host, Machine, Rows, Spool, Threads};
 use super::keys::ChunkKey;
 use super::record::Tracks;
-use super::rows::Tree;
+use super::rows::{TransactionalTree, Tree, Write};
 use super::{OpenError, ReadError, StoreOptions, chunk, keys, meta, record};
 
 /// How much may be written before sled's threads have to catch up. sled writes several times as much, which must stay below
@@ -38,6 +39,7 @@ pub(super) struct State {
     pub(super) transactions: Tree,
     pub(super) producers: Tree,
     pub(super) ids: Tree,
+    pub(super) bodies: BodyFiles,
     /// Who reads and writes them.
     pub(super) threads: Arc<dyn Threads>,
     path: PathBuf,
@@ -72,8 +74,19 @@ impl State {
         path: &Path,
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
+        let bodies = directory.bodies();
+        Self::open_with_bodies(directory, (path, bodies), options)
+    }
+
+    /// The same with body files of their own.
+    pub(super) fn open_with_bodies(
+        directory: Arc<Directory>,
+        (path, bodies): (&Path, PathBuf),
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let bodies = BodyFiles::new(Arc::clone(&directory.disk), bodies);
         let base = Base::Sled(Database::open(directory, path.to_owned(), options)?);
-        let state = Self::of(base, Arc::new(Machine), path.to_owned())?;
+        let state = Self::of(base, bodies, Arc::new(Machine), path.to_owned())?;
         if let Base::Sled(database) = &state.base {
             database.settle()?;
         }
@@ -83,10 +96,28 @@ impl State {
     /// The trees of another host.
     pub(super) fn on(host: &Host) -> Result<Self, OpenError> {
         let base = Base::Hosted(Arc::clone(&host.rows));
-        Self::of(base, Arc::clone(&host.threads), host.journal.clone())
+        let bodies = BodyFiles::new(Arc::clone(&host.disk), host.bodies.clone());
+        Self::of(base, bodies, Arc::clone(&host.threads), host.journal.clone())
     }
 
-    fn of(base: Base, threads: Arc<dyn Threads>, path: PathBuf) -> Result<Self, OpenError> {
+    /// Closes the files. Unlike a drop, it tells of a failed fsync.
+    pub(super) fn close(self) -> Result<(), OpenError> {
+        match self.without_trees() {
+            Base::Sled(mut database) => database.close(),
+            Base::Hosted(_) => Ok(()),
+        }
+    }
+
+    fn without_trees(self) -> Base {
+        self.base
+    }
+
+    fn of(
+        base: Base,
+        bodies: BodyFiles,
+        threads: Arc<dyn Threads>,
+        path: PathBuf,
+    ) -> Result<Self, OpenError> {
         let tree = |name| match &base {
             Base::Sled(database) => database.tree(name),
             Base::Hosted(rows) => Ok(Tree::Hosted(name, Arc::clone(rows))),
@@ -103,6 +134,7 @@ impl State {
             transactions: tree("transactions")?,
             producers: tree("producers")?,
             ids: tree("ids")?,
+            bodies,
             threads,
             path,
             base,
@@ -185,6 +217,9 @@ impl State {
 
     /// Why the directory can't be opened, if reading fails.
     pub(super) fn unreadable(&self, error: &ReadError) -> OpenError {
+        if let ReadError::BodyFile { file, offset, reason } = error {
+            return OpenError::Corrupt { file: file.clone(), offset: *offset, reason: (*reason).to_owned() };
+        }
         OpenError::State { directory: self.path.clone(), reason: error.to_string() }
     }
 
@@ -210,6 +245,43 @@ impl State {
             .iter()
             .map(|row| row.map_err(ReadError::from).and_then(|(key, row)| queue_record(&key, &row)))
             .collect()
+    }
+
+    /// The tree of a key that names a chunk or a part.
+    pub(super) fn tree_of(&self, key: &[u8]) -> &Tree {
+        if key.len() == ChunkKey::BYTES { &self.chunks } else { &self.parts }
+    }
+
+    /// The value of a row of `chunks` or `parts`, wherever it is. `None` if the row was removed meanwhile.
+    pub(super) fn value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
+        self.bodies.value(self.tree_of(key), key, row)
+    }
+
+    pub(super) fn part(&self, chunk: ChunkKey, part: u16) -> Result<Option<IVec>, ReadError> {
+        let key = chunk.part(part);
+        self.parts.get(key)?.map_or(Ok(None), |row| self.value(&key, row))
+    }
+
+    /// Removes a row that may point into a body file.
+    pub(super) fn remove(&self, tree: &Tree, key: &[u8]) -> Result<(), ReadError> {
+        self.bodies.release(key, tree.remove(key)?);
+        Ok(())
+    }
+
+    /// Removes a chunk and its parts within a transaction.
+    pub(super) fn remove_chunk(&self, [chunks, parts]: [&TransactionalTree<'_>; 2], chunk: Located) -> Write {
+        let key = chunk.key.encode();
+        self.bodies.release(&key, chunks.remove(&key)?);
+        for key in (0..chunk.parts).map(|part| chunk.key.part(part)) {
+            self.bodies.release(&key, parts.remove(&key)?);
+        }
+        Ok(())
+    }
+
+    /// 0 before the first.
+    pub(super) fn newest_body_file(&self) -> Result<u64, ReadError> {
+        let number = self.meta.get(bodies::NEWEST)?.map_or(Ok(0), |row| Input::new(&row).u64());
+        number.map_err(|error| ReadError::State(format!("meta: {error}")))
     }
 
     /// The last chunk of a lane that begins at or before a message.
@@ -278,7 +350,9 @@ impl State {
 }
 
 /// What a chunk's header says.
-pub(super) fn located(key: ChunkKey, value: &[u8]) -> Result<Located, ReadError> {
+pub(super) fn located(key: ChunkKey, row: &[u8]) -> Result<Located, ReadError> {
+    let pointer = Pointer::decode(&key.encode(), row);
+    let value = pointer.as_ref().map_or(row, |pointer| &pointer.head);
     let chunk::Extent { last, parts } =
         chunk::extent(value).map_err(|malformed| corrupt("chunks", key, malformed))?;
     Ok(Located { key, last, parts })

@@ -103,15 +103,10 @@ fn step_dead(state: &State, sweep: &mut Sweep) -> Result<bool, ReadError> {
 /// Removes a chunk and its parts at once: parts without a chunk would never be found again.
 fn remove(state: &State, chunk: Located) -> Result<(), ReadError> {
     if chunk.parts == 0 {
-        state.chunks.remove(chunk.key.encode())?;
-        return Ok(());
+        return state.remove(&state.chunks, &chunk.key.encode());
     }
     let removed = rows::transaction([&state.chunks, &state.parts], |[chunks, parts]| {
-        chunks.remove(&chunk.key.encode())?;
-        for part in 0..chunk.parts {
-            parts.remove(&chunk.key.part(part))?;
-        }
-        Ok(())
+        state.remove_chunk([&chunks, &parts], chunk)
     });
     removed.map_err(|error: TransactionError<()>| ReadError::State(format!("sweeping: {error:?}")))
 }
@@ -124,7 +119,7 @@ fn step_all(state: &State, queue: QueueId) -> Result<bool, ReadError> {
             tree.range(least.clone()..=most.clone()).keys().take(DRAIN_ROWS).collect::<Result<_, _>>()?;
         if !keys.is_empty() {
             for key in keys {
-                tree.remove(key)?;
+                state.remove(tree, &key)?;
             }
             state.drain()?;
             return Ok(true);

@@ -1,6 +1,7 @@
 //! Scenarios over real directories.
 
 mod backup;
+mod bodies;
 mod compaction;
 mod corruption;
 mod crash;

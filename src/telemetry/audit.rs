@@ -23,7 +23,7 @@ const LOST: &str = "bbq_audit_lines_lost_total";
 /// The `[audit]` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Settings {
+pub struct AuditSettings {
     /// Where it is written; without a file, nowhere.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<PathBuf>,
@@ -31,20 +31,18 @@ pub struct Settings {
 
 /// A call, as the log tells it.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Entry<'a> {
+pub struct AuditEntry<'a> {
     /// When it ended.
     #[serde(serialize_with = "rfc3339")]
     pub time: SystemTime,
     /// The name of the caller's token, if it was good.
     pub token: Option<&'a str>,
-    /// The token's id.
     pub token_id: Option<&'a str>,
     /// The first name in the caller's client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<&'a str>,
     /// The caller's address.
     pub peer: &'a str,
-    /// The method.
     pub call: &'a str,
     /// What it was about: a queue, a topic, a token or a node.
     pub object: Option<&'a str>,
@@ -57,9 +55,9 @@ pub struct Entry<'a> {
 
 /// A line of the file.
 #[derive(Serialize)]
-struct Line<'a> {
+struct AuditLine<'a> {
     #[serde(flatten)]
-    entry: Entry<'a>,
+    entry: AuditEntry<'a>,
     /// Refused calls before this one that were left out, because they were too many.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<u64>,
@@ -67,7 +65,7 @@ struct Line<'a> {
 
 /// The refused calls of the current second.
 #[derive(Default)]
-struct Refused {
+struct RefusedCalls {
     since: Option<Instant>,
     written: u64,
     left_out: u64,
@@ -97,11 +95,10 @@ impl Write for AuditFile {
     }
 }
 
-/// See above.
 pub struct AuditLog {
     writer: NonBlocking,
     /// Of strangers, and of callers with a token: the first must not hide the second.
-    refused: [Mutex<Refused>; 2],
+    refused: [Mutex<RefusedCalls>; 2],
 }
 
 impl AuditLog {
@@ -109,7 +106,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// If the file can't be written.
-    pub fn open(settings: &Settings) -> io::Result<Option<(Self, WorkerGuard)>> {
+    pub fn open(settings: &AuditSettings) -> io::Result<Option<(Self, WorkerGuard)>> {
         let Some(path) = &settings.file else { return Ok(None) };
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
@@ -123,12 +120,12 @@ impl AuditLog {
     }
 
     /// Writes a call.
-    pub fn write(&self, entry: Entry<'_>) {
+    pub fn write(&self, entry: AuditEntry<'_>) {
         self.write_line(entry, None);
     }
 
     /// Writes a call that was refused, unless there are too many of them.
-    pub fn write_refused(&self, entry: Entry<'_>) {
+    pub fn write_refused(&self, entry: AuditEntry<'_>) {
         let mut refused =
             self.refused[usize::from(entry.token.is_some())].lock().unwrap_or_else(PoisonError::into_inner);
         let is_over = refused.since.is_none_or(|since| since.elapsed().as_secs() > 0);
@@ -145,8 +142,8 @@ impl AuditLog {
         self.write_line(entry, left_out);
     }
 
-    fn write_line(&self, entry: Entry<'_>, left_out: Option<u64>) {
-        if let Ok(mut line) = serde_json::to_vec(&Line { entry, left_out }) {
+    fn write_line(&self, entry: AuditEntry<'_>, left_out: Option<u64>) {
+        if let Ok(mut line) = serde_json::to_vec(&AuditLine { entry, left_out }) {
             line.push(b'\n');
             // It takes the line, or drops it.
             _ = self.writer.clone().write_all(&line);
@@ -168,8 +165,8 @@ mod tests {
     async fn a_flood_of_refusals_is_counted_and_not_written() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("audit.log");
-        let (log, guard) = AuditLog::open(&Settings { file: Some(file.clone()) }).unwrap().unwrap();
-        let entry = Entry {
+        let (log, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
+        let entry = AuditEntry {
             time: SystemTime::UNIX_EPOCH,
             token: None,
             token_id: None,
@@ -183,7 +180,7 @@ mod tests {
         for _ in 0..100 {
             log.write_refused(entry);
         }
-        log.write_refused(Entry { token: Some("known"), ..entry });
+        log.write_refused(AuditEntry { token: Some("known"), ..entry });
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
         log.write_refused(entry);
         drop((log, guard));

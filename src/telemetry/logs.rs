@@ -18,7 +18,7 @@ use tracing_subscriber::{EnvFilter, fmt};
 /// The `[log]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Settings {
+pub struct LogSettings {
     /// What to log: a level, or directives such as `info,bbq::store=debug`. `debug` and `trace` log every call.
     pub level: String,
     /// In which shape.
@@ -41,18 +41,11 @@ pub enum Format {
 /// Why there will be no logs.
 #[derive(Debug, thiserror::Error)]
 pub enum LogsError {
-    /// The filter makes no sense.
     #[error(
         "log.level is {level:?}: {reason}; use off, error, warn, info, debug or trace, or target=level, joined by \
          commas"
     )]
-    Level {
-        /// The filter.
-        level: String,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// Something else in this process takes the logs.
+    Level { level: String, reason: String },
     #[error("logs are installed already")]
     Installed,
 }
@@ -64,13 +57,13 @@ const OF_CLIENTS: [&str; 4] = ["h2=error", "hyper=error", "quinn_proto=error", "
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-impl Default for Settings {
+impl Default for LogSettings {
     fn default() -> Self {
         Self { level: "info".to_owned(), format: Format::Auto }
     }
 }
 
-impl Settings {
+impl LogSettings {
     /// Whether these settings can be installed.
     pub fn check(&self) -> Result<(), LogsError> {
         self.filter().map(drop)
@@ -96,24 +89,24 @@ impl Settings {
         Ok(quiet.fold(filter, EnvFilter::add_directive))
     }
 
-    fn shape(&self) -> Shape {
+    fn shape(&self) -> LogShape {
         match self.format {
-            Format::Human => Shape::Human,
-            Format::Json => Shape::Json,
-            Format::Auto if io::stderr().is_terminal() => Shape::Human,
-            Format::Auto => Shape::Json,
+            Format::Human => LogShape::Human,
+            Format::Json => LogShape::Json,
+            Format::Auto if io::stderr().is_terminal() => LogShape::Human,
+            Format::Auto => LogShape::Json,
         }
     }
 }
 
 #[derive(Clone, Copy)]
-enum Shape {
+enum LogShape {
     Human,
     Json,
 }
 
 /// Sends this process's logs to standard error, until the returned guard is dropped: that writes what still waits.
-pub fn install(settings: &Settings) -> Result<WorkerGuard, LogsError> {
+pub fn install(settings: &LogSettings) -> Result<WorkerGuard, LogsError> {
     let filter = settings.filter()?;
     let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(io::stderr());
     let subscriber = subscriber(filter, settings.shape(), writer);
@@ -121,14 +114,14 @@ pub fn install(settings: &Settings) -> Result<WorkerGuard, LogsError> {
     Ok(guard)
 }
 
-fn subscriber<W>(filter: EnvFilter, shape: Shape, writer: W) -> Box<dyn Subscriber + Send + Sync>
+fn subscriber<W>(filter: EnvFilter, shape: LogShape, writer: W) -> Box<dyn Subscriber + Send + Sync>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let builder = fmt().with_env_filter(filter).with_writer(writer);
     match shape {
-        Shape::Human => Box::new(builder.with_ansi(io::stderr().is_terminal()).finish()),
-        Shape::Json => {
+        LogShape::Human => Box::new(builder.with_ansi(io::stderr().is_terminal()).finish()),
+        LogShape::Json => {
             Box::new(builder.json().flatten_event(true).with_span_list(false).with_ansi(false).finish())
         }
     }
@@ -140,8 +133,8 @@ mod tests {
 
     use super::*;
 
-    fn at_level(level: &str) -> Settings {
-        Settings { level: level.to_owned(), format: Format::Json }
+    fn at_level(level: &str) -> LogSettings {
+        LogSettings { level: level.to_owned(), format: Format::Json }
     }
 
     #[test]
@@ -177,7 +170,7 @@ mod tests {
         }
     }
 
-    fn logged(shape: Shape) -> String {
+    fn logged(shape: LogShape) -> String {
         let lines = Lines::default();
         let writer = lines.clone();
         let subscriber = subscriber(at_level("info").filter().unwrap(), shape, move || writer.clone());
@@ -193,7 +186,7 @@ mod tests {
 
     #[test]
     fn json_is_one_object_a_line() {
-        let text = logged(Shape::Json);
+        let text = logged(LogShape::Json);
         let lines = text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
         let lines = lines.collect::<Vec<_>>();
         assert_eq!(lines.len(), 1, "{text}");
@@ -204,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_line_for_people_holds_the_same() {
-        let text = logged(Shape::Human);
+        let text = logged(LogShape::Human);
         assert_eq!(text.lines().count(), 1, "{text}");
         for part in ["INFO", "it happened", "count=3", "192.0.2.1:5"] {
             assert!(text.contains(part), "{text}");

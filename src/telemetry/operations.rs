@@ -105,17 +105,15 @@ impl Default for Readiness {
     "operations can't listen on {address}: {error}; set operations_listen (BBQ_OPERATIONS_LISTEN, \
      --operations-listen) to a free address, or to nothing to do without"
 )]
-pub struct BindError {
+pub struct ListenError {
     /// Where it should have listened.
     pub address: SocketAddr,
-    /// What went wrong.
     pub error: io::Error,
 }
 
 /// What `/metrics` shows.
 #[derive(Clone)]
 pub struct Exported {
-    /// What was recorded.
     pub recorded: PrometheusHandle,
     /// What follows it, in the same format: things that come and go, which a recorder would keep for ever.
     pub more: Arc<dyn Fn() -> String + Send + Sync>,
@@ -130,8 +128,8 @@ pub struct Operations {
 
 impl Operations {
     /// Takes the address. Cancel safe.
-    pub async fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        let failed = |error| BindError { address, error };
+    pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
+        let failed = |error| ListenError { address, error };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         Ok(Self { listener, address })

@@ -28,7 +28,7 @@ use tonic::transport::ClientTlsConfig;
 /// The `[tracing]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Settings {
+pub struct TraceSettings {
     /// Where a collector takes OTLP over gRPC, such as `http://localhost:4317`; empty for no traces.
     pub otlp_endpoint: String,
     /// Spans that may wait to be sent, of about 500 bytes each. More are dropped.
@@ -47,13 +47,13 @@ const STATE_BYTES_MAX: usize = 512;
 const SERVERS_FAULT: [&str; 6] =
     ["UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"];
 
-impl Default for Settings {
+impl Default for TraceSettings {
     fn default() -> Self {
         Self { otlp_endpoint: String::new(), buffer_spans: 10_000 }
     }
 }
 
-impl Settings {
+impl TraceSettings {
     /// What is wrong with the address.
     pub fn check(&self) -> Result<(), String> {
         let endpoint = &self.otlp_endpoint;
@@ -91,7 +91,7 @@ pub struct Exporter {
 }
 
 /// Starts to send spans, if the settings say where.
-pub fn start(settings: &Settings) -> Result<Option<(Spans, Exporter)>, ExporterBuildError> {
+pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, ExporterBuildError> {
     let endpoint = &settings.otlp_endpoint;
     if endpoint.is_empty() {
         return Ok(None);
@@ -291,7 +291,8 @@ mod tests {
 
     #[test]
     fn an_address_that_is_none_is_named() {
-        let at = |endpoint: &str| Settings { otlp_endpoint: endpoint.to_owned(), ..Settings::default() };
+        let at =
+            |endpoint: &str| TraceSettings { otlp_endpoint: endpoint.to_owned(), ..TraceSettings::default() };
         for good in ["", "http://localhost:4317", "https://collector.example.com"] {
             assert_eq!(at(good).check(), Ok(()));
         }

@@ -26,7 +26,6 @@ pub enum BindError {
         /// The address asked for.
         address: SocketAddr,
     },
-    /// The address is not one of this machine's.
     #[error("{protocol} {address} is not an address of this machine; listen on one that is, or on 0.0.0.0")]
     NotLocal {
         /// `UDP` or `TCP`.
@@ -42,7 +41,6 @@ pub enum BindError {
         /// The address asked for.
         address: SocketAddr,
     },
-    /// Anything else the operating system said.
     #[error("{protocol} {address} cannot be bound: {source}")]
     Io {
         /// `UDP` or `TCP`.
@@ -64,7 +62,6 @@ pub enum BindError {
         /// The address asked for.
         address: SocketAddr,
     },
-    /// A unix socket could not be made.
     #[error("unix socket {path} cannot be bound: {source}")]
     Unix {
         /// The path asked for.
@@ -72,7 +69,6 @@ pub enum BindError {
         /// What the operating system said.
         source: io::Error,
     },
-    /// The TLS settings do not fit QUIC.
     #[error("QUIC cannot use this TLS configuration: {0}")]
     Tls(String),
 }
@@ -128,9 +124,6 @@ pub fn bind_pair(address: SocketAddr) -> Result<BoundPair, BindError> {
 }
 
 /// Binds a non-blocking TCP listener.
-///
-/// # Errors
-/// See [`BindError`].
 pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
     let listen = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -148,9 +141,6 @@ pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
 }
 
 /// Binds a non-blocking UDP socket; its buffers are set by [`quic::endpoint`](crate::transport::quic::endpoint).
-///
-/// # Errors
-/// See [`BindError`].
 pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;

@@ -33,7 +33,7 @@ use tower_service::Service;
 use super::accept;
 use super::drain::Drain;
 use super::h2::H2Settings;
-use super::observer::{ConnectionCount, CountedBody, StreamCount, TransportObserver};
+use super::observer::{ConnectionCount, StreamCount, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::places::{ConnectionPlace, ConnectionPlaces};
 use super::tls::ServerIdentity;
@@ -42,7 +42,7 @@ use super::tls::ServerIdentity;
 const READ_AHEAD: usize = 64 * 1024;
 
 /// What every connection is served with.
-struct Serving<S> {
+struct BrowserContext<S> {
     service: S,
     tls: Option<(TlsAcceptor, ServerIdentity)>,
     settings: H2Settings,
@@ -75,7 +75,7 @@ where
         None => None,
     };
     let places = ConnectionPlaces::new(connections_max, "web.connections_max");
-    let serving = Arc::new(Serving { service, tls, settings, drain, observer });
+    let serving = Arc::new(BrowserContext { service, tls, settings, drain, observer });
     Ok(async move {
         loop {
             let arrival = async {
@@ -101,7 +101,7 @@ where
     })
 }
 
-impl<S> Serving<S>
+impl<S> BrowserContext<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
@@ -145,7 +145,7 @@ where
             peer.insert_into(request.extensions_mut());
             place.insert_into(request.extensions_mut());
             let answer = self.service.clone().oneshot(request);
-            answer.map_ok(|response| response.map(|body| CountedBody::new(body, count)))
+            answer.map_ok(|response| response.map(|body| crate::body::keeping(body, count)))
         });
         let mut builder = http1::Builder::new();
         builder

@@ -21,7 +21,6 @@ const CONNECTIONS_MIN: usize = 16;
      LimitNOFILE= of systemd)"
 )]
 pub struct TooFew {
-    /// How many there may be.
     pub limit: usize,
     /// How many there must be.
     pub needed: usize,

@@ -3,7 +3,12 @@
 //! It refuses by answering, never by an error, and never looks at a path.
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use tonic::Status;
 use tonic::body::Body;
+use tower::ServiceExt as _;
+use tower_service::Service;
+
+use super::BoxError;
 
 const GRPC: &str = "application/grpc";
 
@@ -34,6 +39,17 @@ fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
+}
+
+/// Calls the service, unless the request is no gRPC.
+pub(super) async fn answer<S>(service: S, request: Request<Body>) -> Response<Body>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
+{
+    if let Some(refusal) = refusal(&request) {
+        return refusal;
+    }
+    service.oneshot(request).await.unwrap_or_else(|error| Status::from_error(error.into()).into_http())
 }
 
 #[cfg(test)]

@@ -44,9 +44,9 @@ use crate::transport::places::{ConnectionPlace, ConnectionPlaces};
 use crate::transport::tls::ServerIdentity;
 use crate::types::Owner;
 
-use connection::Serving;
+use connection::ListenerContext;
 pub use plain::PlainListener;
-use watched::Watched;
+use watched::WatchedSocket;
 
 /// How HTTP/2 connections behave and are bounded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +127,7 @@ where
     let mut listening = Listening::new(service, settings, alt_svc, drain, observer);
     Ok(async move {
         loop {
-            let Some(Arrival { stream, address, place, handshake }) =
+            let Some(AcceptedConnection { stream, address, place, handshake }) =
                 listening.next(|| accept(&listener)).await
             else {
                 break;
@@ -152,7 +152,7 @@ where
                         let peer = PeerInfo::new(address, Transport::Node);
                         // It carries the calls of many callers, and has shown that it may.
                         if place.keep(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let tls = Watched::new(tls, peer.node_gone.clone());
+                            let tls = WatchedSocket::new(tls, peer.node_gone.clone());
                             serving.between_nodes().run(tls, peer, place).await;
                         }
                     }
@@ -197,7 +197,7 @@ where
     let mut listening = Listening::new(service, settings, None, drain, observer);
     async move {
         while let Some(arrival) = listening.next(|| listener.accept()).await {
-            let Arrival { stream, address, place, handshake } = arrival;
+            let AcceptedConnection { stream, address, place, handshake } = arrival;
             listening.start(move |serving| async move {
                 let ends_at = serving.drain.end_of_connection();
                 let peer = PeerInfo { ends_at, ..PeerInfo::new(address, Transport::H2c) };
@@ -292,14 +292,14 @@ async fn begin(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Beginning> {
 
 /// A listener's connections and their bounds.
 struct Listening<S> {
-    serving: Serving<S>,
+    serving: ListenerContext<S>,
     connections: TaskTracker,
     places: ConnectionPlaces,
     handshakes: ConnectionPlaces,
 }
 
 /// A connection that was let in.
-struct Arrival<IO> {
+struct AcceptedConnection<IO> {
     stream: IO,
     address: Option<SocketAddr>,
     place: ConnectionPlace,
@@ -323,12 +323,12 @@ where
         let handshakes_max = settings.handshakes_max.min(settings.connections_max.div_ceil(2));
         let handshakes = ConnectionPlaces::new(handshakes_max, "http2.handshakes_max");
         let places = ConnectionPlaces::new(settings.connections_max, "http2.connections_max");
-        let serving = Serving { service, settings: Arc::new(settings), alt_svc, drain, observer };
+        let serving = ListenerContext { service, settings: Arc::new(settings), alt_svc, drain, observer };
         Self { serving, connections: TaskTracker::new(), places, handshakes }
     }
 
     /// The next connection that there is room for; `None` when the drain has begun.
-    async fn next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<Arrival<IO>>
+    async fn next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<AcceptedConnection<IO>>
     where
         F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
     {
@@ -338,7 +338,7 @@ where
                 // The handshake's place first: a flood of handshakes ends its own before it ends what stands.
                 let Some(handshake) = self.handshakes.take(address).await else { continue };
                 let Some(place) = self.places.take(address).await else { continue };
-                return Arrival { stream, address, place, handshake };
+                return AcceptedConnection { stream, address, place, handshake };
             }
         };
         tokio::select! {
@@ -348,7 +348,7 @@ where
         }
     }
 
-    fn start<F>(&self, serve: impl FnOnce(Serving<S>) -> F)
+    fn start<F>(&self, serve: impl FnOnce(ListenerContext<S>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {

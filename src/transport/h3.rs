@@ -8,9 +8,6 @@
 //! - [`serve`] returns only when all its connections have ended.
 
 mod connection;
-mod fields;
-mod frame;
-pub(in crate::transport) mod fuzzing;
 mod incoming;
 mod request;
 mod response;
@@ -22,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bbq_client::http3::wire;
 use h3::error::Code;
 use http::{Request, Response};
 use rustls::pki_types::CertificateDer;
@@ -36,10 +34,9 @@ use crate::transport::drain::Drain;
 use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
 use crate::transport::places::{ConnectionPlace, ConnectionPlaces};
-use crate::transport::quic::wire;
 use crate::transport::tls::ServerIdentity;
 
-use shared::Shared;
+use shared::ConnectionContext;
 
 /// The longest header section, encoded or decoded: what gRPC implementations accept by default is 8 to 16 KiB.
 const HEADER_BYTES_MAX: u64 = 16 * 1024;
@@ -102,11 +99,11 @@ where
 {
     let places = ConnectionPlaces::new(settings.connections_max, "http3.connections_max");
     let server =
-        Arc::new(Server { identity, settings, drain, observer, places, half_open: AtomicUsize::new(0) });
+        Arc::new(H3Server { identity, settings, drain, observer, places, half_open: AtomicUsize::new(0) });
     run(endpoint, service, server)
 }
 
-struct Server {
+struct H3Server {
     identity: ServerIdentity,
     settings: H3Settings,
     drain: Drain,
@@ -115,7 +112,7 @@ struct Server {
     half_open: AtomicUsize,
 }
 
-async fn run<S>(endpoint: quinn::Endpoint, service: S, server: Arc<Server>)
+async fn run<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -161,10 +158,10 @@ async fn refuse_all(endpoint: &quinn::Endpoint) {
 }
 
 /// Counts a handshake for as long as it is open.
-struct HalfOpen(Arc<Server>);
+struct HalfOpen(Arc<H3Server>);
 
 impl HalfOpen {
-    fn new(server: Arc<Server>) -> Self {
+    fn new(server: Arc<H3Server>) -> Self {
         server.half_open.fetch_add(1, Ordering::Relaxed);
         Self(server)
     }
@@ -203,6 +200,7 @@ where
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
     let _trusted = chain.and_then(|chain| server.identity.follow_client(&chain, &mut peer, &place));
-    let shared = Shared::new(connection, peer, place, &server.settings, Arc::clone(&server.observer));
+    let shared =
+        ConnectionContext::new(connection, peer, place, &server.settings, Arc::clone(&server.observer));
     connection::serve(shared, service, &server.settings, &server.drain).await;
 }

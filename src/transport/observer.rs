@@ -4,14 +4,7 @@
 //!
 //! Always true: each `opened` is followed by exactly one `closed`, however the connection or stream ends.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-
-use bytes::Bytes;
-use http_body::{Frame, SizeHint};
-use tonic::Status;
-use tonic::body::Body;
 
 use crate::transport::peer::Transport;
 
@@ -73,37 +66,5 @@ impl StreamCount {
 impl Drop for StreamCount {
     fn drop(&mut self) {
         self.0.stream_closed(self.1);
-    }
-}
-
-/// A response body that keeps its call counted.
-pub(super) struct CountedBody {
-    body: Body,
-    _count: StreamCount,
-}
-
-impl CountedBody {
-    pub(super) fn new(body: Body, count: StreamCount) -> Self {
-        Self { body, _count: count }
-    }
-}
-
-impl http_body::Body for CountedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

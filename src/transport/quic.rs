@@ -1,23 +1,14 @@
-//! QUIC: quinn's settings, and (in `adapter`, `control`, `codec`) h3's transport traits over quinn.
+//! QUIC: quinn's settings.
 //!
 //! It never knows a call. 0-RTT is off, because a replayed Publish would be a duplicate; migration is on, because a
 //! consumer that changes networks keeps its streams and leases.
-
-pub(in crate::transport) mod adapter;
-pub(in crate::transport) mod codec;
-mod control;
-mod convert;
-pub(in crate::transport) mod fuzzing;
-mod packets;
-mod prompt_close;
-pub(in crate::transport) mod varint;
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use h3::error::Code;
+use bbq_client::http3::{Closable, packets};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{IdleTimeout, ServerConfig, TransportConfig, VarInt};
 use serde::{Deserialize, Serialize};
@@ -91,7 +82,7 @@ impl QuicSettings {
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))
             .datagram_receive_buffer_size(None)
             .mtu_discovery_config(Some(packets::discovery()))
-            .congestion_controller_factory(Arc::new(prompt_close::Closable))
+            .congestion_controller_factory(Arc::new(Closable))
             // Streams take turns. Otherwise a large one holds up all others of its connection until it has nothing to send.
             .send_fairness(true);
         transport
@@ -111,9 +102,6 @@ pub fn bind(
 }
 
 /// Makes a QUIC endpoint of a bound socket. Must be called within a tokio runtime.
-///
-/// # Errors
-/// See [`BindError`].
 pub fn endpoint(
     socket: UdpSocket,
     identity: &ServerIdentity,
@@ -130,15 +118,4 @@ pub fn endpoint(
     config.migration(true);
     let buffer = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
     packets::endpoint(socket, buffer, Some(config)).map_err(failed)
-}
-
-/// Closes `connection`. Use this and never quinn's own `close`, which may leave the peer waiting for its idle timeout.
-pub(in crate::transport) fn close(connection: &quinn::Connection, code: Code, reason: &[u8]) {
-    prompt_close::close(connection, wire(code), reason);
-}
-
-/// An HTTP/3 code as quinn takes it.
-pub(in crate::transport) fn wire(code: Code) -> VarInt {
-    // All codes of HTTP/3 fit.
-    VarInt::from_u64(code.value()).unwrap_or(VarInt::MAX)
 }

@@ -44,12 +44,8 @@ pub use resolver::ReloadingResolver;
 /// A certificate, key or directory of them cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file is not there.
     #[error("{path}: no such file; name another one, or let the server make its own certificate")]
-    Missing {
-        /// The file.
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
     /// The file is there and cannot be read or written.
     #[error("{path}: {source}")]
     Io {
@@ -61,32 +57,22 @@ pub enum IdentityError {
     /// The file is not PEM, or its base64 is damaged.
     #[error("{path}: not a PEM file ({reason}); it must hold `-----BEGIN ...-----` sections")]
     NotPem {
-        /// The file.
         path: PathBuf,
         /// What the parser said.
         reason: String,
     },
-    /// The file is PEM and holds no certificate.
     #[error("{path}: holds no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
-    NoCertificate {
-        /// The file.
-        path: PathBuf,
-    },
+    NoCertificate { path: PathBuf },
     /// The file is PEM and holds no private key.
     #[error("{path}: holds no private key; it must have a `-----BEGIN PRIVATE KEY-----` section")]
-    NoKey {
-        /// The file.
-        path: PathBuf,
-    },
+    NoKey { path: PathBuf },
     /// The certificate or key does not parse, or its kind is not supported.
     #[error("{path}: {reason}")]
     Unusable {
-        /// The file.
         path: PathBuf,
         /// What the parser said.
         reason: String,
     },
-    /// The key belongs to another certificate.
     #[error("{key}: is not the key of the first certificate in {certificate}")]
     KeyMismatch {
         /// The certificate's file.
@@ -99,7 +85,6 @@ pub enum IdentityError {
         "{directory}: has {present} but not {absent}; restore it, or move the others away to have all made anew"
     )]
     Incomplete {
-        /// The directory.
         directory: PathBuf,
         /// The first file that is there.
         present: &'static str,
@@ -109,12 +94,10 @@ pub enum IdentityError {
     /// Part of a generated set is not as it was made.
     #[error("{reason}; {GENERATED_ADVICE}")]
     Damaged {
-        /// The file.
         path: PathBuf,
         /// What is wrong with it. Names the file.
         reason: String,
     },
-    /// A certificate could not be made.
     #[error("a certificate cannot be made: {0}")]
     Generate(#[from] rcgen::Error),
 }

@@ -8,40 +8,26 @@ use super::{ClockOffset, Content, DeduplicationId, Epoch, Lane, QueueId, Sequenc
 pub enum Change {
     /// Messages were stored, numbered from `first`.
     Stored {
-        /// Where.
         queue: QueueId,
         /// The number of the first.
         first: Sequence,
-        /// When.
         published_at: Timestamp,
-        /// What.
         messages: Vec<Content>,
         /// The places of those that are in another lane than that of priority 0, ascending.
         lanes: Vec<(u32, Lane)>,
     },
     /// A message was leased, its lease changed, it was given back, or it waits for something else.
     Tracked {
-        /// Where.
         queue: QueueId,
-        /// Which.
         sequence: Sequence,
         /// Its delivery state from now on.
         track: Track,
     },
     /// A message is gone.
-    Settled {
-        /// Where.
-        queue: QueueId,
-        /// In which lane.
-        lane: Lane,
-        /// Which.
-        sequence: Sequence,
-    },
+    Settled { queue: QueueId, lane: Lane, sequence: Sequence },
     /// The untracked messages of a lane from `from` up to, but not including, `until` are gone.
     Purged {
-        /// Where.
         queue: QueueId,
-        /// In which lane.
         lane: Lane,
         /// The first that is gone.
         from: Sequence,
@@ -50,20 +36,14 @@ pub enum Change {
     },
     /// A queue remembers the id of a message that was stored.
     Remembered {
-        /// Where.
         queue: QueueId,
-        /// Which message.
         sequence: Sequence,
-        /// Its id.
         id: DeduplicationId,
         /// When it was stored.
         at: Timestamp,
     },
     /// A queue and all that was in it is gone.
-    Deleted {
-        /// Which.
-        queue: QueueId,
-    },
+    Deleted { queue: QueueId },
 }
 
 impl Change {

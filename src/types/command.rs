@@ -24,7 +24,6 @@ pub struct Offer {
 /// A message chosen for delivery, or to be stepped over, with the facts about it that the engine does not keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pick {
-    /// The message.
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
@@ -39,11 +38,9 @@ pub struct Pick {
 /// A message chosen to go, with the facts about it that the engine does not keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dropped {
-    /// The message.
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
-    /// Its priority.
     pub priority: Priority,
 }
 
@@ -72,7 +69,6 @@ pub enum Moving {
 /// A message that is moved to another queue, or stepped over because the ones behind it are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moved {
-    /// The message.
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
@@ -81,15 +77,13 @@ pub struct Moved {
     /// Its ordering key, which counts if it is untracked and stays.
     pub key: Option<OrderingKey>,
     /// Where it arrives; none if it stays.
-    pub to: Option<Arrival>,
+    pub to: Option<MovedContent>,
 }
 
 /// What a move stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Arrival {
-    /// Where.
+pub struct MovedContent {
     pub queue: QueueId,
-    /// What.
     pub content: Content,
 }
 
@@ -126,38 +120,25 @@ pub enum Command {
     },
     /// A consumer has come back: it takes over the messages of its session that it still has.
     Resume {
-        /// In which queue.
         queue: QueueId,
         /// Its new stream, and how long it wants to keep them from now.
         offer: Offer,
-        /// Which.
         claims: Vec<Claim>,
     },
     /// A queue is made.
     CreateQueue {
-        /// Its name.
         name: QueueName,
         /// How it behaves.
         settings: QueueSettings,
     },
     /// A queue and all that is in it goes.
-    DeleteQueue {
-        /// Which.
-        queue: QueueId,
-    },
+    DeleteQueue { queue: QueueId },
     /// Every message that nobody holds goes.
-    PurgeQueue {
-        /// Where.
-        queue: QueueId,
-    },
+    PurgeQueue { queue: QueueId },
     /// A large purge begins: every message goes that was never delivered and is not known one by one.
-    PurgeUntracked {
-        /// Where.
-        queue: QueueId,
-    },
+    PurgeUntracked { queue: QueueId },
     /// A large purge goes on: of the messages that are known one by one, those go that nobody holds.
     PurgeWaiting {
-        /// Where.
         queue: QueueId,
         /// The first message to look at.
         from: Sequence,
@@ -170,28 +151,20 @@ pub enum Command {
     Publish(Publication),
     /// Messages that are ready go, to make room for others.
     Drop {
-        /// From where.
         queue: QueueId,
         /// Which, oldest first.
         picks: Vec<Dropped>,
     },
     /// Messages go, whatever their state is.
     DeleteMessages {
-        /// From where.
         queue: QueueId,
         /// Which. Size and priority count if nobody ever got the message.
         picks: Vec<Dropped>,
     },
     /// Delayed messages are ready now.
-    BringForward {
-        /// Where.
-        queue: QueueId,
-        /// Which.
-        sequences: Vec<Sequence>,
-    },
+    BringForward { queue: QueueId, sequences: Vec<Sequence> },
     /// Messages that are ready and whose time to live is over go, to the dead-letter queue if one is named.
     Expire {
-        /// From where.
         queue: QueueId,
         /// Which, in the order of the queue.
         picks: Vec<Dropped>,
@@ -204,7 +177,6 @@ pub enum Command {
     /// Messages are leased to consumers, or, in an at-most-once queue, handed out and gone; others are blocked, because
     /// their key has to wait. One command for all that is dealt at once, because messages that were never leased are to be had in their order only.
     Grant {
-        /// From where.
         queue: QueueId,
         /// To whom.
         offers: Vec<Offer>,
@@ -212,17 +184,10 @@ pub enum Command {
         picks: Vec<Pick>,
     },
     /// Messages are done.
-    Ack {
-        /// In which queue.
-        queue: QueueId,
-        /// Which.
-        claims: Vec<Claim>,
-    },
+    Ack { queue: QueueId, claims: Vec<Claim> },
     /// Messages are to be tried again, or never again.
     Nack {
-        /// In which queue.
         queue: QueueId,
-        /// Which.
         claims: Vec<Claim>,
         /// When, or never.
         retry: Retry,
@@ -231,18 +196,14 @@ pub enum Command {
     },
     /// Leases are to last `duration` from now.
     Extend {
-        /// In which queue.
         queue: QueueId,
-        /// Which.
         claims: Vec<Claim>,
         /// How long, from now.
         duration: Duration,
     },
     /// A holder is gone: what it holds is ready again, the first `limit` messages of it.
     Release {
-        /// In which queue.
         queue: QueueId,
-        /// Who.
         holder: HolderId,
         /// Which attempts count.
         charged: Charged,
@@ -263,14 +224,12 @@ pub enum Command {
     },
     /// A queue gets other settings.
     UpdateQueue {
-        /// Which.
         queue: QueueId,
         /// All of its settings from now on.
         settings: QueueSettings,
     },
     /// Messages go from one queue to others, each settled there and stored here at once.
     Move {
-        /// From where.
         queue: QueueId,
         /// Which of them.
         which: Moving,

@@ -10,7 +10,6 @@ pub type Few<T> = SmallVec<[T; 1]>;
 /// Some messages of a publication that one queue gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Copies {
-    /// The queue.
     pub queue: QueueId,
     /// The first of them: a place among the publication's messages.
     pub from: u32,

@@ -14,7 +14,6 @@ pub struct Dirty {
     pub queues: BTreeMap<QueueId, QueueRecord>,
     /// Topics, with the time when each was created.
     pub topics: BTreeMap<TopicName, Option<Timestamp>>,
-    /// Their bindings.
     pub bindings: BTreeMap<BindingKey, Option<Binding>>,
     /// Transactions that are remembered.
     pub transactions: BTreeMap<u64, Option<Transaction>>,

@@ -15,9 +15,7 @@ pub struct Lane(u8);
 /// A lane of a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneId {
-    /// The queue.
     pub queue: QueueId,
-    /// Which of its lanes.
     pub lane: Lane,
 }
 

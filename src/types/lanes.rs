@@ -8,9 +8,7 @@ pub struct LaneRecord {
     /// The first that is untracked is this one or a later one; those of the lane before it are settled unless a `Track` says
     /// otherwise, those at or past it are untracked.
     pub frontier: Sequence,
-    /// How many are.
     pub messages: u64,
-    /// Their bytes.
     pub bytes: u64,
 }
 

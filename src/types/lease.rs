@@ -7,9 +7,7 @@ use super::{Attempt, Duration, Epoch, HolderId, Lane, OrderingKey, SessionId, Ti
 /// Messages and bytes that a consumer may hold, or holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Credit {
-    /// Messages.
     pub messages: u32,
-    /// Bytes.
     pub bytes: u64,
 }
 
@@ -18,7 +16,6 @@ pub struct Credit {
 pub struct Consumer {
     /// The name it gave itself; may be empty.
     pub name: String,
-    /// Its address.
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: String,
@@ -90,10 +87,7 @@ pub enum TrackState {
     /// The next consumer gets it.
     Ready,
     /// It is not ready before its time.
-    Delayed {
-        /// Its time.
-        until: Timestamp,
-    },
+    Delayed { until: Timestamp },
     /// A consumer holds it.
     Leased(Lease),
     /// It was stepped over before it was ever leased, because its key has to wait. Only stores keep this state for each

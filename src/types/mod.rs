@@ -36,7 +36,7 @@ mod transaction;
 
 pub use certificate::{CertificateNames, CertificatePattern, NoCertificateName};
 pub use change::{Change, EngineRecord};
-pub use command::{Arrival, Charged, Command, Dropped, Moved, Moving, Offer, Pick, TopicCommand};
+pub use command::{Charged, Command, Dropped, Moved, MovedContent, Moving, Offer, Pick, TopicCommand};
 pub use copies::{Copies, Few, Published};
 pub use dirty::Dirty;
 pub use envelope::{DELAY_MAX, DeduplicationId, Envelope, OrderingKey};

@@ -12,10 +12,8 @@ pub struct QueueName(Arc<str>);
 /// Why a text is not a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// There is nothing.
     #[error("a name must not be empty")]
     Empty,
-    /// Nothing is on one side of the `/`.
     #[error(
         "the name {name:?}: nothing stands before or after the '/'; leave the '/' out, or give NAMESPACE/NAME"
     )]
@@ -23,13 +21,11 @@ pub enum NameError {
         /// The name, cut to 128 characters.
         name: String,
     },
-    /// It is too long.
     #[error("the name is {length} bytes, the limit is {} for each part", QueueName::PART_BYTES_MAX)]
     Long {
         /// Its length in bytes.
         length: usize,
     },
-    /// A character is not allowed.
     #[error(
         "the name {name:?}: {character:?} is not allowed; use letters, digits, '.', '_', '-', \
          and one '/' between namespace and name"

@@ -18,19 +18,19 @@ use super::{NoRoom, room};
 
 /// All places. Clones are the same ones.
 #[derive(Debug)]
-pub struct Places<K, G>(Arc<Mutex<Table<K, G>>>);
+pub struct Places<K, G>(Arc<Mutex<PlaceTable<K, G>>>);
 
 /// A place, free again when this is dropped.
 #[derive(Debug)]
 pub struct Place<K: Eq + Hash, G> {
     places: Places<K, G>,
     number: u64,
-    hold: Mutex<Hold<K>>,
+    hold: Mutex<Firmness<K>>,
 }
 
 /// How firmly a place is held.
 #[derive(Debug)]
-enum Hold<K> {
+enum Firmness<K> {
     /// Until a newcomer needs it.
     Loose(K),
     /// For as long as the guest stays.
@@ -38,7 +38,7 @@ enum Hold<K> {
 }
 
 #[derive(Debug)]
-struct Table<K, G> {
+struct PlaceTable<K, G> {
     limit: u64,
     /// What each owner may keep whatever others do.
     least: u64,
@@ -64,7 +64,7 @@ impl<K: Eq + Hash + Clone, G> Places<K, G> {
     /// So many places, all free, of which each owner may keep `least`.
     #[must_use]
     pub fn new(limit: u64, least: u64) -> Self {
-        let table = Table { limit, least, loose: Guests::default(), kept: Guests::default(), next: 0 };
+        let table = PlaceTable { limit, least, loose: Guests::default(), kept: Guests::default(), next: 0 };
         Self(Arc::new(Mutex::new(table)))
     }
 
@@ -85,13 +85,13 @@ impl<K: Eq + Hash + Clone, G> Places<K, G> {
         table.next += 1;
         table.loose.insert(owner.clone(), number, guest);
         drop(table);
-        let hold = Mutex::new(Hold::Loose(owner.clone()));
+        let hold = Mutex::new(Firmness::Loose(owner.clone()));
         Ok((Place { places: self.clone(), number, hold }, loser))
     }
 }
 
 impl<K, G> Places<K, G> {
-    fn lock(&self) -> MutexGuard<'_, Table<K, G>> {
+    fn lock(&self) -> MutexGuard<'_, PlaceTable<K, G>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -137,7 +137,7 @@ impl<K: Eq + Hash + Clone, G> Guests<K, G> {
     }
 }
 
-impl<K: Eq + Hash + Clone, G> Table<K, G> {
+impl<K: Eq + Hash + Clone, G> PlaceTable<K, G> {
     /// Makes room for one more place that `owner` keeps, if it may have one. Who lost its own for that.
     fn make_room_to_keep(&mut self, owner: &K) -> Result<Option<G>, NoRoom> {
         let (own, most) = (self.kept.of(owner), self.limit - self.limit / 16);
@@ -161,7 +161,7 @@ impl<K: Eq + Hash + Clone, G> Place<K, G> {
     /// If that owner keeps its share already.
     pub fn keep(&self, owner: &K) -> Result<Option<G>, NoRoom> {
         let mut hold = self.lock();
-        let Hold::Loose(guest_of) = &*hold else { return Ok(None) };
+        let Firmness::Loose(guest_of) = &*hold else { return Ok(None) };
         let mut table = self.places.lock();
         // If it is not there, it has lost its place, and is about to go.
         let Some(guest) = table.loose.remove(guest_of, self.number) else { return Ok(None) };
@@ -172,26 +172,26 @@ impl<K: Eq + Hash + Clone, G> Place<K, G> {
         }
         table.kept.insert(owner.clone(), self.number, guest);
         drop(table);
-        *hold = Hold::Kept(owner.clone());
+        *hold = Firmness::Kept(owner.clone());
         room
     }
 
     /// Gives up the right to stay: the next newcomer that needs a place may have this one.
     pub fn loosen(&self) {
         let mut hold = self.lock();
-        if let Hold::Kept(owner) = &*hold {
+        if let Firmness::Kept(owner) = &*hold {
             let owner = owner.clone();
             let mut table = self.places.lock();
             if let Some(guest) = table.kept.remove(&owner, self.number) {
                 table.loose.insert(owner.clone(), self.number, guest);
             }
-            *hold = Hold::Loose(owner);
+            *hold = Firmness::Loose(owner);
         }
     }
 }
 
 impl<K: Eq + Hash, G> Place<K, G> {
-    fn lock(&self) -> MutexGuard<'_, Hold<K>> {
+    fn lock(&self) -> MutexGuard<'_, Firmness<K>> {
         self.hold.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -202,8 +202,8 @@ impl<K: Eq + Hash, G> Drop for Place<K, G> {
         let mut table = self.places.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Nobody is there if another has the place.
         let guest = match hold {
-            Hold::Loose(owner) => table.loose.remove(owner, self.number),
-            Hold::Kept(owner) => table.kept.remove(owner, self.number),
+            Firmness::Loose(owner) => table.loose.remove(owner, self.number),
+            Firmness::Kept(owner) => table.kept.remove(owner, self.number),
         };
         drop(table);
         // What a guest is may be anything, so it goes outside of the lock.

@@ -33,7 +33,6 @@ pub struct ProducerName {
 /// A publish, as its producer numbered it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerCall {
-    /// Whose it is.
     pub producer: ProducerName,
     /// Its number, from 1. A repeated call has the number that it had.
     pub number: u64,
@@ -46,7 +45,6 @@ pub struct ProducerCall {
 /// A call that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KnownCall {
-    /// Its number.
     pub number: u64,
     /// The hash of all that it asked for.
     pub request: u64,

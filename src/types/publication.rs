@@ -18,7 +18,6 @@ pub struct Publication {
     pub id: Option<CallId>,
     /// What is done, by queue.
     pub acks: Vec<(QueueId, Vec<Claim>)>,
-    /// The messages.
     pub messages: Vec<Content>,
     /// Who gets which. The queues were chosen when the command was made: `apply` knows no attributes.
     pub copies: Few<Copies>,

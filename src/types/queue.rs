@@ -5,13 +5,10 @@ use super::{Lanes, QueueId, QueueName, QueueSettings, Sequence, Timestamp};
 /// All that is kept of a queue besides its messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueRecord {
-    /// Its id.
     pub id: QueueId,
-    /// Its name.
     pub name: QueueName,
     /// How it behaves.
     pub settings: QueueSettings,
-    /// When it was created.
     pub created_at: Timestamp,
     /// What is untracked, lane by lane.
     pub lanes: Lanes,

@@ -11,11 +11,8 @@ use super::{Attempt, Epoch, QueueId, Sequence};
 /// Names one attempt at one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Receipt {
-    /// The queue.
     pub queue: QueueId,
-    /// The message.
     pub sequence: Sequence,
-    /// The attempt.
     pub attempt: Attempt,
     /// The epoch that granted it.
     pub epoch: Epoch,
@@ -107,9 +104,7 @@ mod tests {
 /// A receipt whose queue is known: what a consumer claims to hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// The message.
     pub sequence: Sequence,
-    /// The attempt.
     pub attempt: Attempt,
     /// The epoch that granted it.
     pub epoch: Epoch,

@@ -45,7 +45,6 @@ pub enum PatternWord<'a> {
 /// Why a text is no routing key, or no pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutingError {
-    /// It is too long.
     #[error("it is {length} bytes, the limit is {}", RoutingKey::BYTES_MAX)]
     Long {
         /// Its length in bytes.
@@ -56,16 +55,12 @@ pub enum RoutingError {
     EmptyWord,
     /// A wildcard is only a part of a word.
     #[error("{word:?}: * and # stand for whole words, as in orders.*.created or orders.#")]
-    PartOfWord {
-        /// The word.
-        word: String,
-    },
+    PartOfWord { word: String },
 }
 
 /// Which of a topic's messages a queue takes: those whose key matches the pattern and that have all the attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Binding {
-    /// The queue.
     pub queue: QueueId,
     /// What the routing key must match.
     pub pattern: RoutingPattern,

@@ -42,7 +42,6 @@ pub struct Transaction {
     pub id: TransactionId,
     /// When it happened.
     pub at: Timestamp,
-    /// What it stored.
     pub stored: StoredCopies,
 }
 

@@ -9,12 +9,12 @@ use tonic::{Code, Status};
 use super::schema::HEAD;
 use crate::service::status::leader_lost;
 
-pub(super) struct Answer {
+pub(super) struct WebResponse {
     body: Body,
     read: BytesMut,
 }
 
-impl Answer {
+impl WebResponse {
     /// The answer that begins with this response, unless it is a refusal.
     pub(super) fn new(response: Response<Body>) -> Result<Self, Status> {
         if let Some(status) = Status::from_header_map(response.headers())

@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::answer::Answer;
+use super::answer::WebResponse;
 use super::envelope::{Envelopes, end};
 use super::error::{self, shown};
 use super::schema::{self, Schema};
@@ -65,7 +65,7 @@ impl Translator {
             Ok(request) => {
                 let response = calls.oneshot(request).await.unwrap_or_else(|never| match never {});
                 // Another node only hears that the request broke off.
-                Answer::new(response).map_err(|status| wrong.get().cloned().unwrap_or(status))
+                WebResponse::new(response).map_err(|status| wrong.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
         };
@@ -131,7 +131,7 @@ fn timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
 }
 
 /// The JSON of an answer that is one message.
-async fn whole(answer: Result<Answer, Status>, message: MessageDescriptor) -> Result<Vec<u8>, Status> {
+async fn whole(answer: Result<WebResponse, Status>, message: MessageDescriptor) -> Result<Vec<u8>, Status> {
     let mut answer = answer?;
     let first = answer.next().await?;
     let json = first.and_then(|first| schema::json(message, &first, 0)).ok_or_else(unreadable)?;
@@ -145,7 +145,11 @@ fn unreadable() -> Status {
 }
 
 /// The messages of a stream as they come, each in an envelope, and one that says how it ended.
-fn stream(answer: Result<Answer, Status>, message: MessageDescriptor, translator: Arc<Translator>) -> Body {
+fn stream(
+    answer: Result<WebResponse, Status>,
+    message: MessageDescriptor,
+    translator: Arc<Translator>,
+) -> Body {
     let envelopes = unfold(Some(answer), move |answer| {
         let (message, translator) = (message.clone(), Arc::clone(&translator));
         async move {
@@ -162,10 +166,10 @@ fn stream(answer: Result<Answer, Status>, message: MessageDescriptor, translator
 
 /// The next message of an answer, and what is left of it; none if it has ended.
 async fn next(
-    answer: Result<Answer, Status>,
+    answer: Result<WebResponse, Status>,
     message: &MessageDescriptor,
     envelopes: &Envelopes,
-) -> Result<Option<(Bytes, Answer)>, Status> {
+) -> Result<Option<(Bytes, WebResponse)>, Status> {
     let mut answer = answer?;
     let Some(bytes) = answer.next().await? else { return Ok(None) };
     let envelope = envelopes.of(message, bytes).ok_or_else(unreadable)?;

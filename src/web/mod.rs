@@ -47,10 +47,10 @@ const HEADERS: [(HeaderName, &str); 6] = [
 #[derive(Clone)]
 pub struct Web<S> {
     calls: S,
-    shared: Arc<Shared>,
+    shared: Arc<WebContext>,
 }
 
-struct Shared {
+struct WebContext {
     guard: Guard,
     translator: Arc<Translator>,
 }
@@ -62,7 +62,7 @@ impl<S> Web<S> {
     /// If the API's own description can't be read.
     pub fn new(calls: S, guard: Guard, request_bytes: usize) -> Result<Self, prost_reflect::DescriptorError> {
         let translator = Arc::new(Translator::new(request_bytes)?);
-        Ok(Self { calls, shared: Arc::new(Shared { guard, translator }) })
+        Ok(Self { calls, shared: Arc::new(WebContext { guard, translator }) })
     }
 }
 
@@ -91,7 +91,7 @@ where
     }
 }
 
-impl Shared {
+impl WebContext {
     async fn answer<S>(&self, calls: S, request: Request<Body>) -> Response<Body>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,

@@ -36,7 +36,7 @@ pub(super) enum Wrapping {
     Envelope,
 }
 
-struct Reading {
+struct UploadReader {
     body: Body,
     read: BytesMut,
     limit: usize,
@@ -51,7 +51,7 @@ pub(super) fn upload(
     limit: usize,
     wrong: Wrong,
 ) -> Body {
-    let reading = Reading { body, read: BytesMut::new(), limit, wrapping, message };
+    let reading = UploadReader { body, read: BytesMut::new(), limit, wrapping, message };
     let frames = try_unfold(Some(reading), move |reading| {
         let wrong = Arc::clone(&wrong);
         async move {
@@ -63,7 +63,7 @@ pub(super) fn upload(
     Body::new(StreamBody::new(frames))
 }
 
-impl Reading {
+impl UploadReader {
     /// An empty frame for each part that comes, which shows that something does. The last one has the message.
     async fn next(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
         let Some(frame) = self.body.frame().await else {

@@ -8,9 +8,10 @@ use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::{attack, scale};
 use crate::support::raw::{self, Raw, refusal};
 use crate::support::{Server, eventually, within};
-use crate::{attack, frames, scale, wire_h3};
+use crate::{frames, wire_h3};
 
 /// A token that may do one thing on one queue: its id, and its secret.
 async fn token(server: &Server, name: &str, permission: Permission, queue: &str) -> (String, String) {

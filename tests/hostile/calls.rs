@@ -14,10 +14,10 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::{attack, scale};
 use crate::frames::{self, DATA, head};
 use crate::support::{Server, raw, within};
 use crate::wire_h3::Raw;
-use crate::{attack, scale};
 
 /// Messages as bytes.
 #[derive(Clone, Copy, Default)]

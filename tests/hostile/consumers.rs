@@ -5,9 +5,9 @@ use std::time::Duration;
 use bbq_client::proto;
 use tokio::time::sleep;
 
-use crate::bulk::{Holder, fill, message, stats, until};
+use super::{attack, rounds, scale, stranger};
+use crate::support::bulk::{Holder, fill, message, stats, until};
 use crate::support::{Server, within};
-use crate::{attack, rounds, scale, stranger};
 
 const LEASE: Duration = Duration::from_secs(1);
 

@@ -4,10 +4,10 @@ use bbq_client::{Message, Transport, proto::QueueSettings};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::h2::{self, PREFACE, SETTINGS, frame};
+use super::h2::{self, PREFACE, SETTINGS, frame};
+use super::{attack_on, scale};
+use crate::support::vitals::Vitals;
 use crate::support::{Server, Setup, eventually, within};
-use crate::vitals::Vitals;
-use crate::{attack_on, scale};
 
 /// Files that the server may have open.
 const LIMIT: u64 = 200;
@@ -63,7 +63,7 @@ async fn connections_that_say_nothing_leave_the_store_and_others_their_descripto
 /// Whoever completes handshakes gets places for connections over TCP, and has to leave them to others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_stand_leave_the_store_its_descriptors() {
-    let _alone = crate::ALONE.lock().await;
+    let _alone = super::ALONE.lock().await;
     let mut server = busy_and_poor().start().await;
     let mut held = Vec::new();
     for _ in 0..300 {

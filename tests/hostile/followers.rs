@@ -3,8 +3,8 @@
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
 
-use crate::bulk::message;
-use crate::stranger;
+use super::stranger;
+use crate::support::bulk::message;
 use crate::support::raw::{Raw, channel_at};
 use crate::support::{Server, Setup, within};
 

@@ -4,7 +4,7 @@ use bbq_client::proto;
 use futures_util::future::join_all;
 use serde_json::json;
 
-use crate::attack;
+use super::attack;
 use crate::support::issuer::JwtIssuer;
 use crate::support::raw::{Raw, channel, refusal};
 use crate::support::{Setup, within};
@@ -25,7 +25,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
             let mut admin = Raw::over(&channel, &forger.sign(&json!({ "number": number }))).admin;
             refusal(within("a refusal", admin.get_server(proto::GetServerRequest {})).await)
         };
-        for round in 0..2 * crate::scale() {
+        for round in 0..2 * super::scale() {
             join_all((0..1000).map(|number| call((round, number)))).await;
         }
         let metrics = leader.get("/metrics").await.1;

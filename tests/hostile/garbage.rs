@@ -5,10 +5,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::h2::tls;
+use super::h2::tls;
+use super::{attack, scale};
 use crate::support::{Server, within};
 use crate::wire_h3::Raw;
-use crate::{attack, scale};
 
 fn bytes(rng: &mut SmallRng, longest: usize) -> Vec<u8> {
     let length = rng.random_range(1..=longest);

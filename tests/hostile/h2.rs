@@ -10,8 +10,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
+use super::{attack, scale};
+use crate::frames;
 use crate::support::{Server, within};
-use crate::{attack, frames, scale};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const DATA: u8 = 0;
@@ -128,6 +129,19 @@ async fn rapid_resets_over_http_2_end_the_connection() {
             let code = until_cut(connect(server).await, storm).await;
             assert!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{code:?}");
         }
+    })
+    .await;
+}
+
+/// The server buffers several frames of headers before it sees a token, for each connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frame_of_more_than_16_kib_is_refused_by_its_length() {
+    const FRAME_SIZE_ERROR: u32 = 6;
+    attack("large frames, HTTP/2", &[], async |server: &Server| {
+        let mut tls = connect(server).await;
+        let large = frame(HEADERS, 0, 1, &[0; (16 << 10) + 1]);
+        tls.write_all(&large[..9]).await.unwrap();
+        assert_eq!(goaway(&mut tls).await, Some(FRAME_SIZE_ERROR));
     })
     .await;
 }

@@ -11,10 +11,11 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_rustls::client::TlsStream;
 
-use crate::h2::{CONTINUATION, DATA, END_HEADERS, HEADERS, PING, connect, frame, goaway, hpack};
-use crate::streams::{PUBLISH, publish_to};
+use super::h2::{CONTINUATION, DATA, END_HEADERS, HEADERS, PING, connect, frame, goaway, hpack};
+use super::streams::{PUBLISH, publish_to};
+use super::{attack, scale};
 use crate::support::{Server, eventually, within};
-use crate::{attack, frames, scale, wire_h3};
+use crate::{frames, wire_h3};
 
 const ACK: u8 = 1;
 const END_STREAM: u8 = 1;

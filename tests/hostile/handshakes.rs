@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
+use super::{attack, scale};
 use crate::support::{Server, within};
-use crate::{attack, scale, wire_h3};
+use crate::wire_h3;
 
 /// Sockets from which the packets come.
 const SOCKETS: usize = 50;

@@ -13,7 +13,7 @@ use bbq_client::{Client, Message, Transport};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::bulk::Aside;
+use crate::support::bulk::Aside;
 use crate::support::{Server, eventually};
 
 /// No call of a client that behaves takes longer.

@@ -6,8 +6,8 @@ use tokio::net::TcpStream;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
+use super::{attack, attack_on, scale};
 use crate::support::{Server, Setup, within};
-use crate::{attack, attack_on, scale};
 
 /// Short, so that the test is.
 const QUICK: [&str; 4] =

@@ -3,9 +3,9 @@
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
 
-use crate::bulk::{all, message, stats};
+use super::{attack, stranger};
 use crate::support::Server;
-use crate::{attack, stranger};
+use crate::support::bulk::{all, message, stats};
 
 fn publish(queue: &str) -> proto::PublishRequest {
     let target = Some(Target::Queue(queue.to_owned()));

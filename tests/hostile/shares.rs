@@ -9,10 +9,10 @@ use bbq_client::proto::{self, Binding, QueueSettings};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::bulk::{fill, message};
+use super::{attack, scale, stranger};
+use crate::support::bulk::{fill, message};
 use crate::support::raw::{Raw, refusal};
 use crate::support::{Server, within};
-use crate::{attack, scale, stranger};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3600, nanos: 0 };
 

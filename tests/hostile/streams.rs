@@ -5,10 +5,10 @@ use std::time::Duration;
 use bbq_client::{Message, Transport, proto};
 use proto::QueueSettings;
 
+use super::{attack, scale};
 use crate::frames::{self, HEADERS, head};
 use crate::support::{Server, within};
 use crate::wire_h3::{Raw, message as message_frame};
-use crate::{attack, scale};
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 const REQUEST_REJECTED: u64 = 0x10b;

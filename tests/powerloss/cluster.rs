@@ -10,21 +10,23 @@ mod nodes;
 mod register;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_client::Client;
 use bbq_client::proto::QueueSettings;
-use bbq_client::{Client, Transport};
 use fuser::Errno;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use crate::fault::{Call, Fault, Which};
 use crate::history::Event;
-use crate::load::{Load, QUEUES, create_topic, settings};
-use crate::rig::variable;
+use crate::powerloss::fault::{Call, Fault, Which};
+use crate::rig;
+use crate::support::variable;
 use crate::support::waiting::eventually;
+use crate::workload::{self, Remote, Workload};
 use nodes::{Cluster, Ground};
 use register::Register;
 
@@ -86,10 +88,8 @@ async fn what_was_told_stays_true_whatever_fails() {
         rounds -= these;
         seed += 1;
     }
-    let Tally { confirmed, acked, reads, .. } = all;
-    eprintln!(
-        "{confirmed} publishes confirmed, {acked} messages acked, nothing lost; {reads} reads, none of them old"
-    );
+    eprintln!("{}; {} reads, none of them old", all.done, all.reads);
+    assert!(all.done.count("confirmed") > 100, "there was no load");
     for (trouble, (times, longest)) in all.pauses {
         eprintln!(
             "{trouble:?}: {times} times, publishing went on after {} ms at the latest",
@@ -100,8 +100,7 @@ async fn what_was_told_stays_true_whatever_fails() {
 
 #[derive(Default)]
 struct Tally {
-    confirmed: usize,
-    acked: usize,
+    done: workload::Tally,
     reads: usize,
     pauses: BTreeMap<Trouble, (u32, Duration)>,
 }
@@ -114,14 +113,11 @@ async fn run(seed: u64, rounds: u64, ground: Ground, all: &mut Tally) {
     eprintln!("in {}", directory.path().display());
     let mut cluster = Cluster::start(directory.path(), ground).await;
     let client = cluster.client().await;
-    for (queue, promise) in QUEUES.into_iter().rev() {
-        client.create_queue(queue, settings(queue, promise)).await.unwrap();
-    }
-    create_topic(&client).await.unwrap();
     client.create_queue("probe", QueueSettings::default()).await.unwrap();
-    let load = Load::new(directory.path(), 0).on_a_cluster();
-    let mut tasks = load.start_clients(&cluster.profile, &[Transport::Http3, Transport::Http2], &mut rng);
-    load.start_keepers(&cluster.profile, &mut rng, &mut tasks);
+    let load = Arc::new(Workload::of_process(directory.path(), 0).on_a_cluster());
+    let actor = |cluster: &Cluster| load.over(Remote::new(&cluster.profile, cluster.profile.transport, seed));
+    workload::create_queues(&actor(&cluster)).await.unwrap();
+    let mut tasks = rig::start_all(&load, &cluster.profile, &mut rng);
     let nodes = (0..3).map(|place| bbq_client::Profile {
         url: format!("https://{}", cluster.server(place).address),
         ..cluster.profile.clone()
@@ -146,20 +142,12 @@ async fn run(seed: u64, rounds: u64, ground: Ground, all: &mut Tally) {
         mend(&mut cluster, trouble, node, &mut rng).await;
         probe(&client, Instant::now()).await;
     }
-    tasks.shutdown().await;
+    rig::end(tasks).await;
     load.witness.record(Event::Down);
-    load.resume(&client).await.unwrap();
-    for (queue, _) in QUEUES {
-        load.drain(&client, queue).await;
-    }
+    workload::drain(&actor(&cluster)).await.unwrap();
     load.witness.assert_holds_with_repeats();
     all.reads += register.assert_holds();
-    let events = load.witness.events();
-    let count = |which: fn(&Event) -> bool| events.iter().filter(|event| which(event)).count();
-    let confirmed = count(|event| matches!(event, Event::Confirmed { .. }));
-    assert!(confirmed > 100, "there was no load");
-    all.confirmed += confirmed;
-    all.acked += count(|event| matches!(event, Event::Settled { .. }));
+    all.done.add_events(&load.witness.events());
     drop(cluster);
     directory.disable_cleanup(false);
 }

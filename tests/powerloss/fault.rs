@@ -23,6 +23,7 @@ pub enum Which {
     Journal,
     /// sled's log.
     State,
+    Bodies,
     /// What sled makes beside it, to start sooner.
     Snapshot,
     Directory,
@@ -33,7 +34,8 @@ impl Which {
     pub fn of(name: &OsStr) -> Self {
         match name.to_str() {
             Some("db") => Self::State,
-            Some(name) if name.ends_with(".seg") => Self::Journal,
+            Some(name) if name.ends_with(".seg") || name.ends_with(".free") => Self::Journal,
+            Some(name) if name.ends_with(".bodies") => Self::Bodies,
             Some(name) if name.starts_with("snap.") => Self::Snapshot,
             Some(_) | None => Self::Other,
         }

@@ -10,15 +10,15 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::disk::Disk;
-use crate::fault::{Fault, Plant};
 use crate::history::{Event, VIOLATIONS};
-use crate::mount::Mounted;
-use crate::rig::{DIFFERS, REFUSED, Rig, THERE_AGAIN, until_it_answers};
+use crate::powerloss::disk::Disk;
+use crate::powerloss::fault::{Fault, Plant};
+use crate::powerloss::mount::Mounted;
+use crate::rig::{self, DIFFERS, REFUSED, Rig, THERE_AGAIN, until_it_answers};
 use crate::support::notices::notice;
 use crate::support::process::has_panicked;
 use crate::support::server::GREETING;
-use crate::support::{LONG, Process, within};
+use crate::support::{LONG, Process, Server, within};
 
 /// Power cuts between one drain with its check and the next: the history of a run is kept in memory.
 pub const ROUNDS_A_RUN: u64 = 10;
@@ -66,8 +66,13 @@ impl Run {
 
     /// So many power cuts, then the check.
     pub async fn rounds(&mut self, rounds: u64) {
-        for _ in 0..rounds {
-            self.round().await;
+        for round in 1..=rounds {
+            // On a busy machine, all other cuts may come before the server has started.
+            if round.is_multiple_of(5) {
+                self.round_under_load().await;
+            } else {
+                self.round().await;
+            }
         }
         let mounted = self.mount();
         self.rig.check(&mut self.rng).await;
@@ -77,10 +82,7 @@ impl Run {
 
     /// Load without a power cut, in which so many publishes are confirmed one after the other, and then the check.
     pub async fn undisturbed(&mut self, publishes: u32) {
-        let mounted = self.mount();
-        let mut server = self.rig.start(&mut self.rng).await;
-        self.rig.create_queues(&server.client_over(Transport::Http2).await).await.unwrap();
-        let mut tasks = self.everybody(&whole(server.profile()));
+        let (mounted, mut server, tasks) = self.under_load().await;
         let client = server.client_over(Transport::Http2).await;
         client.create_queue("slow", proto::QueueSettings::default()).await.unwrap();
         for n in 0..publishes {
@@ -92,11 +94,19 @@ impl Run {
         assert!(mounted.disk().tally.syncs > u64::from(publishes), "each needs one of its own");
         mounted.slow(Duration::ZERO);
         server.kill().await;
-        tasks.shutdown().await;
-        self.rig.load.witness.record(Event::Down);
+        rig::end(tasks).await;
+        self.rig.workload.witness.record(Event::Down);
         self.rig.compare(&server.log());
         self.rig.check(&mut self.rng).await;
         drop(mounted);
+    }
+
+    async fn under_load(&mut self) -> (Mounted, Server, JoinSet<()>) {
+        let mounted = self.mount();
+        let server = self.rig.start(&mut self.rng).await;
+        let profile = whole(server.profile());
+        self.rig.create_queues(&profile).await;
+        (mounted, server, self.everybody(&profile))
     }
 
     fn mount(&mut self) -> Mounted {
@@ -119,12 +129,25 @@ impl Run {
         };
         let setup = self.rig.setup(&mut self.rng);
         let mut process = setup.spawn();
-        let mut tasks = self.until_gone(&mounted, &mut process, moment).await;
+        let tasks = self.until_gone(&mounted, &mut process, moment).await;
+        self.after_cut(mounted, &mut process, tasks).await;
+    }
+
+    /// The power goes only after the load has begun.
+    async fn round_under_load(&mut self) {
+        let (mounted, mut server, tasks) = self.under_load().await;
+        self.rig.until_acked().await;
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(1000..2000))).await;
+        mounted.cut();
+        self.after_cut(mounted, &mut server.process, tasks).await;
+    }
+
+    async fn after_cut(&mut self, mounted: Mounted, process: &mut Process, tasks: JoinSet<()>) {
         process.signal(Signal::KILL);
         mounted.let_go();
         process.ended().await;
-        tasks.shutdown().await;
-        self.rig.load.witness.record(Event::PowerCut);
+        rig::end(tasks).await;
+        self.rig.workload.witness.record(Event::PowerCut);
         self.rig.compare(&process.stderr.now());
         self.disk = Some(mounted.remains(&mut self.rng));
     }
@@ -133,16 +156,12 @@ impl Run {
     /// without it, after a power cut or not: then the kernel still shows what the disk never got, and whoever goes on behind that
     /// loses it in the next one.
     pub async fn broken(&mut self, fault: Fault, says: &str) {
-        let mounted = self.mount();
-        let mut server = self.rig.start(&mut self.rng).await;
-        let profile = whole(server.profile());
-        self.rig.create_queues(&server.client_over(Transport::Http2).await).await.unwrap();
-        let mut tasks = self.everybody(&profile);
+        let (mounted, mut server, tasks) = self.under_load().await;
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
         mounted.disk().faults.push(fault);
         assert_eq!(server.process.ended().await.code(), Some(1), "{}", server.log());
-        tasks.shutdown().await;
-        self.rig.load.witness.record(Event::Down);
+        rig::end(tasks).await;
+        self.rig.workload.witness.record(Event::Down);
         let log = server.log();
         let why = log.lines().last().unwrap();
         assert!(!has_panicked(&log), "{log}");
@@ -152,13 +171,13 @@ impl Run {
         if self.rng.random() {
             mounted.disk().faults.clear();
             let mut again = self.rig.start(&mut self.rng).await;
-            let mut tasks = self.everybody(&whole(again.profile()));
+            let tasks = self.everybody(&whole(again.profile()));
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
             again.kill().await;
-            tasks.shutdown().await;
+            rig::end(tasks).await;
             self.rig.compare(&again.log());
         }
-        self.rig.load.witness.record(Event::PowerCut);
+        self.rig.workload.witness.record(Event::PowerCut);
         self.disk = Some(mounted.remains(&mut self.rng));
     }
 
@@ -183,17 +202,13 @@ impl Run {
         }
         self.rig.compare(&log);
         mounted.disk().faults.clear();
-        self.rig.load.witness.record(Event::PowerCut);
+        self.rig.workload.witness.record(Event::PowerCut);
         self.disk = Some(mounted.remains(&mut self.rng));
         struck
     }
 
-    /// Producers, consumers and keepers, over both transports.
     fn everybody(&mut self, profile: &Profile) -> JoinSet<()> {
-        let Self { rig, rng, .. } = self;
-        let mut tasks = rig.load.start_clients(profile, &[Transport::Http3, Transport::Http2], rng);
-        rig.load.start_keepers(profile, rng, &mut tasks);
-        tasks
+        rig::start_all(&self.rig.workload, profile, &mut self.rng)
     }
 
     /// Makes load as soon as the server answers, until the power goes.
@@ -216,10 +231,9 @@ impl Run {
             () = &mut gone => return JoinSet::new(),
             profile = profile => profile,
         };
-        let client = bbq_client::Client::connect_lazily(&profile).unwrap();
         tokio::select! {
             () = &mut gone => return JoinSet::new(),
-            made = self.rig.create_queues(&client) => made.unwrap(),
+            () = self.rig.create_queues(&profile) => {}
         }
         let tasks = self.everybody(&profile);
         gone.await;

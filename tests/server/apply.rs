@@ -1,7 +1,5 @@
 //! `bbq apply` and `bbq queue create --from`: what a file declares is there, and a second time nothing happens.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::Server;
 use crate::support::command::Cli;
 use serde_json::{Value, json};

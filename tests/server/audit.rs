@@ -1,7 +1,5 @@
 //! The audit log says who did what, and nothing that is secret.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::Setup;
 use bbq_client::{Client, Transport, proto};
 use serde_json::{Value, json};

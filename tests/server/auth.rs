@@ -1,7 +1,5 @@
 //! Who may do what, at the wire, over both transports.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::{Server, within};

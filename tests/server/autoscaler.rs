@@ -1,7 +1,5 @@
 //! KEDA asks how many workers there should be, and sends no header of ours.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::pages::tool;

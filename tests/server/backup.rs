@@ -1,7 +1,5 @@
 //! `bbq backup` of a server under load, and `bbq restore` of what it made.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

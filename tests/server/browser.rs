@@ -1,7 +1,5 @@
 //! The web page in Chromium, as people use it: `tests/browser/`.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
@@ -9,8 +7,8 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use crate::support::Server;
 use crate::support::notices::notice;
+use crate::support::{Server, is_acceptance};
 
 /// Installing Chromium, and a run, may each take so long.
 const BOUND: Duration = Duration::from_secs(600);
@@ -19,7 +17,9 @@ const MISSING: i32 = 77;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_web_page_passes_its_tests_in_a_browser() {
-    let is_test = |file: &PathBuf| file.to_string_lossy().ends_with(".test.js");
+    let endings: &[&str] =
+        if is_acceptance() { &[".test.js"] } else { &["/queue.test.js", "/hostile.test.js"] };
+    let is_test = |file: &PathBuf| endings.iter().any(|ending| file.to_string_lossy().ends_with(ending));
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
     let tests_of_files = ["--test", "--test-concurrency=2"].map(PathBuf::from);
     // `make pictures` asks for those of the documentation instead.
@@ -28,11 +28,9 @@ async fn the_web_page_passes_its_tests_in_a_browser() {
         None => tests_of_files.into_iter().chain(files.filter(is_test)).collect(),
     };
     run(&args).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_web_page_finds_its_way_among_many_queues() {
-    run(&["--test".into(), tests().join("many.js")]).await;
+    if is_acceptance() {
+        run(&["--test".into(), tests().join("many.js")]).await;
+    }
 }
 
 /// Runs Node.js beside an empty server with a page.

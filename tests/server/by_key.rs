@@ -1,7 +1,5 @@
 //! BY_KEY, end to end: the order of each key while consumers die and the server is killed, and a key that stalls nobody.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

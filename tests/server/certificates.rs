@@ -1,7 +1,5 @@
 //! Client certificates give rights, and lose them. Files change without a signal.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use bbq_client::proto::admin_service_client::AdminServiceClient;

@@ -1,7 +1,5 @@
 //! `bbq check` of stopped data directories: whole ones pass, damage is named, and a damaged body is never delivered.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -148,22 +146,18 @@ async fn a_damaged_body_is_named_and_never_delivered() {
     // While the journal still has all of it, a start would only begin at an earlier checkpoint: let a start make a snapshot.
     let mut server = server.restart().await;
     assert!(server.stop().await.success());
-    // A start reads the first rows of each tree, and sled the last that were written: it lies between. sled may have moved
-    // a body there, which leaves its old place as it was, so it is one of those that stand in one place.
-    let state = server.data().join("state/db");
-    let bytes = fs::read(&state).unwrap();
-    let places = |mark: &[u8]| -> Vec<usize> {
-        (0..bytes.len()).filter(|at| bytes[*at..].starts_with(mark)).collect()
-    };
-    let mut alone = (4..9).filter_map(|n| Some((n, <[usize; 1]>::try_from(places(&mark(n))).ok()?[0])));
-    let (damaged, place) = alone.next().expect("large bodies stand as they are");
-    flip(&state, |_| place);
+    let (file, damaged) = (server.data().join("bodies/00000000000000000001.bodies"), 1);
+    let bytes = fs::read(&file).unwrap();
+    let first = mark(damaged);
+    let place =
+        (0..bytes.len()).find(|at| bytes[*at..].starts_with(&first)).expect("large bodies stand as they are");
+    flip(&file, |_| place);
 
     let output = check(&server.data()).await;
     let (findings, summary) = objects(&output);
     assert_eq!((output.code, findings.is_empty()), (Some(1), false), "{output:?}");
     let text = findings[0].to_string();
-    for words in ["/state/db", "damaged at byte", "restore a backup"] {
+    for words in ["1.bodies", "byte ", "queue large", "restore a backup"] {
         assert!(text.contains(words), "{words:?} is not in {text}");
     }
     assert!(summary["damage"].as_u64().unwrap() > 0 && output.stderr.contains("is damaged in"), "{output:?}");
@@ -177,7 +171,8 @@ async fn a_damaged_body_is_named_and_never_delivered() {
         }
     }
     assert_eq!(within("its end", server.process.ended()).await.code(), Some(1));
-    assert!(server.log().contains("db is damaged at byte"), "{}", server.log());
+    assert!(server.log().contains("1.bodies is damaged at byte"), "{}", server.log());
+    assert!(!server.log().contains("nothing that was confirmed is lost"), "{}", server.log());
 }
 
 /// What a start reads is refused at the start, in one line that names the file.

@@ -1,7 +1,5 @@
 //! Single messages: why they are not delivered, how they are deleted, and how they come sooner.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use bbq_client::{Nack, proto};

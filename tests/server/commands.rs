@@ -1,7 +1,5 @@
 //! The command line, end to end: what each command does, and the shape of what it prints with `--json`.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::command::Cli;
 use crate::support::process::Process;
 use crate::support::{Server, eventually, within};

@@ -1,7 +1,5 @@
 //! An upload that was cut is never a message, wherever it was cut and whatever cut it.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::sync::Arc;
 
 use crate::support::{Server, within};

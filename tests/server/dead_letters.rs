@@ -1,7 +1,5 @@
 //! Retries and dead letters, end to end: delays, attempts, the dead-letter queue and the way back.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::raw::{Raw, refusal};

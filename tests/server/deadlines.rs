@@ -1,8 +1,6 @@
 //! A call ends at the deadline that its caller set, by `grpc-timeout`, and leaves nothing half done. Over both wires, by clients
 //! that watch no deadline themselves.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! Messages that are published with a delay, end to end.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::raw::{Raw, refusal};

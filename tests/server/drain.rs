@@ -1,7 +1,5 @@
 //! SIGTERM and SIGINT: streams end and give back, calls in flight finish, and the process ends well.
 
-#![expect(clippy::unwrap_used, reason = "test code")]
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,5 @@
 //! JWTs of an OpenID Connect provider whose keys change, and which is down at times.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 

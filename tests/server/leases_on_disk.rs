@@ -1,7 +1,5 @@
 //! Leases and restarts: what a stopped data directory says of them, and what comes of it.
 
-#![expect(clippy::unwrap_used, reason = "test code")]
-
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,7 +1,5 @@
 //! What a queue may hold and what it remembers, end to end: limits with both kinds of overflow, and deduplication.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::Server;
 use crate::support::raw::{Raw, refusal};
 use serde_json::json;

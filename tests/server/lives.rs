@@ -1,7 +1,5 @@
 //! Times to live, end to end: of a queue's messages all, and of a message its own.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::Server;

@@ -1,7 +1,5 @@
 //! What operators get for Prometheus and Grafana: alerts that fire, and panels that have data.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;

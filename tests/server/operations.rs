@@ -1,7 +1,5 @@
 //! Health, readiness, metrics, logs, reflection and certificates of the real server.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeSet;
 use std::path::Path;
 

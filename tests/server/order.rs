@@ -1,7 +1,5 @@
 //! Order and turns, end to end: FIFO under consumers that die, a single active consumer, a pause, settings in use.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

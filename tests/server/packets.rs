@@ -1,7 +1,5 @@
 //! The size of QUIC's packets: large where the path takes them, and small again when it no longer does.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use bbq_client::{Client, Profile, Transport};
 
 use crate::relay::Relay;

@@ -1,7 +1,5 @@
 //! The commands that the pages print, run as they are printed. Only addresses are replaced: each test has its own server.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::pages::{Reader, block, blocks, page, tool};
 use crate::support::{Cli, Process};
 use tokio::process::Command;

@@ -1,7 +1,5 @@
 //! Every kind of caller tries every call of the descriptors. The answers make the table of the security page.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;

@@ -1,7 +1,5 @@
 //! Priorities, end to end: what is urgent goes first, also after a kill.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::Server;
 use bbq_client::Message;
 use serde_json::json;

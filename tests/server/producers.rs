@@ -1,7 +1,5 @@
 //! A publish that is repeated is stored once, in every queue: whatever became of its answer, its connection and the server.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

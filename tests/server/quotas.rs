@@ -1,7 +1,5 @@
 //! A namespace stops at its quota. Its workers and its neighbours go on.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use bbq_client::{Error, proto};

@@ -1,8 +1,6 @@
 //! What people get wrong: each is refused with its exit code and one line that names the thing, the bound and the way
 //! out, and nothing that was there before is lost.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::command::Cli;

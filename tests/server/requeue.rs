@@ -2,8 +2,6 @@
 //!
 //! Leases last an hour here, so it is never a deadline that brings a message back.
 
-#![expect(clippy::unwrap_used, reason = "test code")]
-
 use std::any::Any;
 use std::net::{SocketAddr, UdpSocket};
 

@@ -1,7 +1,5 @@
 //! What becomes of the messages that a worker has when something breaks: the server, its stream, or the worker itself.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::raw::Raw;
 use crate::support::{Server, Setup, eventually, within};
 use bbq_client::proto::{Delivery, ReceiptFailureReason, SubscribeRequest, SubscribeResponse};

@@ -1,7 +1,5 @@
 //! What people see: tables, facts and sentences; and what they are told beside them.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::Server;
 use serde_json::json;
 

@@ -1,7 +1,5 @@
 //! Why a server does not start: exit code 1, one line that names the thing and the way out, and nothing touched.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
@@ -181,7 +179,7 @@ async fn a_directory_of_another_format_is_left_alone() {
     server.stop().await;
     let format = server.data().join("FORMAT");
     let text = std::fs::read_to_string(&format).unwrap();
-    let other = text.replacen("format 2 ", "format 99 ", 1);
+    let other = text.replacen("format 3 ", "format 99 ", 1);
     assert_ne!(other, text);
     std::fs::write(&format, &other).unwrap();
     refused(

@@ -1,7 +1,5 @@
 //! Live statistics: WatchStats and `bbq queue watch`.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::time::Duration;
 
 use crate::support::raw::{Raw, refuses_field};

@@ -1,7 +1,5 @@
 //! What is out of bounds is refused by name: no field is taken and ignored.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use crate::support::raw::{Raw, refusal, refuses_field};
 use crate::support::{Server, within};
 use bbq_client::proto::{self, publish_request::Target};

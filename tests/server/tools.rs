@@ -1,7 +1,5 @@
 //! The session of docs/tools.md, with `grpcurl` and with `buf curl`, run as it is printed.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::path::Path;
 
 use crate::support::pages::{Block, Reader, blocks, page};

@@ -1,7 +1,5 @@
 //! Topics, end to end: what is published to one lands in every queue that a binding chooses, or in none.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::HashMap;
 
 use crate::support::raw::{Raw, refusal, refuses_field};

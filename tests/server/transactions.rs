@@ -1,7 +1,5 @@
 //! Transactions, end to end: acks and publishes over several queues, all of it or nothing, also when the server is killed.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

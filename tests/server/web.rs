@@ -1,7 +1,5 @@
 //! What a browser gets: the page, and calls as JSON.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use bbq_client::proto::QueueSettings;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};

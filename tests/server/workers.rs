@@ -1,7 +1,5 @@
 //! `bbq subscribe --exec`: how many commands run at once, and how they end.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
-
 use std::fs::OpenOptions;
 use std::path::PathBuf;
 

@@ -28,7 +28,8 @@ pub struct Output {
 
 /// A `bbq` without anything from this process's environment that could steer it.
 pub fn bbq() -> Command {
-    binary(Path::new(BBQ))
+    // `make powerloss BINARY=...` and its like test another build.
+    binary(Path::new(&std::env::var_os("BBQ_BINARY").unwrap_or(BBQ.into())))
 }
 
 /// Another program, without this process's settings.

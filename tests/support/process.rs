@@ -169,10 +169,6 @@ impl Text {
     }
 }
 
-/// Whether a log tells of a panic. sled panics when it closes a copy that can't be synced; the server catches that one, and drops the copy.
 pub fn has_panicked(log: &str) -> bool {
-    let is_dropped_copy = |line: &str| {
-        line.contains("the state files stay as they are") && line.contains("pagecache/logger.rs")
-    };
-    log.lines().any(|line| line.contains("panicked at") && !is_dropped_copy(line))
+    log.contains("panicked at")
 }

@@ -42,7 +42,7 @@ impl Vitals {
             tokio_threads: named(&process.join("task"), "tokio-rt-worker"),
             descriptors: entries(fs::read_dir(process.join("fd")).expect("the server runs")),
             journal_kib: kib(&data.join("journal")),
-            state_kib: eventually("the state files", state).await,
+            state_kib: eventually("the state files", state).await + kib(&data.join("bodies")),
             blobs: entries(eventually("the directory of large records", blobs).await),
         }
     }

@@ -40,6 +40,16 @@ async fn a_header_of_a_mebibyte_is_refused_and_one_of_8_kib_is_not() {
     assert_eq!(client.send(request, b"ok").await.unwrap().body, b"ok");
 }
 
+/// h3 writes Huffman code, and we read it.
+#[tokio::test]
+async fn every_byte_that_a_header_may_have_is_decoded() {
+    let (server, _events) = Server::start();
+    let bytes: Vec<u8> = (b' '..=u8::MAX).filter(|&byte| byte != 0x7f).collect();
+    let mut request = Client::request("/t/Echo");
+    request.headers_mut().insert("all", bytes.try_into().unwrap());
+    assert_eq!(Client::connect(&server).await.send(request, b"ok").await.unwrap().body, b"ok");
+}
+
 /// Each field counts for 32 bytes more than it takes on the wire.
 #[tokio::test]
 async fn headers_that_only_decode_to_too_much_are_refused() {

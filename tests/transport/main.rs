@@ -1,8 +1,8 @@
 //! The transport by itself: HTTP/3 and HTTP/2 with a service that tells what happens to its calls.
 
-#[path = "../support/transport/mod.rs"]
 mod support;
 
+mod cancel_storm;
 mod drain;
 mod h2;
 mod h3_calls;

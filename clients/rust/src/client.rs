@@ -213,7 +213,8 @@ impl Client {
             spans::sign(request.metadata_mut());
             let (begun, taken) = (Instant::now(), Taken::default());
             request.extensions_mut().insert(taken.clone());
-            let error = match tokio::time::timeout_at(end, call(request)).await {
+            // Boxed, or every future around this one would have its size, and be copied with it.
+            let error = match tokio::time::timeout_at(end, Box::pin(call(request))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => Error::from(status),
                 Err(_) if doubtful.is_some() || taken.is_so() => {

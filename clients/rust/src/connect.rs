@@ -83,7 +83,7 @@ pub enum Protocol {
 
 #[derive(Clone)]
 enum Link {
-    Http3(h3::Link),
+    Http3(Arc<h3::Link>),
     Http2(h2::Link),
 }
 
@@ -222,7 +222,7 @@ impl Wire {
         for _ in 0..3 {
             let (link, node) = self.link().await?;
             Taken::note(&request);
-            let sent = self.until_closed(link.send(request)).await;
+            let sent = self.until_closed(std::pin::pin!(link.send(request))).await;
             request = match sent.ok_or_else(Error::cut_by_closing)? {
                 Ok(response) => {
                     if self.shared.nodes.heed(&node, response.headers()) {
@@ -308,7 +308,7 @@ async fn http3(target: &Target) -> Result<Link, Error> {
     };
     bounded(target, "UDP", h3::Link::connect(target, host, *port, certificates.current().http3))
         .await
-        .map(Link::Http3)
+        .map(|link| Link::Http3(Arc::new(link)))
 }
 
 /// Both, HTTP/3 with a head start; the first to connect wins.

@@ -27,6 +27,9 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// What all streams may have unread.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 
+/// Each frame takes a write of its own, so a batch should need few. HTTP/2's default is 16 KiB.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
+
 /// Cancelled streams that are remembered, so that what still comes for them is ignored without an answer.
 const RESET_STREAMS: usize = 1024;
 
@@ -95,6 +98,7 @@ fn settings(endpoint: Endpoint, silence_max: Duration) -> Endpoint {
         .http2_keep_alive_interval(silence_max.mul_f32(0.3))
         .keep_alive_timeout(silence_max.mul_f32(0.7))
         .keep_alive_while_idle(true)
+        .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         // What the server had sent on a stream before it saw that it was cancelled is no fault of its own; by default

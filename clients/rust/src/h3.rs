@@ -4,36 +4,32 @@
 //! knows nothing of messages.
 //!
 //! Always true: a call lives in its future and then in its response body; dropping either cancels it on the wire at
-//! once (see `quic`). The connection stays open while a call is on it, even after it was retired.
+//! once (see `http3`). The connection stays open while a call is on it, even after it was retired.
 
 use std::{
     future::poll_fn,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
+    pin::pin,
+    sync::Arc,
+    task::Context,
     time::Duration,
 };
 
-use bytes::{Buf, Bytes};
-use futures_util::{FutureExt, future::BoxFuture};
-use h3::{
-    client::{RequestStream, SendRequest},
-    error::{Code, ConnectionError, StreamError},
-};
-use http::{Request, Response, Uri, uri::Scheme};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
+use h3::{ConnectionState as _, client::SendRequest, error::Code};
+use http::{Request, Response};
 use http_body::Frame;
-use http_body_util::BodyExt;
-use quinn::VarInt;
+use http_body_util::{BodyExt, StreamBody};
+use quinn::{ConnectionError, VarInt};
 use tonic::body::Body;
 
 use crate::{
     Error,
     error::{Refusal, root},
-    packets, prompt_close, quic,
+    http3::{
+        self, ControlStreams, Failure, FieldLimit, FrameHead, FrameReader, FrameWriter, fields, packets,
+    },
     target::{Target, bracketed},
 };
 
@@ -44,18 +40,18 @@ const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 /// What the kernel keeps in either direction. With less, a client that is busy for a moment loses packets.
 const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
 
-type Sender = SendRequest<quic::OpenStreams, Bytes>;
+/// The largest headers and trailers of a response.
+const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// A connection that calls can be made on.
-#[derive(Clone)]
 pub(crate) struct Link {
-    sender: Sender,
+    /// It knows of GOAWAY, and closes the connection when it is dropped.
+    h3: SendRequest<ControlStreams, Bytes>,
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
-    authority: Arc<str>,
-    url: Arc<str>,
-    /// Set when the server said that it takes no more calls here.
-    retired: Arc<AtomicBool>,
+    field_limit: FieldLimit,
+    authority: String,
+    url: String,
 }
 
 /// Why a call did not start.
@@ -98,114 +94,81 @@ impl Link {
         endpoint: quinn::Endpoint,
         connection: quinn::Connection,
     ) -> Result<Self, Error> {
-        let (mut driver, sender) = h3::client::builder()
+        let field_limit = FieldLimit::default();
+        let (mut driver, h3) = h3::client::builder()
             .send_grease(false)
-            .max_field_section_size(64 * 1024)
-            .build(quic::Connection::new(connection.clone()))
+            .max_field_section_size(HEADER_BYTES_MAX)
+            .build(ControlStreams::new(&connection, &field_limit))
             .await
             .map_err(|error| Error::Connect { url: target.url.clone(), reason: error.to_string() })?;
-        // Ends with the connection, which ends with its last sender: nothing is left to wait for.
+        // Ends with the connection, which ends with the link: nothing is left to wait for.
         tokio::spawn(async move {
             let end = driver.wait_idle().await;
             tracing::debug!(%end, "HTTP/3 connection ended");
         });
         Ok(Self {
-            sender,
+            h3,
+            field_limit,
             connection,
             endpoint,
-            authority: format!("{}:{port}", bracketed(host)).into(),
-            url: target.url.as_str().into(),
-            retired: Arc::default(),
+            authority: format!("{}:{port}", bracketed(host)),
+            url: target.url.clone(),
         })
     }
 
     /// Whether another call may be made here.
     pub(crate) fn is_alive(&self) -> bool {
-        !self.retired.load(Ordering::Relaxed) && self.connection.close_reason().is_none()
+        !self.h3.is_closing() && self.connection.close_reason().is_none()
     }
 
     /// Closes the connection and waits, for a second at most, until the server knows.
     ///
     /// Cancel safe: the connection is closed at the first poll.
     pub(crate) async fn close(&self) {
-        prompt_close::close(&self.connection, VarInt::from_u32(0x100), b"");
+        http3::close(&self.connection, Code::H3_NO_ERROR, b"");
         let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
     }
 
     /// Makes one call.
     ///
     /// Cancel safe: dropping the future cancels the call on the wire.
-    pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Unsent> {
-        let (parts, body) = request.into_parts();
-        let head = self.head(&parts).map_err(Unsent::Failed)?;
-        let mut sender = self.sender.clone();
-        let stream = match sender.send_request(head).await {
-            Ok(stream) => stream,
-            Err(StreamError::RemoteClosing { .. }) => {
-                self.retired.store(true, Ordering::Relaxed);
-                return Err(Unsent::Retired(Request::from_parts(parts, body)));
-            }
-            // A connection that was lost before the stream opened carried nothing.
-            Err(StreamError::ConnectionError { .. }) if self.connection.close_reason().is_some() => {
-                self.retired.store(true, Ordering::Relaxed);
-                return Err(Unsent::Retired(Request::from_parts(parts, body)));
-            }
-            Err(error) => return Err(Unsent::Failed(self.error(error))),
-        };
-        let (send, mut recv) = stream.split();
-        let mut upload = Some(upload(send, body).boxed());
-        let response = {
-            let mut receive = std::pin::pin!(recv.recv_response());
+    pub(crate) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Unsent> {
+        let head = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
+        let head = head.map_err(|error| Unsent::Failed(Error::internal(error.to_string())))?;
+        // A connection that was lost before the stream opened carried nothing.
+        let Ok((send, recv)) = self.connection.open_bi().await else { return Err(Unsent::Retired(request)) };
+        let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
+        writer.push_headers(&head);
+        let mut upload = Some(upload(writer, request.into_body()).boxed());
+        let section = {
+            let mut section = pin!(frames.first_section(HEADER_BYTES_MAX));
             poll_fn(|cx| {
                 poll_upload(&mut upload, cx);
-                receive.as_mut().poll(cx)
+                section.as_mut().poll(cx)
             })
             .await
         };
-        let response = response.map_err(|error| Unsent::Failed(self.error(error)))?;
-        let body = ResponseBody { recv, upload, link: self.clone(), reading: Reading::Data };
-        Ok(response.map(|()| Body::new(body)))
-    }
-
-    fn head(&self, parts: &http::request::Parts) -> Result<Request<()>, Error> {
-        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        let uri = Uri::builder()
-            .scheme(Scheme::HTTPS)
-            .authority(self.authority.as_ref())
-            .path_and_query(path)
-            .build()
-            .map_err(|error| Error::internal(error.to_string()))?;
-        let mut head = Request::new(());
-        *head.method_mut() = parts.method.clone();
-        *head.uri_mut() = uri;
-        *head.headers_mut() = parts.headers.clone();
-        Ok(head)
+        let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
+        let response = response.map_err(|failure| Unsent::Failed(self.error(failure)))?;
+        let (link, mut rest) = (Arc::clone(self), Box::pin(stream::try_unfold((frames, 0), next_frame)));
+        let body = stream::poll_fn(move |cx| {
+            poll_upload(&mut upload, cx);
+            rest.poll_next_unpin(cx).map_err(|failure| link.error(failure).into_status())
+        });
+        Ok(response.map(|()| Body::new(StreamBody::new(body))))
     }
 
     /// What a stream's failure means to the caller.
-    fn error(&self, error: StreamError) -> Error {
-        match error {
-            StreamError::RemoteTerminate { code, .. } => terminated(code),
-            StreamError::RemoteClosing { .. } => {
-                Error::unprocessed("the server is going away and did not take the call")
-            }
-            StreamError::ConnectionError { 0: ConnectionError::Local { error, .. }, .. }
-                if self.connection.close_reason().is_none() =>
-            {
-                // h3 found the peer breaking the protocol and is about to close.
-                self.retired.store(true, Ordering::Relaxed);
-                Error::internal(format!("{} broke the HTTP/3 protocol: {error:?}", self.url))
-            }
-            StreamError::ConnectionError { 0: error, .. } => {
-                self.retired.store(true, Ordering::Relaxed);
-                Error::unavailable(format!("the connection to {} was lost: {}", self.url, lost(&error)))
-            }
-            StreamError::HeaderTooBig { actual_size, max_size, .. } => {
-                Error::internal(format!("the headers take {actual_size} bytes, the limit is {max_size}"))
-            }
-            StreamError::Undefined { 0: error, .. } => Error::internal(root(&*error)),
-            error => Error::internal(error.to_string()),
+    fn error(&self, failure: Failure) -> Error {
+        if let Failure::Reset(code) = failure {
+            return terminated(code);
         }
+        if failure == Failure::Lost {
+            let why = self.connection.close_reason().map(|error| lost(&error)).unwrap_or_default();
+            return Error::unavailable(format!("the connection to {} was lost: {why}", self.url));
+        }
+        failure.close_if_fatal(&self.connection);
+        Error::internal(format!("the response of {} can't be read: {failure}", self.url))
     }
 }
 
@@ -226,9 +189,11 @@ fn terminated(code: Code) -> Error {
 
 fn lost(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::Timeout { .. } => "no sign of life".into(),
-        error if error.is_h3_no_error() => "the server closed it".into(),
-        error => error.to_string().replace("Remote error: Error undefined by h3: ", ""),
+        ConnectionError::TimedOut => "no sign of life".into(),
+        ConnectionError::ApplicationClosed(close) if close.error_code == http3::wire(Code::H3_NO_ERROR) => {
+            "the server closed it".into()
+        }
+        error => error.to_string(),
     }
 }
 
@@ -243,7 +208,7 @@ fn transport_config(silence_max: Duration) -> quinn::TransportConfig {
         .max_concurrent_uni_streams(VarInt::from_u32(8))
         .datagram_receive_buffer_size(None)
         .mtu_discovery_config(Some(packets::discovery()))
-        .congestion_controller_factory(Arc::new(prompt_close::Closable))
+        .congestion_controller_factory(Arc::new(http3::Closable))
         // Streams take turns. Otherwise a large upload holds up every other call of the connection.
         .send_fairness(true);
     config
@@ -264,17 +229,21 @@ async fn handshake(
     Ok((endpoint, connection))
 }
 
-/// Sends the request's body. A failure ends the upload alone: what it means, the response says.
-async fn upload(mut send: RequestStream<quic::SendStream<Bytes>, Bytes>, mut body: Body) {
-    while let Some(frame) = body.frame().await {
-        // Dropping an unfinished sender resets the stream, so that a broken body is never taken for a whole one.
-        let Ok(frame) = frame else { return };
-        let Ok(data) = frame.into_data() else { continue };
-        if !data.is_empty() && send.send_data(data).await.is_err() {
-            return;
+/// Sends the request, which is one message, in one piece. A failure ends the upload alone: what it means, the response says.
+async fn upload(mut writer: FrameWriter, mut body: Body) {
+    loop {
+        let frame = match body.frame().now_or_never() {
+            Some(frame) => frame,
+            None if writer.flush().await.is_ok() => body.frame().await,
+            None => return,
+        };
+        match frame {
+            Some(Ok(frame)) => writer.push_data(frame.into_data().unwrap_or_default()),
+            // Dropping the writer resets the stream, so that a broken body is never taken for a whole one.
+            Some(Err(_)) => return,
+            None => return drop(writer.finish().await),
         }
     }
-    let _ = send.finish().await;
 }
 
 fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
@@ -285,69 +254,26 @@ fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>
     }
 }
 
-/// What part of a response comes next.
-enum Reading {
-    Data,
-    Trailers,
-    Nothing,
-}
+/// A response behind its headers, and the bytes that are left of its current DATA frame.
+type Rest = (FrameReader, u64);
 
-/// The rest of a call: its response as it comes, and its request if that is not all sent yet.
-struct ResponseBody {
-    recv: RequestStream<quic::RecvStream, Bytes>,
-    upload: Option<BoxFuture<'static, ()>>,
-    /// h3 closes the connection with its last sender: the one in here keeps it for the call.
-    link: Link,
-    reading: Reading,
-}
-
-impl ResponseBody {
-    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, StreamError>>> {
-        Poll::Ready(match ready!(self.recv.poll_recv_data(cx)) {
-            Ok(Some(mut data)) => Some(Ok(data.copy_to_bytes(data.remaining()))),
-            Ok(None) => None,
-            Err(error) => Some(Err(error)),
-        })
-    }
-
-    fn fail(&mut self, error: StreamError) -> tonic::Status {
-        self.reading = Reading::Nothing;
-        self.link.error(error).into_status()
-    }
-}
-
-impl http_body::Body for ResponseBody {
-    type Data = Bytes;
-    type Error = tonic::Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
-        let this = &mut *self;
-        poll_upload(&mut this.upload, cx);
-        loop {
-            match this.reading {
-                Reading::Data => match ready!(this.poll_data(cx)) {
-                    Some(Ok(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                    Some(Err(error)) => return Poll::Ready(Some(Err(this.fail(error)))),
-                    None => this.reading = Reading::Trailers,
-                },
-                Reading::Trailers => {
-                    let trailers = ready!(this.recv.poll_recv_trailers(cx));
-                    this.reading = Reading::Nothing;
-                    return Poll::Ready(match trailers {
-                        Ok(Some(trailers)) => Some(Ok(Frame::trailers(trailers))),
-                        Ok(None) => None,
-                        Err(error) => Some(Err(this.fail(error))),
-                    });
-                }
-                Reading::Nothing => return Poll::Ready(None),
+async fn next_frame((mut frames, mut left): Rest) -> Result<Option<(Frame<Bytes>, Rest)>, Failure> {
+    let mut trailers = None;
+    while left == 0 {
+        match poll_fn(|cx| frames.poll_head(cx)).await? {
+            FrameHead::Data(_) | FrameHead::Headers(_) if trailers.is_some() => {
+                return Err(Failure::Unexpected);
             }
+            FrameHead::Data(length) => left = length,
+            FrameHead::Headers(length) => {
+                let section = frames.payload(length, HEADER_BYTES_MAX).await?;
+                trailers = Some(fields::decode_trailers(section, HEADER_BYTES_MAX)?);
+            }
+            FrameHead::Unknown(length) => _ = frames.payload(length, HEADER_BYTES_MAX).await?,
+            // Trailers wait for the end: a stream that is dropped before it tells the server that the call was cancelled.
+            FrameHead::End => return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frames, 0)))),
         }
     }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self.reading, Reading::Nothing)
-    }
+    let data = poll_fn(|cx| frames.poll_payload(cx, &mut left)).await?;
+    Ok(Some((Frame::data(data), (frames, left))))
 }

@@ -8,7 +8,7 @@
 //! - only the server says that a lease is lost. While it can't be reached, nobody else gets the message.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, HashSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -35,8 +35,9 @@ pub(crate) struct Leases {
 struct Book {
     /// How long leases last: as long as was asked for, or as the longest that came.
     length: Duration,
-    by_due: BTreeSet<(Instant, u64)>,
-    held: HashMap<u64, Lease>,
+    /// When the keeper looks next. Most leases are settled before that, so they are not sorted by time.
+    next_look: Option<Instant>,
+    held: BTreeMap<u64, Lease>,
     last: u64,
 }
 
@@ -75,9 +76,9 @@ impl Leases {
         let (id, lost) = (book.last, CancellationToken::new());
         let now = Instant::now();
         let (due, ends) = (now + remaining / 2, now + remaining);
-        book.by_due.insert((due, id));
         book.held.insert(id, Lease { receipt, due, ends, lost: lost.clone() });
-        if book.by_due.first().is_some_and(|(_, first)| *first == id) {
+        if book.next_look.is_none_or(|next| due < next) {
+            book.next_look = Some(due);
             self.first_changed.notify_one();
         }
         Held { id, leases: self.clone(), ends, lost }
@@ -90,10 +91,7 @@ impl Leases {
 
     /// The receipts of all that is held, the longest held first; no more than a stream may begin with.
     pub(crate) fn receipts(&self) -> Vec<String> {
-        let book = self.book();
-        let mut held: Vec<_> = book.held.iter().collect();
-        held.sort_unstable_by_key(|(id, _)| **id);
-        held.into_iter().take(RECEIPTS_MAX).map(|(_, lease)| lease.receipt.to_string()).collect()
+        self.book().held.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
     }
 
     /// The server has begun all leases anew.
@@ -138,14 +136,13 @@ impl Leases {
     /// Extends what is due, for ever.
     pub(crate) async fn keep(self, client: Client, queue: String) {
         loop {
-            let first = self.book().by_due.first().map(|(due, _)| *due);
+            let first = self.book().plan_look();
             match first {
                 None => self.first_changed.notified().await,
-                Some(due) if due > Instant::now() => tokio::select! {
-                    () = tokio::time::sleep_until(due) => {}
+                Some(due) => tokio::select! {
+                    () = tokio::time::sleep_until(due) => self.extend(&client, &queue).await,
                     () = self.first_changed.notified() => {}
                 },
-                Some(_) => self.extend(&client, &queue).await,
             }
         }
     }
@@ -155,12 +152,11 @@ impl Leases {
         let begun = Instant::now();
         let (length, due): (Duration, Vec<(u64, Arc<str>)>) = {
             let book = self.book();
-            let soon = book.by_due.iter().take_while(|(due, _)| *due <= begun + book.length / 8);
-            let soon = soon
-                .take(RECEIPTS_MAX)
-                .filter_map(|(_, id)| Some((*id, Arc::clone(&book.held.get(id)?.receipt))));
-            (book.length, soon.collect())
+            (book.length, book.due_by(begun + book.length / 8))
         };
+        if due.is_empty() {
+            return;
+        }
         let receipts: Vec<&str> = due.iter().map(|(_, receipt)| receipt.as_ref()).collect();
         // An answer that takes longer than what is left of the leases is worth nothing.
         let result = client.with_deadline(length / 2).extend(queue, &receipts, Some(length)).await;
@@ -201,14 +197,24 @@ impl Leases {
 }
 
 impl Book {
+    fn plan_look(&mut self) -> Option<Instant> {
+        self.next_look = self.held.values().map(|lease| lease.due).min();
+        self.next_look
+    }
+
+    /// The leases that are due by then, the most urgent first.
+    fn due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
+        let mut due: Vec<_> = self.held.iter().filter(|(_, lease)| lease.due <= time).collect();
+        due.sort_by_key(|(_, lease)| lease.due);
+        due.into_iter().take(RECEIPTS_MAX).map(|(id, lease)| (*id, Arc::clone(&lease.receipt))).collect()
+    }
+
     fn ids(&self) -> Vec<u64> {
         self.held.keys().copied().collect()
     }
 
     fn remove(&mut self, id: u64) -> Option<Lease> {
-        let lease = self.held.remove(&id)?;
-        self.by_due.remove(&(lease.due, id));
-        Some(lease)
+        self.held.remove(&id)
     }
 
     fn lose(&mut self, id: u64) {
@@ -227,9 +233,7 @@ impl Book {
 
     fn delay(&mut self, id: u64, until: Instant) {
         if let Some(lease) = self.held.get_mut(&id) {
-            self.by_due.remove(&(lease.due, id));
             lease.due = until;
-            self.by_due.insert((until, id));
         }
     }
 }

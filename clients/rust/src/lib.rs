@@ -26,30 +26,34 @@
 //!
 //! Everything here needs a tokio runtime with time and I/O.
 
+#![deny(missing_docs)]
+
 mod admin;
 mod alert;
 mod certificates;
 mod client;
 mod closing;
 mod cluster;
+#[doc(hidden)]
+pub mod codec;
 mod connect;
 mod delivery;
 mod ensure;
 mod error;
 mod failure;
-mod frames;
+#[doc(hidden)]
+pub mod gather;
 mod h2;
 mod h3;
+#[doc(hidden)]
+pub mod http3;
 mod leases;
 mod message;
 mod nodes;
-mod packets;
 mod producer;
 mod profile;
-mod prompt_close;
 mod publish;
 mod publisher;
-mod quic;
 mod reader;
 mod receive;
 mod retry;

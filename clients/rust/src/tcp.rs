@@ -3,7 +3,7 @@
 //! tonic's channel would make the next one by itself, over HTTP/2 again, whether or not HTTP/3 gets through by then.
 
 use std::{
-    io::{self, IoSlice},
+    io::{self, IoSlice, Write as _},
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -16,11 +16,16 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncWrite, BufReader, ReadBuf},
     net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tower_service::Service;
+
+/// The largest frame that the server takes. A frame of this size is most likely followed by another.
+const FULL_FRAME_BYTES: usize = 16 << 10;
+/// rustls reads only a few kilobytes at a time.
+const READ_BYTES: usize = 64 << 10;
 
 /// How a connection has ended.
 #[derive(Default)]
@@ -44,19 +49,21 @@ pub(crate) fn once(
             let (host, port, tls) = place.ok_or_else(|| io::Error::other("it was closed"))?;
             let stream = TcpStream::connect((host.as_str(), port)).await?;
             stream.set_nodelay(true)?;
+            let stream = BufReader::with_capacity(READ_BYTES, stream);
             let stream = tls.connect(ServerName::try_from(host).map_err(io::Error::other)?, stream).await?;
             if stream.get_ref().1.alpn_protocol().is_none() {
                 return Err(io::Error::other("what answers there speaks no HTTP/2"));
             }
-            Ok(TokioIo::new(Socket { stream, lost }))
+            Ok(TokioIo::new(Socket { stream, lost, expects_more: false }))
         }
     })
 }
 
-/// Sets its flag when it is dropped.
+/// Sends the frames of a large message together. Sets its flag when it is dropped.
 pub(crate) struct Socket {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<BufReader<TcpStream>>,
     lost: Arc<Loss>,
+    expects_more: bool,
 }
 
 impl Drop for Socket {
@@ -89,7 +96,12 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
+        self.expects_more = bytes.iter().map(|part| part.len()).sum::<usize>() >= FULL_FRAME_BYTES;
+        // Only encrypts, as long as the buffer of rustls has room.
+        match self.stream.get_mut().1.writer().write_vectored(bytes)? {
+            0 => Pin::new(&mut self.stream).poll_write_vectored(cx, bytes),
+            taken => Poll::Ready(Ok(taken)),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -97,6 +109,11 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // h2 flushes after each frame, and again whenever it is polled. So a last frame that is full leaves too.
+        if std::mem::take(&mut self.expects_more) {
+            cx.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

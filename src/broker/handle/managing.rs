@@ -1,9 +1,9 @@
 //! Managing queues and topics.
 
 use super::Handle;
-use crate::broker::error::BrokerError;
-use crate::broker::request::{
-    NamedBinding, Page, Patch, QueueView, Request, Run, TopicRequest, TopicView, Window,
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::request::{
+    NamedBinding, Page, Patch, QueueView, Request, RunMode, TopicRequest, TopicView, Window,
 };
 use crate::types::{QueueName, QueueSettings, TopicName};
 
@@ -13,7 +13,7 @@ impl Handle {
     /// # Errors
     /// If there is one with other settings, or the broker has stopped.
     pub async fn create(&self, queue: QueueName, settings: QueueSettings) -> Result<QueueView, BrokerError> {
-        self.try_create(queue, settings, Run::Real).await
+        self.try_create(queue, settings, RunMode::Real).await
     }
 
     /// Makes a queue, or only says what that would come to.
@@ -24,7 +24,7 @@ impl Handle {
         &self,
         queue: QueueName,
         settings: QueueSettings,
-        run: Run,
+        run: RunMode,
     ) -> Result<QueueView, BrokerError> {
         self.ask(|reply| Request::Create { queue, settings, run, reply }).await
     }
@@ -34,7 +34,7 @@ impl Handle {
     /// # Errors
     /// If there is no such queue, it can't have these settings, or the broker has stopped.
     pub async fn update(&self, queue: QueueName, patch: Patch) -> Result<QueueView, BrokerError> {
-        self.try_update(queue, patch, Run::Real).await
+        self.try_update(queue, patch, RunMode::Real).await
     }
 
     /// Changes some settings of a queue, or only says what that would come to.
@@ -45,7 +45,7 @@ impl Handle {
         &self,
         queue: QueueName,
         patch: Patch,
-        run: Run,
+        run: RunMode,
     ) -> Result<QueueView, BrokerError> {
         self.ask(|reply| Request::Update { queue, patch, run, reply }).await
     }

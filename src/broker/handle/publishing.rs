@@ -3,8 +3,8 @@
 use tokio::sync::oneshot;
 
 use super::Handle;
-use crate::broker::arrival::{Address, Arrival, Part, PartResult, Submission, Target};
-use crate::broker::error::BrokerError;
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::publish_call::{Address, Part, PartResult, PublishCall, Submission, Target};
 use crate::types::{Content, Few, Published, QueueName};
 
 impl Handle {
@@ -48,8 +48,8 @@ impl Handle {
         let bytes = messages.iter().map(|content: &Content| u64::from(content.size())).sum();
         let room = self.shared.entrance.room(&self.caller, bytes).await.map_err(|_| self.stopped())?;
         let (reply, answer) = oneshot::channel();
-        let arrival = Arrival { id, acks, addresses, messages, reply, room };
-        self.shared.entrance.publish(&self.caller, arrival).map_err(|_| self.stopped())?;
+        let call = PublishCall { id, acks, addresses, messages, reply, room };
+        self.shared.entrance.publish(&self.caller, call).map_err(|_| self.stopped())?;
         self.wait(answer).await
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;
-use crate::consensus::{self, Charter, ConsensusError, LEVEL, Letter, Part, Standing};
+use crate::consensus::{self, Charter, ConsensusError, LEVEL, Letter, Participant, Standing};
 
 type Lines = Arc<Mutex<Vec<Option<mpsc::Sender<Letter>>>>>;
 
@@ -64,8 +64,9 @@ impl Cluster {
         let (line, letters) = mpsc::channel(1000);
         self.lines.lock().unwrap()[place] = Some(line);
         let mail = Mail { post: Arc::new(Network(Arc::clone(&self.lines))), letters };
-        let part = charter.map(|charter| Part { node: number, charter, luck: number, level: self.level });
-        let (started, handle) = Node::start(opened, Settings::default(), part, mail)?;
+        let part =
+            charter.map(|charter| Participant { node: number, charter, luck: number, level: self.level });
+        let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), part, mail)?;
         self.members[place] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
         Ok(())
     }
@@ -89,10 +90,10 @@ impl Cluster {
         self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap().node.charter.clone()
     }
 
-    async fn look(&self, number: u64) -> Look {
+    async fn look(&self, number: u64) -> ClusterView {
         let (reply, look) = oneshot::channel();
         let member = self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap();
-        member.node.orders.send(Order::Look(reply)).ok().unwrap();
+        member.node.orders.send(NodeOrder::Look(reply)).ok().unwrap();
         look.await.unwrap()
     }
 
@@ -114,7 +115,7 @@ impl Cluster {
 
     async fn stop(&mut self) {
         for member in self.members.iter_mut().filter_map(Option::take) {
-            member.node.orders.send(Order::Stop).ok().unwrap();
+            member.node.orders.send(NodeOrder::Stop).ok().unwrap();
             member.task.await.unwrap().unwrap();
         }
     }
@@ -162,9 +163,9 @@ async fn a_single_node_becomes_a_cluster_while_it_serves() {
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     let mut stream = handle.subscribe(queue.clone(), terms(10)).await.unwrap();
-    let part = Part { node: 1, charter: Charter::of(7, vec![node(1)]), luck: 1, level: LEVEL };
+    let part = Participant { node: 1, charter: Charter::of(7, vec![node(1)]), luck: 1, level: LEVEL };
     let (reply, founded) = oneshot::channel();
-    cluster.members[0].as_ref().unwrap().node.orders.send(Order::Found(part, reply)).ok().unwrap();
+    cluster.members[0].as_ref().unwrap().node.orders.send(NodeOrder::Found(part, reply)).ok().unwrap();
     founded.await.unwrap().unwrap();
     handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
     assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "streams stand");

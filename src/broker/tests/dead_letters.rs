@@ -1,7 +1,8 @@
 //! Dead letters, over a real store: in memory or on disk, with or without a queue to go to, over a restart.
 
-use super::super::{attributes, came_from, dead_letters::anew};
 use super::*;
+use crate::leader::attributes;
+use crate::leader::upkeep::dead_letters::anew;
 use crate::types::Attributes;
 use crate::types::SettingsField;
 
@@ -44,7 +45,7 @@ async fn a_dead_letter_moves_in_the_entry_that_gave_it_up() {
     let dir = tempfile::tempdir().unwrap();
     // No checkpoint: the body stays in memory.
     let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
-    let rig = Rig::with(dir.path(), &options, Settings::default());
+    let rig = Rig::with(dir.path(), &options, BrokerSettings::default());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A]).await;
@@ -64,7 +65,7 @@ async fn a_dead_letter_moves_in_the_entry_that_gave_it_up() {
 #[tokio::test]
 async fn dead_letters_that_lie_on_disk_move_too() {
     let dir = tempfile::tempdir().unwrap();
-    let small = Settings { read_ahead_bytes: 600, entry_bytes: 2000, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 600, entry_bytes: 2000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -137,7 +138,7 @@ async fn what_was_dying_when_the_process_died_moves_after_the_next_start() {
     assert_eq!(receipts.len(), 200);
     rig.stop().await;
 
-    let small = Settings { read_ahead_bytes: 200, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 200, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     assert_eq!(rig.handle.settle(queue.clone(), receipts, nack(Retry::Never)).await, Ok(Vec::new()));
     let pending = rig.handle.show(queue.clone()).await.unwrap().depth.dead;
@@ -155,7 +156,7 @@ async fn what_was_dying_when_the_process_died_moves_after_the_next_start() {
 #[tokio::test]
 async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
     let dir = tempfile::tempdir().unwrap();
-    let small = Settings { read_ahead_bytes: 100, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 100, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let body = "x".repeat(100);

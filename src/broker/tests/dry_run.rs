@@ -34,7 +34,7 @@ async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
     ] {
         let name: QueueName = name.parse().unwrap();
         let before = all(&rig).await;
-        let dry = told(rig.handle.try_create(name.clone(), settings.clone(), Run::Dry).await);
+        let dry = told(rig.handle.try_create(name.clone(), settings.clone(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");
         assert_eq!(dry, told(rig.handle.create(name, settings).await));
     }
@@ -48,7 +48,7 @@ async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
         let name: QueueName = name.parse().unwrap();
         let patch = Patch { fields: vec![field], settings };
         let before = all(&rig).await;
-        let dry = told(rig.handle.try_update(name.clone(), patch.clone(), Run::Dry).await);
+        let dry = told(rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");
         assert_eq!(dry, told(rig.handle.update(name, patch).await));
     }

@@ -2,8 +2,8 @@
 
 use prost::Message as _;
 
-use super::super::attributes;
 use super::*;
+use crate::leader::attributes;
 
 /// A message as the wire has it, as far as the broker knows it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -75,7 +75,7 @@ async fn what_was_delayed_and_lies_on_disk_is_delivered() {
     rig.publish_timed(&queue, &[("now", 0, None)]).await;
     rig.stop().await;
 
-    let small = Settings { read_ahead_bytes: 2000, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 2000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     let mut got = rig.bodies(&queue, 601).await;
     got.retain(|body| body != "now");
@@ -107,7 +107,7 @@ async fn what_lies_on_disk_goes_too_and_leaves_what_has_time() {
     rig.publish_timed(&queue, &[("plain", 0, None)]).await;
     rig.stop().await;
 
-    let small = Settings { read_ahead_bytes: 3000, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 3000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     let patch = |paused, time_to_live| Patch {
         fields: vec![crate::types::SettingsField::Paused, crate::types::SettingsField::TimeToLive],
@@ -136,7 +136,7 @@ async fn a_backlog_on_disk_goes_by_itself_after_a_restart() {
     rig.publish_timed(&queue, &messages).await;
     rig.stop().await;
 
-    let small = Settings { read_ahead_bytes: 2000, entry_bytes: 4000, ..Settings::default() };
+    let small = BrokerSettings { read_ahead_bytes: 2000, entry_bytes: 4000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     let fields = vec![crate::types::SettingsField::TimeToLive];
     rig.handle.update(queue.clone(), Patch { fields, settings: lasting(1) }).await.unwrap();

@@ -23,7 +23,7 @@ fn one(target: Target) -> Part {
 impl Rig {
     fn on(disk: &Watched, path: &Path) -> Self {
         let opened = Self::store_on(disk, path, &StoreOptions::default());
-        let (handle, broker) = start(opened, Settings::default()).unwrap();
+        let (handle, broker) = start(opened, BrokerSettings::default()).unwrap();
         Self { handle, task: tokio::spawn(broker.run()) }
     }
 

@@ -125,7 +125,7 @@ async fn a_receive_is_answered_before_all_that_it_does_not_get_was_read() {
     rig.handle.publish(queue.clone(), vec![keyed; 300]).await.unwrap();
     rig.stop().await;
 
-    let one_by_one = Settings { read_ahead_total_bytes: 0, ..Settings::default() };
+    let one_by_one = BrokerSettings { read_ahead_total_bytes: 0, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), one_by_one);
     assert_eq!(rig.receive(&queue, 1).await.len(), 1);
     assert_eq!(rig.receive(&queue, 1).await.len(), 0);
@@ -141,7 +141,7 @@ async fn no_more_messages_are_known_one_by_one_than_may_be() {
     let rig = Rig::with(
         dir.path(),
         &StoreOptions::default(),
-        Settings { tracked_messages_max: 5, ..Settings::default() },
+        BrokerSettings { tracked_messages_max: 5, ..BrokerSettings::default() },
     );
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
@@ -172,7 +172,7 @@ impl Rig {
 #[tokio::test]
 async fn one_name_leaves_room_for_the_next_and_who_had_to_stop_goes_on() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { tracked_messages_max: 12, ..Settings::default() };
+    let settings = BrokerSettings { tracked_messages_max: 12, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let (first, second) = (rig.queue_of_ten("first").await, rig.queue_of_ten("second").await);
     let held = rig.receive(&first, 10).await;

@@ -41,7 +41,7 @@ async fn fill(handle: &Handle, queue: &QueueName, envelope: impl Fn(u128) -> Env
 #[tokio::test]
 async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { tracked_messages_max: 64, ..Settings::default() };
+    let settings = BrokerSettings { tracked_messages_max: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let (honest, mut held) = (rig.queue_of_ten("honest").await, Vec::new());
     for queue in rig.queues(&QueueSettings::default()).await {
@@ -69,7 +69,8 @@ async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
 #[tokio::test]
 async fn one_name_leaves_delays_and_ids_to_others_in_whatever_queues_they_are() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { delayed_messages_max: 64, deduplication_ids_max: 64, ..Settings::default() };
+    let settings =
+        BrokerSettings { delayed_messages_max: 64, deduplication_ids_max: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queues = rig.queues(&window).await;
@@ -99,7 +100,7 @@ async fn one_name_leaves_delays_and_ids_to_others_in_whatever_queues_they_are() 
 #[tokio::test]
 async fn one_name_leaves_queues_topics_and_bindings_to_others() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { queues_max: 8, bindings_max: 8, ..Settings::default() };
+    let settings = BrokerSettings { queues_max: 8, bindings_max: 8, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let name = |text: &str| text.parse::<QueueName>().unwrap();
     let (greedy, honest) = (rig.handle.by("greedy"), rig.handle.by("honest"));

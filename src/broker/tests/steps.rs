@@ -126,7 +126,7 @@ async fn a_large_publish_shares_no_entry_with_one_that_came_before() {
     let dir = tempfile::tempdir().unwrap();
     // No checkpoint takes entries away.
     let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
-    let rig = Rig::with(dir.path(), &options, Settings::default());
+    let rig = Rig::with(dir.path(), &options, BrokerSettings::default());
     let own = rig.create(QueueSettings::default()).await;
     let topic: TopicName = "news".parse().unwrap();
     rig.handle.create_topic(topic.clone()).await.unwrap();

@@ -137,7 +137,7 @@ async fn a_large_batch_comes_in_answers_that_clients_take() {
 #[tokio::test]
 async fn a_caller_that_reads_nothing_leaves_room_for_others() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { unsent_bytes_max: 1000, ..Settings::default() };
+    let settings = BrokerSettings { unsent_bytes_max: 1000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
     let greedy = rig.handle.by("greedy");

@@ -12,9 +12,9 @@ use super::super::Global;
 use super::super::argument::whole;
 use super::super::output::Output;
 use super::figures::Figures;
-use super::target::Target;
+use super::target::BenchServer;
 use super::usage::{allocated, status_kib};
-use super::{At, Durability};
+use super::{At, BenchDurability};
 
 /// Fill a queue, restart the server, drain the queue
 #[derive(Debug, Args)]
@@ -47,8 +47,8 @@ enum Bodies {
 impl Backlog {
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
     pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
-        let at = At { spawn: true, durability: Durability::Synced };
-        let mut target = Target::reach(&at, global).await?;
+        let at = At { spawn: true, durability: BenchDurability::Synced };
+        let mut target = BenchServer::reach(&at, global).await?;
         let client = target.connect().await?;
         target.queue(&client, QUEUE).await?;
         let messages = self.messages as f64;
@@ -127,7 +127,7 @@ impl Backlog {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-fn rss_mib(target: &Target) -> f64 {
+fn rss_mib(target: &BenchServer) -> f64 {
     let kib = target.pid().and_then(|pid| status_kib(&pid.to_string(), "VmRSS:"));
     kib.unwrap_or_default() as f64 / 1024.0
 }

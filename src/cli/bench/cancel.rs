@@ -12,7 +12,7 @@ use super::super::argument::whole;
 use super::super::output::Output;
 use super::At;
 use super::figures::{Figures, times};
-use super::target::Target;
+use super::target::BenchServer;
 
 /// Messages that come back later than this do not come back.
 const LOST: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ pub(super) struct Cancel {
 
 impl Cancel {
     pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
-        let target = Target::reach(&self.at, global).await?;
+        let target = BenchServer::reach(&self.at, global).await?;
         let (first, second) = (target.connect().await?, target.connect().await?);
         target.queue(&first, &self.queue).await?;
         let (mut cancels, mut calls, mut publishes) = (times(), times(), times());

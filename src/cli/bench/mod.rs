@@ -45,12 +45,12 @@ struct At {
     #[arg(long, conflicts_with = "profile")]
     spawn: bool,
     /// What a confirmed publish has survived
-    #[arg(long, value_enum, default_value_t = Durability::Synced)]
-    durability: Durability,
+    #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
+    durability: BenchDurability,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Durability {
+enum BenchDurability {
     Synced,
     Buffered,
 }

@@ -12,13 +12,13 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use super::super::Global;
-use super::{At, Durability};
+use super::{At, BenchDurability};
 
 /// A server to measure.
-pub(super) struct Target {
+pub(super) struct BenchServer {
     profile: Profile,
     own: Option<Own>,
-    durability: Durability,
+    durability: BenchDurability,
 }
 
 /// A server of our own. It dies with this process.
@@ -28,7 +28,7 @@ struct Own {
     operations: String,
 }
 
-impl Target {
+impl BenchServer {
     pub(super) async fn reach(at: &At, global: &Global) -> Result<Self> {
         let (own, path) = if at.spawn {
             let own = Own::start(tempfile::tempdir().context("no room for a data directory")?).await?;
@@ -50,8 +50,8 @@ impl Target {
     /// Makes the queue that is measured; it must be empty.
     pub(super) async fn queue(&self, client: &Client, queue: &str) -> Result<()> {
         let durability = match self.durability {
-            Durability::Synced => proto::Durability::Synced,
-            Durability::Buffered => proto::Durability::Buffered,
+            BenchDurability::Synced => proto::Durability::Synced,
+            BenchDurability::Buffered => proto::Durability::Buffered,
         };
         let settings = proto::QueueSettings { durability: durability.into(), ..Default::default() };
         let made = client.create_queue(queue, settings).await?;

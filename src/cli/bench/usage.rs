@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::target::Target;
+use super::target::BenchServer;
 
 /// Ticks of `/proc/PID/stat` a second: USER_HZ, which Linux fixes at 100 for what it shows to programs.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -23,7 +23,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) async fn now(target: &Target) -> Result<Self> {
+    pub(super) async fn now(target: &BenchServer) -> Result<Self> {
         let metrics = match target.operations() {
             Some(address) => Some(scrape(address).await?),
             None => None,

@@ -1,17 +1,19 @@
 //! The workload: producers and consumers, each with a connection of its own.
 
+use std::collections::VecDeque;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use bbq_client::{Client, Confirmation, Message, PublisherOptions, Subscription};
+use bbq_client::{Client, Message, PublisherOptions, Subscription};
 use bytes::{BufMut as _, BytesMut};
 use clap::Args;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -22,11 +24,13 @@ use super::super::output::Output;
 use super::At;
 use super::figures::{Figures, times};
 use super::pace::Pace;
-use super::target::Target;
+use super::target::BenchServer;
 use super::usage::Usage;
 
 /// Bytes of the sending time, which leads every body.
 const STAMP: usize = 8;
+/// Bodies are cut from this many random bytes, so that they can't be compressed and cost no time to make.
+const NOISE_BYTES: usize = 4 << 20;
 /// If nothing arrives for so long, something is wrong.
 const STALLED: Duration = Duration::from_secs(60);
 
@@ -62,9 +66,10 @@ pub(super) struct Workload {
 }
 
 /// What all producers and consumers share.
-struct Run {
+struct BenchRun {
     queue: String,
     total: u64,
+    noise: Vec<u8>,
     started: Instant,
     received: AtomicU64,
     done: Notify,
@@ -72,7 +77,7 @@ struct Run {
 }
 
 /// What the producers and consumers did.
-struct Outcome {
+struct Measurement {
     published: Duration,
     delivered: Duration,
     times: Histogram<u64>,
@@ -83,7 +88,7 @@ impl Workload {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             bail!("--rate must be above 0");
         }
-        let target = Target::reach(at, global).await?;
+        let target = BenchServer::reach(at, global).await?;
         let admin = target.connect().await?;
         target.queue(&admin, &self.queue).await?;
         let before = Usage::now(&target).await?;
@@ -99,7 +104,7 @@ impl Workload {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    fn figures(&self, outcome: &Outcome, usage: Usage) -> Figures {
+    fn figures(&self, outcome: &Measurement, usage: Usage) -> Figures {
         let messages = self.messages as f64;
         let mut figures = Figures::default();
         figures.add("messages", messages, "");
@@ -110,21 +115,25 @@ impl Workload {
         figures
     }
 
-    async fn drive(&self, target: &Target) -> Result<Outcome> {
-        let run = Arc::new(Run {
+    async fn drive(&self, target: &BenchServer) -> Result<Measurement> {
+        let mut noise = vec![0; NOISE_BYTES + usize::try_from(self.size)?];
+        rand::fill(&mut noise[..]);
+        let run = Arc::new(BenchRun {
             queue: self.queue.clone(),
             total: self.messages,
+            noise,
             started: Instant::now(),
             received: AtomicU64::new(0),
             done: Notify::new(),
             bar: bar(self.messages),
         });
-        let mut consumers = JoinSet::new();
+        let (mut consumers, mut connections) = (JoinSet::new(), Vec::new());
         for _ in 0..self.consumers {
             let client = target.connect().await?;
             let start = client.subscribe(&self.queue).max_in_flight(self.window);
             let subscription = start.max_in_flight_bytes(256 << 20).auto_extend(false).start().await?;
-            consumers.spawn(consume(Arc::clone(&run), client, subscription));
+            consumers.spawn(consume(Arc::clone(&run), subscription));
+            connections.push(client);
         }
         let mut clients = Vec::new();
         for _ in 0..self.producers {
@@ -143,8 +152,9 @@ impl Workload {
         let waited = tokio::time::timeout(STALLED, join(&mut consumers, |times| _ = all.add(times)));
         waited.await.context("messages are missing")??;
         let delivered = run.started.elapsed() - begun;
+        futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
-        Ok(Outcome { published, delivered, times: all })
+        Ok(Measurement { published, delivered, times: all })
     }
 
     fn options(&self) -> PublisherOptions {
@@ -172,30 +182,30 @@ fn share(total: u64, parts: u64, place: u64) -> u64 {
     total / parts + u64::from(place < total % parts)
 }
 
-async fn produce(run: Arc<Run>, client: Client, workload: Workload, share: u64) -> Result<()> {
+async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, share: u64) -> Result<()> {
     let publisher = client.publisher_with(&run.queue, workload.options());
     let size = usize::try_from(workload.size).unwrap_or(STAMP);
+    let mut random = SmallRng::seed_from_u64(rand::random());
+    let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
     let mut pace = Pace::new(workload.rate, workload.producers);
-    let mut unconfirmed: FuturesUnordered<Confirmation> = FuturesUnordered::new();
     for _ in 0..share {
         pace.next().await;
         let mut body = BytesMut::with_capacity(size);
         body.put_u64(run.now_us());
-        body.resize(size, b'.');
-        unconfirmed.push(publisher.publish(Message::new(body.freeze())).await);
-        while unconfirmed.len() >= 64
-            && let Some(confirmed) = futures_util::FutureExt::now_or_never(unconfirmed.next())
+        let at = random.random_range(0..NOISE_BYTES);
+        body.put_slice(&run.noise[at..at + size - STAMP]);
+        unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
+        // The window bounds them. This only ends the run at the first error.
+        if unconfirmed.len() > window
+            && let Some(oldest) = unconfirmed.pop_front()
         {
-            confirmed.transpose()?;
+            oldest.await?;
         }
     }
-    while let Some(confirmed) = unconfirmed.next().await {
-        confirmed?;
-    }
-    Ok(())
+    Ok(publisher.flush().await?)
 }
 
-async fn consume(run: Arc<Run>, client: Client, mut subscription: Subscription) -> Result<Histogram<u64>> {
+async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<Histogram<u64>> {
     let mut times = times();
     loop {
         let delivery = tokio::select! {
@@ -214,11 +224,10 @@ async fn consume(run: Arc<Run>, client: Client, mut subscription: Subscription) 
         }
     }
     subscription.close().await;
-    client.close().await;
     Ok(times)
 }
 
-impl Run {
+impl BenchRun {
     fn now_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }

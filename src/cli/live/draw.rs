@@ -10,7 +10,7 @@ use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row, Table, TableState, Wrap};
 
-use super::screen::{Deed, Opened, Screen};
+use super::screen::{Deed, OpenedQueue, Screen};
 use crate::cli::inspect::preview;
 use crate::cli::record::{self, length};
 use crate::cli::table::visible;
@@ -125,7 +125,7 @@ fn queues(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
     table(frame, area, ("NAME", &QUEUES), rows.collect(), screen.selected);
 }
 
-fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &Opened) {
+fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
     let Some(details) = &opened.details else {
         return frame.render_widget(Paragraph::new(" one moment"), area);
     };
@@ -174,7 +174,7 @@ fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &Opened) {
 }
 
 /// All of a message, and why it is not delivered if the user has asked.
-fn message(opened: &Opened, peeked: &proto::PeekedMessage) -> Text<'static> {
+fn message(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static> {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let mut lines = Vec::new();
     match &opened.explained {
@@ -236,7 +236,7 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::told::{Details, Told};
+    use super::super::told::{Details, ServerUpdate};
     use super::*;
 
     fn drawn(shown: &Screen) -> Terminal<TestBackend> {
@@ -258,7 +258,7 @@ mod tests {
         };
         let mut screen = Screen::new(None);
         let queues = vec![queue("served", 2), queue("abandoned", 0)];
-        screen.on_told(Told::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
+        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
         let terminal = drawn(&screen);
         let text = text(&terminal);
         assert!(text.contains("abandoned") && text.contains("1234"), "{text}");
@@ -277,7 +277,12 @@ mod tests {
         let peeked = proto::PeekedMessage { sequence: 7, message: Some(message), ..Default::default() };
         let look = screen.looks_at().unwrap();
         let (queue, explanation) = Default::default();
-        screen.on_told(Told::Details(Box::new(Details { look, queue, explanation, messages: vec![peeked] })));
+        screen.on_told(ServerUpdate::Details(Box::new(Details {
+            look,
+            queue,
+            explanation,
+            messages: vec![peeked],
+        })));
         let text = text(&drawn(&screen));
         assert!(text.contains("hello") && !text.contains(['\u{1b}', '\u{7}']), "{text}");
     }

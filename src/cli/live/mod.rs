@@ -17,7 +17,7 @@ use ratatui::DefaultTerminal;
 use tokio_util::sync::CancellationToken;
 
 use screen::{Act, Screen};
-use source::Source;
+use source::ScreenSource;
 
 /// Shows all queues, or those with a prefix, or one of them, until the user has seen enough.
 pub(super) async fn run(
@@ -26,7 +26,7 @@ pub(super) async fn run(
     interval: Duration,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let source = Source::new(client, prefix, interval);
+    let source = ScreenSource::new(client, prefix, interval);
     let mut terminal =
         ratatui::try_init().context("the terminal can't be drawn on; --count 1 prints a table")?;
     let outcome = show(&mut terminal, Screen::new(queue), source, stop).await;
@@ -37,7 +37,7 @@ pub(super) async fn run(
 async fn show(
     terminal: &mut DefaultTerminal,
     mut screen: Screen,
-    mut source: Source,
+    mut source: ScreenSource,
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut keys = EventStream::new();

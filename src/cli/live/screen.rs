@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use bbq_client::proto;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::told::{Details, Look, Told};
+use super::told::{Details, MessageFilter, ServerUpdate};
 
 /// How far the page keys go.
 const PAGE: usize = 20;
@@ -50,7 +50,7 @@ pub(super) struct Screen {
     pub(super) is_typing: bool,
     /// The place of the selected queue among those that match.
     pub(super) selected: usize,
-    pub(super) opened: Option<Opened>,
+    pub(super) opened: Option<OpenedQueue>,
     /// Waits for `y`.
     pub(super) question: Option<Deed>,
     pub(super) shows_help: bool,
@@ -64,17 +64,17 @@ pub(super) struct Screen {
 
 /// A queue that is looked at.
 #[derive(Debug)]
-pub(super) struct Opened {
-    pub(super) look: Look,
+pub(super) struct OpenedQueue {
+    pub(super) look: MessageFilter,
     pub(super) details: Option<Box<Details>>,
     pub(super) selected: usize,
     /// Why the message with that number is not delivered.
     pub(super) explained: Option<(u64, proto::ExplainDeliveryResponse)>,
 }
 
-impl Opened {
+impl OpenedQueue {
     fn new(queue: &str, state: proto::MessageState) -> Self {
-        let look = Look { queue: queue.to_owned(), state };
+        let look = MessageFilter { queue: queue.to_owned(), state };
         Self { look, details: None, selected: 0, explained: None }
     }
 
@@ -85,11 +85,11 @@ impl Opened {
 
 impl Screen {
     pub(super) fn new(queue: Option<&str>) -> Self {
-        let opened = queue.map(|queue| Opened::new(queue, proto::MessageState::Unspecified));
+        let opened = queue.map(|queue| OpenedQueue::new(queue, proto::MessageState::Unspecified));
         Self { opened, ..Self::default() }
     }
 
-    pub(super) fn looks_at(&self) -> Option<Look> {
+    pub(super) fn looks_at(&self) -> Option<MessageFilter> {
         self.opened.as_ref().map(|opened| opened.look.clone())
     }
 
@@ -103,32 +103,32 @@ impl Screen {
         self.report.at.and_then(|at| SystemTime::try_from(at).ok())
     }
 
-    pub(super) fn on_told(&mut self, told: Told) -> Act {
+    pub(super) fn on_told(&mut self, told: ServerUpdate) -> Act {
         match told {
-            Told::Report(report) => {
+            ServerUpdate::Report(report) => {
                 self.lost = None;
                 self.report = report;
                 self.selected = self.selected.min(self.queues().len().saturating_sub(1));
             }
-            Told::Paused(paused) => self.paused = paused,
-            Told::Lost(why) => self.lost = Some(why),
-            Told::Details(details) => {
+            ServerUpdate::Paused(paused) => self.paused = paused,
+            ServerUpdate::Lost(why) => self.lost = Some(why),
+            ServerUpdate::Details(details) => {
                 // The user may be elsewhere by now.
                 if let Some(opened) = self.opened.as_mut().filter(|opened| opened.look == details.look) {
                     opened.selected = opened.selected.min(details.messages.len().saturating_sub(1));
                     opened.details = Some(details);
                 }
             }
-            Told::Explained(sequence, answer) => {
+            ServerUpdate::Explained(sequence, answer) => {
                 if let Some(opened) = &mut self.opened {
                     opened.explained = Some((sequence, answer));
                 }
             }
-            Told::Done(what) => {
+            ServerUpdate::Done(what) => {
                 self.notice = Some(what);
                 return Act::Look;
             }
-            Told::Failed(why) => self.notice = Some(why),
+            ServerUpdate::Failed(why) => self.notice = Some(why),
         }
         Act::Nothing
     }
@@ -182,7 +182,7 @@ impl Screen {
             KeyCode::Enter | KeyCode::Right => {
                 let name = self.queues().get(self.selected).map(|queue| queue.queue.clone());
                 if let Some(name) = name {
-                    self.opened = Some(Opened::new(&name, proto::MessageState::Unspecified));
+                    self.opened = Some(OpenedQueue::new(&name, proto::MessageState::Unspecified));
                     return Act::Look;
                 }
             }
@@ -202,7 +202,7 @@ impl Screen {
             }
             (KeyCode::Char('s'), _) => {
                 let at = STATES.iter().position(|state| *state == opened.look.state).unwrap_or(0);
-                *opened = Opened::new(&queue, STATES[(at + 1) % STATES.len()]);
+                *opened = OpenedQueue::new(&queue, STATES[(at + 1) % STATES.len()]);
                 Act::Look
             }
             (KeyCode::Char('P'), _) => self.ask(Deed::Purge { queue }),
@@ -266,7 +266,7 @@ mod tests {
         let report = |name: &&str| proto::QueueReport { queue: (*name).to_owned(), ..Default::default() };
         let queues = names.iter().map(report).collect();
         let mut screen = Screen::new(None);
-        screen.on_told(Told::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
+        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
         screen
     }
 
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(look.queue, "mails-failed");
         let messages = [7, 8].map(|sequence| proto::PeekedMessage { sequence, ..Default::default() }).into();
         let (queue, explanation) = Default::default();
-        screen.on_told(Told::Details(Box::new(Details { look, queue, explanation, messages })));
+        screen.on_told(ServerUpdate::Details(Box::new(Details { look, queue, explanation, messages })));
         let queue = "mails-failed".to_owned();
         assert_eq!(press(&mut screen, "j\n"), Act::Explain(queue.clone(), 8));
         assert_eq!(press(&mut screen, "r"), Act::Do(Deed::Redrive { queue: queue.clone(), sequence: 8 }));
@@ -300,7 +300,7 @@ mod tests {
     fn the_selection_stays_on_the_screen_when_queues_go() {
         let mut screen = with_queues(&["a", "b", "c"]);
         press(&mut screen, "G");
-        screen.on_told(Told::Report(proto::WatchStatsResponse::default()));
+        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse::default()));
         assert_eq!((screen.selected, press(&mut screen, "\n")), (0, Act::Nothing));
     }
 }

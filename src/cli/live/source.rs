@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::screen::Deed;
-use super::told::{Details, Look, Told};
+use super::told::{Details, MessageFilter, ServerUpdate};
 use crate::cli::argument::wire;
 
 /// The pause after a lost connection.
@@ -22,16 +22,16 @@ const MESSAGES_MAX: u32 = 200;
 /// What may wait for the screen.
 const TOLD_MAX: usize = 64;
 
-pub(super) struct Source {
+pub(super) struct ScreenSource {
     client: Client,
-    tell: mpsc::Sender<Told>,
-    told: mpsc::Receiver<Told>,
+    tell: mpsc::Sender<ServerUpdate>,
+    told: mpsc::Receiver<ServerUpdate>,
     tasks: JoinSet<()>,
-    look: Option<Look>,
+    look: Option<MessageFilter>,
     is_looking: bool,
 }
 
-impl Source {
+impl ScreenSource {
     pub(super) fn new(client: &Client, prefix: &str, interval: Duration) -> Self {
         let (tell, told) = mpsc::channel(TOLD_MAX);
         let mut tasks = JoinSet::new();
@@ -46,19 +46,23 @@ impl Source {
     }
 
     /// What came next. Cancel safe.
-    pub(super) async fn next(&mut self) -> Told {
-        let told = self.told.recv().await.unwrap_or_else(|| Told::Lost("nothing comes any more".to_owned()));
+    pub(super) async fn next(&mut self) -> ServerUpdate {
+        let told =
+            self.told.recv().await.unwrap_or_else(|| ServerUpdate::Lost("nothing comes any more".to_owned()));
         while self.tasks.try_join_next().is_some() {}
         match &told {
-            Told::Report(_) => self.look_again(),
-            Told::Details(_) | Told::Failed(_) => self.is_looking = false,
-            Told::Paused(_) | Told::Lost(_) | Told::Explained(..) | Told::Done(_) => {}
+            ServerUpdate::Report(_) => self.look_again(),
+            ServerUpdate::Details(_) | ServerUpdate::Failed(_) => self.is_looking = false,
+            ServerUpdate::Paused(_)
+            | ServerUpdate::Lost(_)
+            | ServerUpdate::Explained(..)
+            | ServerUpdate::Done(_) => {}
         }
         told
     }
 
     /// Looks at this queue from now on, with each report.
-    pub(super) fn look(&mut self, look: Option<Look>) {
+    pub(super) fn look(&mut self, look: Option<MessageFilter>) {
         self.look = look;
         self.is_looking = false;
         self.look_again();
@@ -68,25 +72,27 @@ impl Source {
         let Some(look) = self.look.clone().filter(|_| !self.is_looking) else { return };
         self.is_looking = true;
         let client = self.client.clone();
-        self.ask(async move { details(&client, look).await.map(|details| Told::Details(Box::new(details))) });
+        self.ask(async move {
+            details(&client, look).await.map(|details| ServerUpdate::Details(Box::new(details)))
+        });
     }
 
     pub(super) fn explain(&mut self, queue: String, sequence: u64) {
         let client = self.client.clone();
-        self.ask(
-            async move { Ok(Told::Explained(sequence, client.explain_delivery(&queue, sequence).await?)) },
-        );
+        self.ask(async move {
+            Ok(ServerUpdate::Explained(sequence, client.explain_delivery(&queue, sequence).await?))
+        });
     }
 
     pub(super) fn carry_out(&mut self, deed: Deed) {
         let client = self.client.clone();
-        self.ask(async move { carry_out(&client, deed).await.map(Told::Done) });
+        self.ask(async move { carry_out(&client, deed).await.map(ServerUpdate::Done) });
     }
 
-    fn ask(&mut self, answer: impl Future<Output = Result<Told, Error>> + Send + 'static) {
+    fn ask(&mut self, answer: impl Future<Output = Result<ServerUpdate, Error>> + Send + 'static) {
         let tell = self.tell.clone();
         self.tasks.spawn(async move {
-            let told = answer.await.unwrap_or_else(|error| Told::Failed(error.to_string()));
+            let told = answer.await.unwrap_or_else(|error| ServerUpdate::Failed(error.to_string()));
             // The screen may be gone.
             _ = tell.send(told).await;
         });
@@ -94,13 +100,13 @@ impl Source {
 }
 
 /// Reports for as long as the screen is there, over further connections if the first one is lost.
-async fn report(client: Client, request: proto::WatchStatsRequest, tell: mpsc::Sender<Told>) {
+async fn report(client: Client, request: proto::WatchStatsRequest, tell: mpsc::Sender<ServerUpdate>) {
     loop {
         let why = match client.watch_stats(request.clone()).await {
             Ok(mut reports) => loop {
                 match reports.next().await {
                     Ok(Some(report)) => {
-                        if tell.send(Told::Report(report)).await.is_err() {
+                        if tell.send(ServerUpdate::Report(report)).await.is_err() {
                             return;
                         }
                     }
@@ -110,7 +116,7 @@ async fn report(client: Client, request: proto::WatchStatsRequest, tell: mpsc::S
             },
             Err(error) => error.to_string(),
         };
-        if tell.send(Told::Lost(why)).await.is_err() {
+        if tell.send(ServerUpdate::Lost(why)).await.is_err() {
             return;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -118,14 +124,14 @@ async fn report(client: Client, request: proto::WatchStatsRequest, tell: mpsc::S
 }
 
 /// Reports don't say which queues are paused.
-async fn tell_paused(client: Client, prefix: String, tell: mpsc::Sender<Told>) {
+async fn tell_paused(client: Client, prefix: String, tell: mpsc::Sender<ServerUpdate>) {
     loop {
         let page = PageRequest { size: QUEUES_MAX, token: String::new() };
         // Without an answer nothing changes: who may watch may not always ask.
         if let Ok(page) = client.list_queues(&prefix, page).await {
             let is_paused = |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|set| set.paused);
             let paused = page.items.into_iter().filter(is_paused).map(|queue| queue.name).collect();
-            if tell.send(Told::Paused(paused)).await.is_err() {
+            if tell.send(ServerUpdate::Paused(paused)).await.is_err() {
                 return;
             }
         }
@@ -133,7 +139,7 @@ async fn tell_paused(client: Client, prefix: String, tell: mpsc::Sender<Told>) {
     }
 }
 
-async fn details(client: &Client, look: Look) -> Result<Details, Error> {
+async fn details(client: &Client, look: MessageFilter) -> Result<Details, Error> {
     let page = PageRequest { size: MESSAGES_MAX, token: String::new() };
     let (queue, explanation, messages) = tokio::try_join!(
         client.get_queue(&look.queue),

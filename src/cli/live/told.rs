@@ -6,7 +6,7 @@ use bbq_client::proto;
 
 /// What came from the server.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum ServerUpdate {
     Report(proto::WatchStatsResponse),
     Paused(HashSet<String>),
     /// No report comes, and why.
@@ -20,7 +20,7 @@ pub(super) enum Told {
 /// One queue in detail.
 #[derive(Debug)]
 pub(super) struct Details {
-    pub(super) look: Look,
+    pub(super) look: MessageFilter,
     pub(super) queue: proto::Queue,
     pub(super) explanation: proto::ExplainDeliveryResponse,
     pub(super) messages: Vec<proto::PeekedMessage>,
@@ -28,7 +28,7 @@ pub(super) struct Details {
 
 /// Which messages of which queue are shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Look {
+pub(super) struct MessageFilter {
     pub(super) queue: String,
     pub(super) state: proto::MessageState,
 }

@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
 use super::order::Turn;
-use super::{Place, Queue};
+use super::{Queue, TrackedSet};
 use crate::engine::holders::holder_key;
 use crate::types::{OrderingKey, Priority, Sequence, Track};
 
 /// All keys of one queue of which something is in flight or blocked.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
-    lines: BTreeMap<OrderingKey, Line>,
+pub(super) struct OrderingKeys {
+    lines: BTreeMap<OrderingKey, KeyMessages>,
     /// What is blocked: its key and its size.
     blocked: BTreeMap<Sequence, (OrderingKey, u32)>,
     blocked_bytes: u64,
@@ -32,14 +32,14 @@ pub(super) struct Keys {
 
 /// The messages of one key that are alive and not untracked.
 #[derive(Debug, Default)]
-struct Line {
+struct KeyMessages {
     /// Those that are leased, ready or delayed, in order; seldom more than a few.
     tracked: Vec<Sequence>,
     blocked: VecDeque<Sequence>,
     head: Option<Sequence>,
 }
 
-impl Line {
+impl KeyMessages {
     fn is_empty(&self) -> bool {
         self.tracked.is_empty() && self.blocked.is_empty()
     }
@@ -49,7 +49,7 @@ impl Line {
     }
 }
 
-impl Keys {
+impl OrderingKeys {
     pub(in crate::engine) fn bytes(&self) -> u64 {
         self.blocked_bytes
     }
@@ -64,7 +64,7 @@ impl Keys {
     }
 }
 
-impl Hash for Keys {
+impl Hash for OrderingKeys {
     fn hash<H: Hasher>(&self, state: &mut H) {
         // The rest follows from it and from what is tracked.
         self.blocked.hash(state);
@@ -213,16 +213,16 @@ impl Queue {
         &mut self,
         key: OrderingKey,
         sequence: Sequence,
-        place: Option<Place>,
+        place: Option<TrackedSet>,
     ) {
         let line = self.keys.lines.entry(key).or_default();
         let at = line.tracked.binary_search(&sequence);
         match (at, place) {
-            (Ok(at), None | Some(Place::Dead)) => _ = line.tracked.remove(at),
-            (Err(at), Some(Place::Returned | Place::Delayed | Place::Leased)) => {
+            (Ok(at), None | Some(TrackedSet::Dead)) => _ = line.tracked.remove(at),
+            (Err(at), Some(TrackedSet::Returned | TrackedSet::Delayed | TrackedSet::Leased)) => {
                 line.tracked.insert(at, sequence);
             }
-            (Ok(_), Some(_)) | (Err(_), None | Some(Place::Dead)) => {}
+            (Ok(_), Some(_)) | (Err(_), None | Some(TrackedSet::Dead)) => {}
         }
         self.follow(key);
     }
@@ -250,7 +250,7 @@ impl Queue {
     }
 
     /// The first message of a key, if it is ready.
-    fn head(&self, line: &Line) -> Option<Sequence> {
+    fn head(&self, line: &KeyMessages) -> Option<Sequence> {
         let (first, blocked) = (line.tracked.first().copied(), line.blocked.front().copied());
         match (first, blocked) {
             (Some(first), Some(blocked)) if blocked < first => Some(blocked),
@@ -261,7 +261,7 @@ impl Queue {
 
     /// Checks what must always be true of ordering keys.
     pub(in crate::engine) fn verify_keys(&self) {
-        let Keys { lines, blocked, blocked_bytes, open } = &self.keys;
+        let OrderingKeys { lines, blocked, blocked_bytes, open } = &self.keys;
         let mut waiting = 0;
         for (key, line) in lines {
             assert!(!line.is_empty(), "a key is known, but nothing of it");

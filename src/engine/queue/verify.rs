@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Place, Queue, key};
+use super::{Queue, TrackedSet, key};
 use crate::types::LaneRecord;
 
 impl Queue {
@@ -16,16 +16,18 @@ impl Queue {
             assert!(messages > 0 || bytes == 0, "no message of {priority:?}, but bytes of it");
         }
         let places = [
-            (&self.returned, Place::Returned),
-            (&self.delayed, Place::Delayed),
-            (&self.dead, Place::Dead),
-            (&self.leased, Place::Leased),
+            (&self.returned, TrackedSet::Returned),
+            (&self.delayed, TrackedSet::Delayed),
+            (&self.dead, TrackedSet::Dead),
+            (&self.leased, TrackedSet::Leased),
         ];
         for (set, place) in places {
-            let tracked = self.tracked.iter().filter(|(_, track)| Place::of(track) == place);
+            let tracked = self.tracked.iter().filter(|(_, track)| TrackedSet::of(track) == place);
             let expected: BTreeSet<_> = tracked
-                .filter(|_| place != Place::Leased || self.is_ordered())
-                .filter(|&(&sequence, track)| place != Place::Returned || self.is_head(sequence, track.key))
+                .filter(|_| place != TrackedSet::Leased || self.is_ordered())
+                .filter(|&(&sequence, track)| {
+                    place != TrackedSet::Returned || self.is_head(sequence, track.key)
+                })
                 .map(|(&sequence, track)| key(sequence, track))
                 .collect();
             assert!(*set == expected, "the set {place:?} is not what is in that state");

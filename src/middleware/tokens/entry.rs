@@ -12,10 +12,10 @@ use super::secret::SecretHash;
 use crate::types::CertificatePattern;
 
 /// By id.
-pub(super) type Tokens = BTreeMap<String, Arc<Entry>>;
+pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct TokenEntry {
     /// As the file has it.
     pub(super) token: Token,
     pub(super) hash: Option<SecretHash>,
@@ -25,13 +25,13 @@ pub(super) struct Entry {
 }
 
 #[derive(Debug)]
-pub(super) struct Lookup {
-    pub(super) by_id: Tokens,
+pub(super) struct TokenLookup {
+    pub(super) by_id: TokensById,
     /// The newest first.
-    pub(super) by_certificate: HashMap<CertificatePattern, Vec<Arc<Entry>>>,
+    pub(super) by_certificate: HashMap<CertificatePattern, Vec<Arc<TokenEntry>>>,
 }
 
-impl Entry {
+impl TokenEntry {
     pub(super) fn new(token: Token, hash: Option<SecretHash>) -> Self {
         let identity = Arc::new(Identity::new(token.id.clone(), token.name.clone(), token.grants.clone()));
         Self { token, hash, identity, last_use: Arc::default() }
@@ -64,8 +64,8 @@ impl Entry {
     }
 }
 
-impl Lookup {
-    pub(super) fn new(by_id: Tokens) -> Self {
+impl TokenLookup {
+    pub(super) fn new(by_id: TokensById) -> Self {
         let mut by_certificate: HashMap<_, Vec<_>> = HashMap::new();
         for entry in by_id.values() {
             if let Some(pattern) = &entry.token.certificate {

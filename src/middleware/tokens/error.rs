@@ -8,26 +8,14 @@ use super::{GRANTS_MAX, NAME_BYTES_MAX, TOKENS_MAX};
 
 /// Why the tokens can't be read.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The file can't be read.
+pub enum TokenFileError {
     #[error("tokens can't be read from {}: {error}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What went wrong.
-        error: io::Error,
-    },
-    /// The file holds something else.
+    Read { path: PathBuf, error: io::Error },
     #[error("{} is not as it was written: {reason}; {}", path.display(), Self::ADVICE)]
-    Corrupt {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Corrupt { path: PathBuf, reason: String },
 }
 
-impl OpenError {
+impl TokenFileError {
     /// What to do about it.
     pub const ADVICE: &str = "only `bbq token` may change that file: put a copy of it back, or move it and client.toml away, \
         which ends every token, then the next start makes both, with a new admin token";
@@ -36,7 +24,6 @@ impl OpenError {
 /// Why no token was made.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    /// The name is empty or too long.
     #[error("name is {length} bytes, it must be 1 to {NAME_BYTES_MAX}")]
     Name {
         /// Its length in bytes.
@@ -54,23 +41,15 @@ pub enum CreateError {
         /// What was asked for.
         time_to_live: Duration,
     },
-    /// There are as many as may be.
     #[error("there are {TOKENS_MAX} tokens, which is the limit; revoke some with `bbq token revoke`")]
     TooMany,
-    /// The file can't be written; nothing has changed.
     #[error("tokens can't be written to {}: {error}", path.display())]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// What went wrong.
-        error: io::Error,
-    },
+    Write { path: PathBuf, error: io::Error },
 }
 
 /// Why a token was not revoked.
 #[derive(Debug, thiserror::Error)]
 pub enum RevokeError {
-    /// There is no such token.
     #[error("no token {id:?}; `bbq token list` shows them")]
     NotFound {
         /// What was asked for.
@@ -80,30 +59,18 @@ pub enum RevokeError {
     #[error(
         "token {id} is the last one that grants ADMIN and has no end; create another such token first, then revoke this one"
     )]
-    LastAdmin {
-        /// The token.
-        id: String,
-    },
-    /// The file can't be written; nothing has changed.
+    LastAdmin { id: String },
     #[error("tokens can't be written to {}: {error}", path.display())]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// What went wrong.
-        error: io::Error,
-    },
+    Write { path: PathBuf, error: io::Error },
 }
 
 /// Why a token was not rotated.
 #[derive(Debug, thiserror::Error)]
 pub enum RotateError {
-    /// There is no such token.
     #[error("there is no such token; `bbq token list` shows them")]
     NotFound,
-    /// It has no secret.
     #[error("this token is for client certificates and has no secret; renew the certificates instead")]
     NoSecret,
-    /// It was rotated before.
     #[error("token {0} has replaced this one; rotate that one")]
     Replaced(String),
     /// The new one can't be made.

@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::identity::Grant;
-use super::entry::{Entry, Tokens};
+use super::entry::{TokenEntry, TokensById};
 use super::secret::{SecretHash, is_id};
-use super::{OpenError, Token};
+use super::{Token, TokenFileError};
 use crate::types::CertificatePattern;
 
 const VERSION: u32 = 2;
@@ -40,12 +40,12 @@ const END_MS: u64 = 253_402_300_799_999;
 struct Contents {
     version: u32,
     xxh3: String,
-    tokens: Vec<Row>,
+    tokens: Vec<TokenRow>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Row {
+struct TokenRow {
     id: String,
     name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,16 +62,16 @@ struct Row {
 }
 
 /// What the file says; nothing if there is no file.
-pub(super) fn read(path: &Path) -> Result<Tokens, OpenError> {
+pub(super) fn read(path: &Path) -> Result<TokensById, TokenFileError> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        Err(error) => return Err(OpenError::Read { path: path.to_owned(), error }),
+        Err(error) => return Err(TokenFileError::Read { path: path.to_owned(), error }),
     };
-    parse(&text).map_err(|reason| OpenError::Corrupt { path: path.to_owned(), reason })
+    parse(&text).map_err(|reason| TokenFileError::Corrupt { path: path.to_owned(), reason })
 }
 
-pub(super) fn parse(text: &[u8]) -> Result<Tokens, String> {
+pub(super) fn parse(text: &[u8]) -> Result<TokensById, String> {
     let contents: Contents = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if contents.version > VERSION {
         return Err(format!("its version is {}, this program knows {VERSION}", contents.version));
@@ -95,7 +95,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Tokens, String> {
 }
 
 /// The oldest version that can hold these tokens.
-pub(super) fn version(tokens: &Tokens) -> u32 {
+pub(super) fn version(tokens: &TokensById) -> u32 {
     let is_newer = |token: &Token| {
         token.certificate.is_some() || token.last_used_at.is_some() || token.replaced_by.is_some()
     };
@@ -103,12 +103,12 @@ pub(super) fn version(tokens: &Tokens) -> u32 {
 }
 
 /// Of what the file says, however it is laid out.
-fn checksum(rows: &[Row]) -> serde_json::Result<String> {
+fn checksum(rows: &[TokenRow]) -> serde_json::Result<String> {
     Ok(format!("{:016x}", xxh3_64(&serde_json::to_vec(rows)?)))
 }
 
-impl Row {
-    fn of(entry: &Entry) -> Self {
+impl TokenRow {
+    fn of(entry: &TokenEntry) -> Self {
         let Token { id, name, grants, created_at, expires_at, certificate, last_used_at, replaced_by } =
             entry.token.clone();
         Self {
@@ -124,7 +124,7 @@ impl Row {
         }
     }
 
-    fn into_entry(self) -> Option<Entry> {
+    fn into_entry(self) -> Option<TokenEntry> {
         let hash = match (&self.sha256, &self.certificate) {
             (Some(hash), None) => Some(SecretHash::from_hexadecimal(hash)?),
             (None, Some(_)) => None,
@@ -141,13 +141,13 @@ impl Row {
             last_used_at: if_any(self.last_used_at_ms)?,
             replaced_by: self.replaced_by,
         };
-        is_id(&token.id).then(|| Entry::new(token, hash))
+        is_id(&token.id).then(|| TokenEntry::new(token, hash))
     }
 }
 
 /// What the file says of these tokens.
-pub(super) fn contents(tokens: &Tokens) -> io::Result<Vec<u8>> {
-    let rows: Vec<Row> = tokens.values().map(|entry| Row::of(entry)).collect();
+pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
+    let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::of(entry)).collect();
     let contents = Contents { version: version(tokens), xxh3: checksum(&rows)?, tokens: rows };
     let mut text = serde_json::to_vec_pretty(&contents)?;
     text.push(b'\n');
@@ -155,7 +155,7 @@ pub(super) fn contents(tokens: &Tokens) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces the file.
-pub(super) fn write(path: &Path, tokens: &Tokens) -> io::Result<()> {
+pub(super) fn write(path: &Path, tokens: &TokensById) -> io::Result<()> {
     let text = contents(tokens)?;
     let beside = path.with_extension("json.new");
     // A crash may have left a file with any mode.

@@ -188,7 +188,7 @@ fn a_table_is_taken_as_it_was_written_or_not_at_all() {
     let good: serde_json::Value = serde_json::from_slice(&fs::read(fixture.path()).unwrap()).unwrap();
     let refuses = |bad: &serde_json::Value| {
         fs::write(fixture.path(), bad.to_string()).unwrap();
-        assert!(matches!(TokenTable::open(&fixture.path()), Err(OpenError::Corrupt { .. })), "{bad}");
+        assert!(matches!(TokenTable::open(&fixture.path()), Err(TokenFileError::Corrupt { .. })), "{bad}");
     };
     let mut bad = good.clone();
     bad["tokens"].as_array_mut().unwrap().remove(0);

@@ -36,7 +36,7 @@ const TRAILER: u8 = 2;
 
 /// What a file says of itself at its beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct BackupHeader {
     pub(super) made_at: WallTime,
     pub(super) applied: LogId,
 }
@@ -51,7 +51,7 @@ pub(super) struct Encoder {
 }
 
 /// Rows of one tree, as they go into a block.
-pub(super) struct Rows {
+pub(super) struct BlockRows {
     payload: Vec<u8>,
     count: u64,
     empty: usize,
@@ -75,7 +75,7 @@ pub(super) enum Flaw {
 /// Reads a file from its beginning. Whatever it gives counts only once it has given the end.
 pub(super) struct Decoder<R> {
     from: R,
-    pub(super) header: Header,
+    pub(super) header: BackupHeader,
     offset: u64,
     number: u32,
     pub(super) rows: u64,
@@ -91,14 +91,14 @@ pub(super) struct Block {
 }
 
 impl Encoder {
-    pub(super) fn header(&mut self, header: Header) -> Vec<u8> {
+    pub(super) fn header(&mut self, header: BackupHeader) -> Vec<u8> {
         let bytes = encode_header(header).to_vec();
         self.count(&bytes);
         bytes
     }
 
     /// The next block.
-    pub(super) fn block(&mut self, rows: &Rows) -> Vec<u8> {
+    pub(super) fn block(&mut self, rows: &BlockRows) -> Vec<u8> {
         self.rows += rows.count;
         self.seal(ROWS, &rows.payload)
     }
@@ -130,7 +130,7 @@ impl Encoder {
     }
 }
 
-impl Rows {
+impl BlockRows {
     pub(super) fn of(tree: &str) -> Self {
         let mut payload = Vec::new();
         put_bytes(&mut payload, tree.as_bytes());
@@ -266,7 +266,7 @@ fn checksum(block: &[u8]) -> u32 {
     crc.finalize()
 }
 
-fn encode_header(header: Header) -> [u8; HEADER_BYTES] {
+fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&VERSION.to_be_bytes());
@@ -277,13 +277,13 @@ fn encode_header(header: Header) -> [u8; HEADER_BYTES] {
     bytes
 }
 
-fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, Flaw> {
+fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, Flaw> {
     let mut input = Input::new(&bytes[8..]);
     let damaged = |_| Flaw::Damaged { offset: 0, reason: "its header is too short" };
     let version = input.u32().map_err(damaged)?;
     let mut number = || input.u64().map_err(damaged);
     let made_at = WallTime(number()?);
-    let header = Header { made_at, applied: LogId { term: number()?, index: number()? } };
+    let header = BackupHeader { made_at, applied: LogId { term: number()?, index: number()? } };
     if bytes[36..] != crc32fast::hash(&bytes[..36]).to_be_bytes() {
         return Err(Flaw::Damaged { offset: 0, reason: "the checksum of its header does not match" });
     }

@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::store::body_writer::BodyWriter;
 use crate::store::current::Current;
 use crate::store::host::{Host, Machine, Row, RowChange, Rows as HostedRows, Spool};
 use crate::store::keys::ChunkKey;
@@ -18,7 +19,7 @@ use crate::store::{ReadError, check, chunk, sums};
 use crate::store::{Snapshot, recovery};
 use crate::types::{Lane, LaneId, LogId, Sequence, WallTime};
 
-use super::file::{BLOCK_BYTES, Block, Decoder, Encoder, HEADER_BYTES, Header, Rows};
+use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{adopt, insert};
 
 /// What is made right.
@@ -43,11 +44,20 @@ pub(in crate::store) fn restore(file: &[u8]) -> Option<usize> {
     let mut decoder = Decoder::new(file).ok()?;
     let rows = Arc::new(Memory::default());
     let machine = Arc::new(Machine);
-    let host = Host { disk: machine.clone(), journal: PathBuf::new(), rows, threads: machine };
+    let host = Host {
+        disk: machine.clone(),
+        journal: PathBuf::new(),
+        bodies: PathBuf::new(),
+        rows,
+        threads: machine,
+    };
     let state = State::on(&host).ok()?;
+    // No file is ever full enough to be written.
+    let mut writer = BodyWriter::new(&state, usize::MAX);
     while let Some(block) = decoder.next().ok()? {
-        insert(&state, block).ok()?;
+        insert(&state, &mut writer, block).ok()?;
     }
+    writer.flush().ok()?;
     adopt(&state, 1).ok()?;
     let checked = check::rows(&state);
     let read = read(Arc::new(state));
@@ -80,7 +90,7 @@ fn read(state: Arc<State>) -> Result<usize, ReadError> {
 /// The rows of a file, whatever its checksums say, in a file whose checksums are right.
 pub(in crate::store) fn righted(bytes: &[u8], right: Right) -> Vec<u8> {
     let mut encoder = Encoder::default();
-    let mut file = encoder.header(Header { made_at: WallTime(0), applied: LogId::default() });
+    let mut file = encoder.header(BackupHeader { made_at: WallTime(0), applied: LogId::default() });
     let mut rest = bytes.get(HEADER_BYTES..).unwrap_or_default();
     while let Some(length) = rest.first_chunk().map(|length| u32::from_be_bytes(*length)) {
         let end = usize::try_from(length).unwrap_or(usize::MAX).saturating_add(8);
@@ -88,7 +98,7 @@ pub(in crate::store) fn righted(bytes: &[u8], right: Right) -> Vec<u8> {
         rest = &rest[end.min(rest.len())..];
         // The trailer is no such block.
         let Ok(Block { tree, rows }) = Block::decode(payload) else { continue };
-        let mut righted = Rows::of(&tree);
+        let mut righted = BlockRows::of(&tree);
         for (key, value) in rows {
             match right {
                 Right::File => righted.push(&key, &value),

@@ -8,11 +8,13 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::store::body_writer::BodyWriter;
 use crate::store::directory::{self, Directory};
 use crate::store::error::Context as _;
 use crate::store::host::{Disk, Host, Machine};
+use crate::store::keys::ChunkKey;
 use crate::store::state::{DRAIN_BYTES, State};
-use crate::store::{OpenError, ReadError, StoreOptions, exchange, journal, meta};
+use crate::store::{OpenError, ReadError, StoreOptions, bodies, exchange, journal, meta};
 use crate::types::{Epoch, LogId, WallTime};
 
 use super::file::{Block, Decoder, Flaw, VERSION};
@@ -25,7 +27,6 @@ const EPOCHS: u32 = 1 << 16;
 pub struct Restored {
     /// The entry whose state it is.
     pub applied: LogId,
-    /// When it was made.
     pub made_at: WallTime,
     /// Rows of all trees.
     pub rows: u64,
@@ -41,43 +42,23 @@ const STATE_BYTES_MIN: u64 = 32 << 20;
 /// Why a backup can't be restored. Whatever it is, the wanted directory was not touched.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// It is something else.
     #[error("{} is no backup of bbq; name a file that `bbq backup` wrote", .file.display())]
-    Foreign {
-        /// The file.
-        file: PathBuf,
-    },
-    /// A program with another format wrote it.
+    Foreign { file: PathBuf },
     #[error(
         "{} is a backup of version {found}, this program knows version {VERSION} alone; use the version of bbq that made it",
         .file.display()
     )]
-    OtherVersion {
-        /// The file.
-        file: PathBuf,
-        /// Its version.
-        found: u32,
-    },
-    /// It is not as it was written.
+    OtherVersion { file: PathBuf, found: u32 },
     #[error(
         "{} is damaged at byte {offset}: {reason}. Nothing was restored; use another backup",
         .file.display()
     )]
-    Damaged {
-        /// The file.
-        file: PathBuf,
-        /// Where.
-        offset: u64,
-        /// What is wrong.
-        reason: String,
-    },
-    /// There is something where it should go.
+    Damaged { file: PathBuf, offset: u64, reason: String },
     #[error(
         "{} is not empty: it holds {found:?}; name a new or empty directory for what is restored",
         .directory.display()
     )]
     NotEmpty {
-        /// The directory.
         directory: PathBuf,
         /// One of the files in it.
         found: String,
@@ -97,12 +78,10 @@ pub enum RestoreError {
     /// The new directory can't be made.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The state files can't be written.
     #[error("restoring to {}: {error}", .directory.display())]
     Write {
         /// Where it was built.
         directory: PathBuf,
-        /// Why not.
         error: ReadError,
     },
 }
@@ -138,9 +117,6 @@ pub fn restore(
 
 /// Builds journal and state from a backup of another node of the cluster, beside those that this node has and may be using. They count
 /// once they [take over](take_over). Blocking.
-///
-/// # Errors
-/// See `RestoreError`.
 pub fn build_beside(root: &Path, file: &Path, options: &StoreOptions) -> Result<Restored, RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(Machine);
     let directory = Directory::beside(Arc::clone(&disk), root, options.sled_segment_bytes)?;
@@ -151,12 +127,12 @@ pub fn build_beside(root: &Path, file: &Path, options: &StoreOptions) -> Result<
     if free < needed {
         return Err(RestoreError::NoRoom { free, needed });
     }
-    let [journal, state] = exchange::install_places(root);
-    for place in [&journal, &state] {
+    let [journal, state, bodies] = exchange::install_places(root);
+    for place in [&journal, &state, &bodies] {
         directory::create(&*disk, place)?;
     }
-    let built = State::open_at(directory, &state, options)?;
-    let restored = fill(&built, &state, file, 0, &mut |_, _| {})?;
+    let built = State::open_with_bodies(directory, (&state, bodies), options)?;
+    let restored = fill(&built, &state, file, (0, options), &mut |_, _| {})?;
     drop(built);
     journal::begin(&*disk, &journal, restored.applied, options.segment_bytes)?;
     Ok(restored)
@@ -170,15 +146,13 @@ pub fn build_beside(root: &Path, file: &Path, options: &StoreOptions) -> Result<
 pub fn take_over(root: &Path, charter: &[u8]) -> Result<(), OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(Machine);
     let _lock = directory::lock(&*disk, root)?;
-    let [journal, _] = exchange::install_places(root);
+    directory::upgrade(&*disk, root)?;
+    let [journal, ..] = exchange::install_places(root);
     journal::found(&disk, (&root.join("journal"), &journal), charter).context("write", &journal)?;
     exchange::install(&*disk, root)
 }
 
 /// Reads a backup and says what it holds, if it is whole. Blocking.
-///
-/// # Errors
-/// See `RestoreError`.
 pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Restored, RestoreError> {
     read(file, &mut progress, |_| Ok(()))
 }
@@ -221,7 +195,7 @@ fn build(
     let directory = Directory::open(Arc::new(Machine), beside, options.sled_segment_bytes)?;
     let journal = directory.journal();
     let state = State::open(directory, options)?;
-    let restored = fill(&state, beside, file, EPOCHS, progress)?;
+    let restored = fill(&state, beside, file, (EPOCHS, options), progress)?;
     journal::begin(&Machine, &journal, restored.applied, options.segment_bytes)?;
     drop(state);
     directory::sync(&Machine, beside)?;
@@ -234,7 +208,7 @@ fn build(
 /// See `RestoreError`. Then what there is on the host is of no use.
 pub fn restore_on(host: &Host, file: &Path, options: &StoreOptions) -> Result<Restored, RestoreError> {
     let state = State::on(host)?;
-    let restored = fill(&state, &host.journal, file, EPOCHS, &mut |_, _| {})?;
+    let restored = fill(&state, &host.journal, file, (EPOCHS, options), &mut |_, _| {})?;
     journal::begin(&*host.disk, &host.journal, restored.applied, options.segment_bytes)?;
     Ok(restored)
 }
@@ -244,19 +218,21 @@ fn fill(
     state: &State,
     place: &Path,
     file: &Path,
-    epochs: u32,
+    (epochs, options): (u32, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Restored, RestoreError> {
     let failed = |error| RestoreError::Write { directory: place.to_owned(), error };
+    let mut writer = BodyWriter::new(state, options.body_file_bytes());
     let mut written = 0;
     let restored = read(file, progress, |block| {
-        written += insert(state, block).map_err(failed)?;
+        written += insert(state, &mut writer, block).map_err(failed)?;
         if written >= DRAIN_BYTES {
             written = 0;
             state.drain().map_err(failed)?;
         }
         Ok(())
     })?;
+    writer.flush().map_err(failed)?;
     let applied = adopt(state, epochs).map_err(failed)?;
     if applied != restored.applied {
         return Err(RestoreError::Damaged {
@@ -269,16 +245,22 @@ fn fill(
     Ok(restored)
 }
 
-/// Writes the rows of a block; their bytes.
-pub(super) fn insert(state: &State, block: Block) -> Result<usize, ReadError> {
+/// Writes the rows of a block. Says how many bytes went to sled and not through the writer.
+pub(super) fn insert(state: &State, writer: &mut BodyWriter<'_>, block: Block) -> Result<usize, ReadError> {
     let known = state.trees()?.into_iter().find(|(name, _)| *name == block.tree);
     let Some((_, tree)) = known else {
         return Err(ReadError::State(format!("it has a tree {:?}, of a newer program", block.tree)));
     };
     let mut written = 0;
     for (key, value) in block.rows {
-        written += key.len() + value.len();
-        tree.insert(key, value)?;
+        match (block.tree.as_str(), key.len()) {
+            ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) => writer.put(&key, value)?,
+            ("meta", _) if key.starts_with(bodies::NEWEST) => {}
+            _ => {
+                written += key.len() + value.len();
+                tree.insert(key, value)?;
+            }
+        }
     }
     Ok(written)
 }

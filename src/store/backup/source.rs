@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::store::ReadError;
 use crate::store::codec::length;
 use crate::store::guard::guarded;
 use crate::store::host::Spool;
 use crate::store::rows::Tree;
 use crate::store::state::{State, chunk_key};
+use crate::store::{ReadError, bodies};
 use crate::types::{LogId, QueueId, Sequence, WallTime};
 
 use super::Hold;
-use super::file::{Encoder, Header, PAYLOAD_BYTES, Rows};
+use super::file::{BackupHeader, BlockRows, Encoder, PAYLOAD_BYTES};
 
 /// A backup at one entry, to be read piece by piece. Until it is dropped, what it needs stays.
 pub struct Backup {
@@ -26,14 +26,14 @@ pub struct Backup {
     encoder: Encoder,
     /// What each queue's next message was called then: chunks from there on came later.
     next: BTreeMap<QueueId, Sequence>,
-    stage: Stage,
+    stage: BackupStage,
     total_bytes: u64,
     _hold: Hold,
 }
 
 /// How far it has been read.
 #[derive(Clone, Debug)]
-enum Stage {
+enum BackupStage {
     Spool,
     /// From a key on.
     Chunks(Vec<u8>),
@@ -43,7 +43,7 @@ enum Stage {
 }
 
 /// A block of rows, if there are any, and the key to go on at, if there are more.
-struct Read {
+struct NextBlock {
     block: Option<Vec<u8>>,
     next: Option<Vec<u8>>,
 }
@@ -60,14 +60,18 @@ impl Backup {
         let failed = |error: io::Error| ReadError::State(format!("copying for a backup: {error}"));
         let mut spool = state.spool().map_err(failed)?;
         let mut encoder = Encoder::default();
-        spool.write_all(&encoder.header(Header { made_at, applied })).map_err(failed)?;
+        spool.write_all(&encoder.header(BackupHeader { made_at, applied })).map_err(failed)?;
         for (name, tree) in state.trees()? {
             if name == "chunks" || name == "parts" {
                 continue;
             }
-            let mut rows = Rows::of(&name);
+            let mut rows = BlockRows::of(&name);
             for row in &tree {
                 let (key, value) = row?;
+                // A backup holds the values themselves, and knows no body files.
+                if name == "meta" && key.starts_with(bodies::NEWEST) {
+                    continue;
+                }
                 rows.push(&key, &value);
                 if rows.is_full() {
                     spool.write_all(&encoder.block(&rows)).map_err(failed)?;
@@ -83,7 +87,7 @@ impl Backup {
         let next =
             state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
         let total_bytes = spooled + messages_bytes;
-        Ok(Self { state, spool, spooled, encoder, next, stage: Stage::Spool, total_bytes, _hold: hold })
+        Ok(Self { state, spool, spooled, encoder, next, stage: BackupStage::Spool, total_bytes, _hold: hold })
     }
 
     /// How many bytes there will be, about.
@@ -103,22 +107,22 @@ impl Backup {
     fn read_piece(&mut self) -> Result<Option<Bytes>, ReadError> {
         loop {
             let piece = match self.stage.clone() {
-                Stage::Spool => self.spooled_piece()?,
-                Stage::Chunks(from) => {
-                    let Read { block, next } = self.rows("chunks", &self.state.chunks.clone(), from)?;
-                    self.stage = next.map_or(Stage::Parts(Vec::new()), Stage::Chunks);
+                BackupStage::Spool => self.spooled_piece()?,
+                BackupStage::Chunks(from) => {
+                    let NextBlock { block, next } = self.rows("chunks", &self.state.chunks.clone(), from)?;
+                    self.stage = next.map_or(BackupStage::Parts(Vec::new()), BackupStage::Chunks);
                     block
                 }
-                Stage::Parts(from) => {
-                    let Read { block, next } = self.rows("parts", &self.state.parts.clone(), from)?;
-                    self.stage = next.map_or(Stage::Trailer, Stage::Parts);
+                BackupStage::Parts(from) => {
+                    let NextBlock { block, next } = self.rows("parts", &self.state.parts.clone(), from)?;
+                    self.stage = next.map_or(BackupStage::Trailer, BackupStage::Parts);
                     block
                 }
-                Stage::Trailer => {
-                    self.stage = Stage::Done;
+                BackupStage::Trailer => {
+                    self.stage = BackupStage::Done;
                     Some(self.encoder.trailer())
                 }
-                Stage::Done => return Ok(None),
+                BackupStage::Done => return Ok(None),
             };
             if let Some(piece) = piece {
                 return Ok(Some(piece.into()));
@@ -131,15 +135,15 @@ impl Backup {
         let read = (&mut self.spool).take(length(PAYLOAD_BYTES)).read_to_end(&mut piece);
         read.map_err(|error| ReadError::State(format!("reading the copy of a backup: {error}")))?;
         if piece.is_empty() {
-            self.stage = Stage::Chunks(Vec::new());
+            self.stage = BackupStage::Chunks(Vec::new());
             return Ok(None);
         }
         Ok(Some(piece))
     }
 
     /// A block of rows of a tree from a key on, and where to go on; no block if there are no more rows.
-    fn rows(&mut self, name: &str, tree: &Tree, from: Vec<u8>) -> Result<Read, ReadError> {
-        let mut rows = Rows::of(name);
+    fn rows(&mut self, name: &str, tree: &Tree, from: Vec<u8>) -> Result<NextBlock, ReadError> {
+        let mut rows = BlockRows::of(name);
         let mut from = Some(from);
         while let Some(begin) = from.take() {
             for row in tree.range(begin..) {
@@ -151,12 +155,17 @@ impl Backup {
                     break;
                 }
                 if rows.is_full() {
-                    return Ok(Read { block: Some(self.encoder.block(&rows)), next: Some(key.to_vec()) });
+                    return Ok(NextBlock {
+                        block: Some(self.encoder.block(&rows)),
+                        next: Some(key.to_vec()),
+                    });
                 }
-                rows.push(&key, &value);
+                if let Some(value) = self.state.value(&key, value)? {
+                    rows.push(&key, &value);
+                }
             }
         }
-        Ok(Read { block: (!rows.is_empty()).then(|| self.encoder.block(&rows)), next: None })
+        Ok(NextBlock { block: (!rows.is_empty()).then(|| self.encoder.block(&rows)), next: None })
     }
 }
 

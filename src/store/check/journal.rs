@@ -8,7 +8,7 @@ use crate::store::error::Context;
 use crate::store::journal::{self, Survey};
 use crate::types::LogId;
 
-use super::{NOTHING, Progress, Report};
+use super::{CheckProgress, NOTHING, Report};
 
 const LOOK: &str =
     "nothing after a power cut or a kill, when nothing confirmed is in it; otherwise a backup may have more";
@@ -19,7 +19,7 @@ pub(super) fn check(
     directory: &Path,
     applied: Option<LogId>,
     report: &mut Report,
-    progress: &mut Progress<'_>,
+    progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
     kept_aside(directory, report)?;
     let survey = match journal::survey(directory, applied.map(|applied| applied.index)) {
@@ -60,6 +60,7 @@ fn kept_aside(directory: &Path, report: &mut Report) -> Result<(), OpenError> {
         if name.starts_with("torn-") {
             report.left(&path, "the file".to_owned(), "a torn tail that an earlier start cut off", REMOVE);
         } else if path.extension().is_none_or(|ending| ending != "seg")
+            && !journal::is_free_segment(&path)
             && !journal::NODE_FILES.contains(&name.as_str())
         {
             report.left(&path, "the file".to_owned(), "it is not one of the journal's", REMOVE);
@@ -75,7 +76,7 @@ mod tests {
     #[test]
     fn nobody_is_told_to_remove_what_a_node_needs() {
         let directory = tempfile::tempdir().unwrap();
-        for name in ["vote", "charter-0", "charter-1", "0000000000000001.seg", "notes.txt"] {
+        for name in ["vote", "charter-0", "charter-1", "0000000000000001.seg", "1.free", "notes.txt"] {
             fs::write(directory.path().join(name), "").unwrap();
         }
         let mut report = Report::default();

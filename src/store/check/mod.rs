@@ -26,16 +26,13 @@ const FINDINGS_MAX: usize = 1000;
 
 /// What to do about damage.
 const RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
-const NOTHING: &str = "nothing: the next start sees to it";
+const NOTHING: &str = "the next start cleans it up";
 
 /// Something that is not as it must be, or that is left over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Which file.
     pub file: PathBuf,
-    /// Where in it.
     pub place: String,
-    /// What is wrong with it.
     pub what: String,
     /// What to do.
     pub advice: &'static str,
@@ -46,7 +43,6 @@ pub struct Finding {
 pub struct Findings {
     /// The first thousand.
     pub first: Vec<Finding>,
-    /// How many there are.
     pub count: u64,
 }
 
@@ -115,13 +111,13 @@ impl Report {
 }
 
 /// How much of how much was read, and who is told.
-struct Progress<'a> {
+struct CheckProgress<'a> {
     read: u64,
     total: u64,
     tell: &'a mut dyn FnMut(u64, u64),
 }
 
-impl Progress<'_> {
+impl CheckProgress<'_> {
     fn add(&mut self, bytes: u64) {
         // Files have room to spare, and rows are read more than once: it is an estimate.
         self.read = (self.read + bytes).min(self.total);
@@ -168,8 +164,8 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         Err(error) => return report.note(error).map(|()| report),
     };
     let journal = directory.journal();
-    let total = bytes(&directory.state())? + bytes(&journal)?;
-    let mut progress = Progress { read: 0, total, tell: &mut progress };
+    let total = bytes(&directory.state())? + bytes(&directory.bodies())? + bytes(&journal)?;
+    let mut progress = CheckProgress { read: 0, total, tell: &mut progress };
     // Held until the journal is read as well.
     let state = match State::open(directory, &options) {
         Ok(state) => Some(state),
@@ -181,11 +177,14 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
     let mut applied = None;
     if let Some(state) = &state {
         let file = state.path().join("db");
-        let checked = guarded(|| rows::check(state, &file, &mut report, &mut progress));
+        let checked = guarded(|| {
+            rows::check(state, &file, &mut report, &mut progress)?;
+            body_files(state, &mut report)
+        });
         match checked {
             Ok(()) => applied = Some(report.applied),
             Err(ReadError::State(reason)) => report.damaged(&file, "the trees".to_owned(), reason),
-            Err(error @ ReadError::Corrupt { .. }) => {
+            Err(error @ (ReadError::Corrupt { .. } | ReadError::BodyFile { .. })) => {
                 report.damaged(&file, "the trees".to_owned(), error.to_string());
             }
         }
@@ -195,10 +194,26 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
     Ok(report)
 }
 
+/// The list of keys in each body file. The values are read with their rows.
+fn body_files(state: &State, report: &mut Report) -> Result<(), ReadError> {
+    let newest = state.newest_body_file()?;
+    for number in state.bodies.list()?.into_iter().filter(|&number| number <= newest) {
+        match state.bodies.keys(number) {
+            Err(ReadError::BodyFile { file, reason, .. }) => {
+                let advice = "its disk space is never given back; back up and restore to get it";
+                report.left(&file, "the list of keys".to_owned(), reason, advice);
+            }
+            read => _ = read?,
+        }
+    }
+    // Otherwise the chunks have named the missing files.
+    if report.damage.count == 0 { state.bodies.verify_complete(&state.meta) } else { Ok(()) }
+}
+
 /// What is wrong with the rows of a state.
 pub(super) fn rows(state: &State) -> Result<Report, ReadError> {
     let mut report = Report::default();
-    let mut progress = Progress { read: 0, total: 0, tell: &mut |_, _| {} };
+    let mut progress = CheckProgress { read: 0, total: 0, tell: &mut |_, _| {} };
     rows::check(state, &state.path().join("db"), &mut report, &mut progress)?;
     Ok(report)
 }

@@ -6,7 +6,8 @@ use std::path::Path;
 use bytes::Bytes;
 use sled::IVec;
 
-use crate::store::chunk::{self, Place, Slot};
+use crate::store::bodies::Pointer;
+use crate::store::chunk::{self, ContentPlace, Slot};
 use crate::store::codec::{Malformed, length};
 use crate::store::keys::ChunkKey;
 use crate::store::record::{self, Tracks};
@@ -16,17 +17,17 @@ use crate::store::sweep::{Sweep, sweeps};
 use crate::store::{ReadError, meta, producer, remembered, sums, topic, transaction};
 use crate::types::{Lane, LaneId, LaneRecord, QueueId, QueueRecord, Sequence, TopicName, Track, TrackState};
 
-use super::{NOTHING, Progress, Report};
+use super::{CheckProgress, NOTHING, Report};
 
 /// Goes through all trees. What sled can't read ends it: what comes after can't be reached.
 pub(super) fn check(
     state: &State,
     file: &Path,
     report: &mut Report,
-    progress: &mut Progress<'_>,
+    progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let mut rows = Rows { state, file, report, progress, queues, sweeps: Vec::new() };
+    let mut rows = RowCheck { state, file, report, progress, queues, sweeps: Vec::new() };
     rows.small()?;
     rows.messages()?;
     rows.records()?;
@@ -35,17 +36,17 @@ pub(super) fn check(
     Ok(())
 }
 
-struct Rows<'a, 'b> {
+struct RowCheck<'a, 'b> {
     state: &'a State,
     file: &'a Path,
     report: &'a mut Report,
-    progress: &'a mut Progress<'b>,
+    progress: &'a mut CheckProgress<'b>,
     queues: BTreeMap<QueueId, QueueRecord>,
     sweeps: Vec<Sweep>,
 }
 
 /// What the chunks of a lane add up to.
-struct Tally {
+struct LaneTally {
     lane: LaneId,
     /// Where the last chunk ended.
     end: Sequence,
@@ -53,7 +54,7 @@ struct Tally {
     bytes: u64,
 }
 
-impl Rows<'_, '_> {
+impl RowCheck<'_, '_> {
     fn damaged(&mut self, place: String, what: impl Into<String>) {
         self.report.damaged(self.file, place, what);
     }
@@ -67,6 +68,23 @@ impl Rows<'_, '_> {
         let (key, value) = row?;
         self.progress.add(length(key.len() + value.len()));
         Ok((key, value))
+    }
+
+    /// The value of a row of `chunks` or `parts`, unless its body file is damaged.
+    fn value(
+        &mut self,
+        key: &[u8],
+        row: IVec,
+        place: impl Fn() -> String,
+    ) -> Result<Option<IVec>, ReadError> {
+        self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
+        match self.state.value(key, row) {
+            Err(ReadError::BodyFile { file, offset, reason }) => {
+                self.report.damaged(&file, format!("byte {offset}, {}", place()), reason);
+                Ok(None)
+            }
+            read => read,
+        }
     }
 
     /// All rows that do not hold messages.
@@ -128,7 +146,7 @@ impl Rows<'_, '_> {
     /// Chunks, one after the other, each with its record.
     fn messages(&mut self) -> Result<(), ReadError> {
         let mut tallies: BTreeMap<LaneId, (u64, u64)> = BTreeMap::new();
-        let mut tally: Option<Tally> = None;
+        let mut tally: Option<LaneTally> = None;
         let (mut unnamed, mut dead) = (0, 0);
         for row in &self.state.chunks {
             let (key, value) = self.next(row)?;
@@ -146,10 +164,11 @@ impl Rows<'_, '_> {
             }
             self.report.chunks += 1;
             let place = || place(&queue, key);
+            let Some(value) = self.value(&key.encode(), value, place)? else { continue };
             let Some(decoded) = self.sound(place, chunk::decode(&value, key.first)) else { continue };
             if tally.as_ref().is_none_or(|tally| tally.lane != key.lane) {
                 close(tally.take(), &mut tallies);
-                tally = Some(Tally { lane: key.lane, end: Sequence(0), messages: 0, bytes: 0 });
+                tally = Some(LaneTally { lane: key.lane, end: Sequence(0), messages: 0, bytes: 0 });
             }
             let Some(tally) = &mut tally else { continue };
             if key.first < tally.end {
@@ -173,7 +192,7 @@ impl Rows<'_, '_> {
         queue: &QueueRecord,
         key: ChunkKey,
         slots: &[Slot],
-        tally: &mut Tally,
+        tally: &mut LaneTally,
     ) -> Result<bool, ReadError> {
         // A record that can't be read is reported when the records are gone through.
         let tracks = self.state.record(key).map_or_else(|_| Tracks::new(), |(tracks, _)| tracks);
@@ -207,7 +226,7 @@ impl Rows<'_, '_> {
         // What was deleted is needed until its queue has passed it.
         self.report.messages += needed.saturating_sub(deleted);
         for slot in slots {
-            if let Place::Parts { length, checksum, count } = &slot.place {
+            if let ContentPlace::Parts { length, checksum, count } = &slot.place {
                 self.large(queue, key, (*length, *checksum, *count))?;
             }
         }
@@ -224,7 +243,10 @@ impl Rows<'_, '_> {
         let mut parts = Vec::new();
         for part in 0..count {
             match self.state.parts.get(key.part(part))? {
-                Some(value) => parts.push(Bytes::copy_from_slice(&value)),
+                Some(row) => match self.value(&key.part(part), row, || place(queue, key))? {
+                    Some(value) => parts.push(Bytes::from_owner(value)),
+                    None => return Ok(()),
+                },
                 None => {
                     self.damaged(place(queue, key), format!("part {part} of {count} is missing"));
                     return Ok(());
@@ -281,7 +303,10 @@ impl Rows<'_, '_> {
             let (bytes, value) = self.next(row)?;
             let at = || format!("tree parts, key {}", hex(&bytes));
             let Some(key) = self.sound(at, ChunkKey::decode(&bytes)) else { continue };
-            self.sound(at, chunk::verified(&value, key.first));
+            // The values behind pointers were read with their chunks.
+            if Pointer::decode(&bytes, &value).is_none() {
+                self.sound(at, chunk::verified(&value, key.first));
+            }
             let swept = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.lane.queue));
             unnamed += u64::from(!swept && !self.state.chunks.contains_key(key.encode())?);
         }
@@ -311,8 +336,8 @@ impl Rows<'_, '_> {
     }
 }
 
-fn close(tally: Option<Tally>, tallies: &mut BTreeMap<LaneId, (u64, u64)>) {
-    tallies.extend(tally.map(|Tally { lane, messages, bytes, .. }| (lane, (messages, bytes))));
+fn close(tally: Option<LaneTally>, tallies: &mut BTreeMap<LaneId, (u64, u64)>) {
+    tallies.extend(tally.map(|LaneTally { lane, messages, bytes, .. }| (lane, (messages, bytes))));
 }
 
 fn place(queue: &QueueRecord, key: ChunkKey) -> String {
@@ -322,8 +347,8 @@ fn place(queue: &QueueRecord, key: ChunkKey) -> String {
 
 fn size(slot: &Slot) -> u64 {
     match &slot.place {
-        Place::Here(range) => length(range.len()),
-        Place::Parts { length, .. } => *length,
+        ContentPlace::Here(range) => length(range.len()),
+        ContentPlace::Parts { length, .. } => *length,
     }
 }
 

@@ -19,12 +19,12 @@ const LOOK_MAX: u64 = 16 << 10;
 
 /// Where a lane begins and ends.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Bounds {
+pub(super) struct LaneBounds {
     pub(super) frontier: Sequence,
     pub(super) next: Sequence,
 }
 
-impl Bounds {
+impl LaneBounds {
     /// In a lane of what was published with a delay nothing is ready but what a record says.
     pub(super) fn of(record: &QueueRecord, lane: Lane) -> Self {
         let next = record.next_sequence;
@@ -34,7 +34,7 @@ impl Bounds {
 }
 
 /// The chunks to look at, by their first message.
-type Chunks = BTreeMap<Sequence, Located>;
+type ChunksBySequence = BTreeMap<Sequence, Located>;
 
 /// Plans the records and the removal of the older chunks of a lane, which was within `old` and now is within `new`.
 pub(super) fn lane(
@@ -42,10 +42,10 @@ pub(super) fn lane(
     plan: &mut Plan,
     id: LaneId,
     changes: &LaneOverlay,
-    old: Bounds,
-    new: Bounds,
+    old: LaneBounds,
+    new: LaneBounds,
 ) -> Result<(), Stop> {
-    let mut chunks = Chunks::new();
+    let mut chunks = ChunksBySequence::new();
     tracked(state, id, changes, old, &mut chunks)?;
     passed(state, plan, id, changes, old.frontier..new.frontier.min(old.next), &mut chunks)?;
     for chunk in chunks.values() {
@@ -78,8 +78,8 @@ fn tracked(
     state: &State,
     id: LaneId,
     changes: &LaneOverlay,
-    old: Bounds,
-    chunks: &mut Chunks,
+    old: LaneBounds,
+    chunks: &mut ChunksBySequence,
 ) -> Result<(), Stop> {
     let mut current: Option<Located> = None;
     for (&sequence, delta) in changes.deltas.range(..old.next) {
@@ -109,7 +109,7 @@ fn passed(
     id: LaneId,
     changes: &LaneOverlay,
     moved: std::ops::Range<Sequence>,
-    chunks: &mut Chunks,
+    chunks: &mut ChunksBySequence,
 ) -> Result<(), Stop> {
     if moved.is_empty() {
         return Ok(());
@@ -140,7 +140,7 @@ fn collect(
     state: &State,
     id: LaneId,
     range: std::ops::Range<Sequence>,
-    chunks: &mut Chunks,
+    chunks: &mut ChunksBySequence,
 ) -> Result<(), Stop> {
     for row in state.chunks_between(id, range.start, range.end) {
         let (key, value) = row?;

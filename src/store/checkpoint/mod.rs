@@ -2,15 +2,16 @@
 //!
 //! A thread takes one frozen overlay at a time. New messages are packed into chunks, which go ahead; the
 //! transaction that names them waits until the journal is on disk as far as the state goes. Once the transaction is on
-//! disk, and not before, the journal up to there is removed. Between checkpoints the thread sweeps what is dead.
+//! disk, and not before, the journal up to there is removed. Between checkpoints the thread sweeps what is dead, and cleans body files.
 
+mod cleaner;
 mod holds;
 mod merge;
 mod pack;
 mod plan;
+mod recycler;
 mod worker;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -18,14 +19,14 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::backup::BackupOrder;
 use super::current::Current;
-use super::host::Disk;
 use super::journal::Progress;
 use super::overlay::Overlay;
 use super::state::State;
 use super::sweep::Sweep;
 use super::{ReadError, StoreEvent, StoreOptions};
 use crate::types::{Dirty, EngineRecord, LogId};
-use worker::Worker;
+pub(super) use recycler::SegmentRecycler;
+use worker::CheckpointWorker;
 
 /// What a checkpoint stores.
 pub(super) struct Job {
@@ -40,7 +41,7 @@ pub(super) struct Job {
 }
 
 /// What the checkpoint thread is to do.
-enum Order {
+enum CheckpointOrder {
     Checkpoint(Box<Job>),
     /// Read the latest checkpoint again.
     GoBack,
@@ -51,7 +52,7 @@ enum Order {
 /// The checkpoint thread. Dropping it waits for a checkpoint that runs.
 #[derive(Debug)]
 pub(super) struct Checkpointer {
-    orders: Option<UnboundedSender<Order>>,
+    orders: Option<UnboundedSender<CheckpointOrder>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -59,31 +60,31 @@ impl Checkpointer {
     pub(super) fn start(
         state: Arc<State>,
         current: &Arc<Current>,
-        (disk, journal): (Arc<dyn Disk>, PathBuf),
+        recycler: SegmentRecycler,
         (sweeps, options): (Vec<Sweep>, &StoreOptions),
         progress: Progress,
         events: UnboundedSender<StoreEvent>,
     ) -> std::io::Result<Self> {
         let (orders, receiver) = unbounded_channel();
         let threads = Arc::clone(&state.threads);
-        let worker = Worker::new((state, current), (disk, journal), (sweeps, options), progress, events);
+        let worker = CheckpointWorker::new((state, current), recycler, (sweeps, options), progress, events);
         let thread = threads.run("bbq-checkpoint", Box::pin(worker.run(receiver)))?;
         Ok(Self { orders: Some(orders), thread })
     }
 
     pub(super) fn begin(&self, job: Job) {
-        self.order(Order::Checkpoint(Box::new(job)));
+        self.order(CheckpointOrder::Checkpoint(Box::new(job)));
     }
 
     pub(super) fn go_back(&self) {
-        self.order(Order::GoBack);
+        self.order(CheckpointOrder::GoBack);
     }
 
     pub(super) fn back_up(&self, order: BackupOrder) {
-        self.order(Order::BackUp(order));
+        self.order(CheckpointOrder::BackUp(order));
     }
 
-    fn order(&self, order: Order) {
+    fn order(&self, order: CheckpointOrder) {
         if let Some(orders) = &self.orders {
             // After a failure nobody is there, and the owner has been told.
             let _ = orders.send(order);

@@ -4,11 +4,11 @@
 //! finds them. Each is written by itself: nobody counts on them before the transaction, and single writes don't make readers
 //! wait, as sled's batches do.
 
+use crate::store::body_writer::BodyWriter;
 use crate::store::chunk::{self, ChunkBuilder};
 use crate::store::keys::ChunkKey;
 use crate::store::overlay::{Delta, LaneOverlay};
 use crate::store::record::{self, Tracks};
-use crate::store::state::{DRAIN_BYTES, State};
 use crate::types::{LaneId, Sequence, StoredMessage};
 
 use super::Stop;
@@ -24,43 +24,30 @@ pub(super) struct Packed {
 
 /// Writes chunks.
 pub(super) struct Packer<'a> {
-    state: &'a State,
+    writer: BodyWriter<'a>,
     packed: Packed,
-    /// Bytes written since sled's threads had caught up.
-    pending: usize,
 }
 
 impl<'a> Packer<'a> {
-    pub(super) fn new(state: &'a State) -> Self {
-        Self { state, packed: Packed::default(), pending: 0 }
+    pub(super) fn new(writer: BodyWriter<'a>) -> Self {
+        Self { writer, packed: Packed::default() }
     }
 
-    pub(super) fn packed(&self) -> Packed {
-        self.packed
+    pub(super) fn finish(mut self) -> Result<Packed, Stop> {
+        self.writer.flush()?;
+        Ok(self.packed)
     }
 
     fn chunk(&mut self, key: ChunkKey, value: Vec<u8>) -> Result<(), Stop> {
         self.packed.chunks += 1;
-        self.pending += value.len();
-        self.state.chunks.insert(key.encode(), value)?;
-        self.drain_if_much()
-    }
-
-    fn drain_if_much(&mut self) -> Result<(), Stop> {
-        if self.pending >= DRAIN_BYTES {
-            self.state.drain()?;
-            self.pending = 0;
-        }
-        Ok(())
+        Ok(self.writer.put(&key.encode(), value)?)
     }
 
     fn large(&mut self, lane: LaneId, message: &StoredMessage) -> Result<(), Stop> {
         let key = ChunkKey::new(lane, message.sequence);
         let (value, parts) = chunk::encode_large(message);
         for (part, value) in (0_u16..).zip(parts) {
-            self.pending += value.len();
-            self.state.parts.insert(key.part(part), value)?;
-            self.drain_if_much()?;
+            self.writer.put(&key.part(part), value)?;
         }
         self.chunk(key, value)
     }

@@ -11,17 +11,17 @@ use crate::store::{ReadError, keys, meta, producer, rows, topic, transaction};
 use crate::types::{Dirty, EngineRecord, LogId, QueueRecord, Sequence};
 
 /// Keys and values of a tree; `None` removes.
-pub(super) type Rows = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// What the transaction writes.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) queues: Rows,
-    pub(super) records: Rows,
-    pub(super) topics: Rows,
-    pub(super) bindings: Rows,
-    pub(super) transactions: Rows,
-    pub(super) producers: Rows,
+    pub(super) queues: RowWrites,
+    pub(super) records: RowWrites,
+    pub(super) topics: RowWrites,
+    pub(super) bindings: RowWrites,
+    pub(super) transactions: RowWrites,
+    pub(super) producers: RowWrites,
     /// Chunks without a record before the frontier.
     pub(super) dead: Vec<Located>,
     pub(super) sweeps: Vec<Sweep>,
@@ -89,10 +89,7 @@ pub(super) fn commit(state: &State, applied: LogId, engine: EngineRecord, plan: 
             write_all(&records, ("records", &plan.records), &mut sums)?;
             sums.write(&metas)?;
             for chunk in &plan.dead {
-                chunks.remove(&chunk.key.encode())?;
-                for part in 0..chunk.parts {
-                    parts.remove(&chunk.key.part(part))?;
-                }
+                state.remove_chunk([&chunks, &parts], *chunk)?;
             }
             for sweep in &plan.sweeps {
                 let (key, until) = sweep.row();
@@ -108,7 +105,7 @@ pub(super) fn commit(state: &State, applied: LogId, engine: EngineRecord, plan: 
     }
 }
 
-fn write_all(tree: &TransactionalTree<'_>, (name, rows): (&str, &Rows), sums: &mut Sums) -> Write {
+fn write_all(tree: &TransactionalTree<'_>, (name, rows): (&str, &RowWrites), sums: &mut Sums) -> Write {
     for (key, value) in rows {
         let old = match value {
             Some(value) => tree.insert(key.clone(), value.clone())?,

@@ -1,7 +1,6 @@
 //! What the checkpoint thread does: checkpoints as they are ordered, sweeping and compacting in between.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,16 +8,19 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
 
+use super::cleaner::Cleaner;
 use super::holds::Holds;
 use super::plan::{self, Plan};
-use super::{Job, Order, Stop, merge, pack};
+use super::recycler::SegmentRecycler;
+use super::{CheckpointOrder, Job, Stop, merge, pack};
 use crate::store::backup::{Backup, BackupOrder};
+use crate::store::body_writer::BodyWriter;
 use crate::store::codec::length;
 use crate::store::current::Current;
 use crate::store::error::with_advice;
 use crate::store::guard::guarded;
-use crate::store::host::{Disk, turn};
-use crate::store::journal::{self, Alarm, Progress};
+use crate::store::host::turn;
+use crate::store::journal::{Alarm, Progress};
 use crate::store::overlay::{LaneOverlay, Overlay};
 use crate::store::state::State;
 use crate::store::sweep::{self, Sweep};
@@ -29,32 +31,33 @@ use crate::types::{Lane, LaneId, QueueId, QueueRecord, Sequence};
 const REMOVED_IDS: usize = 50_000;
 /// How often to look whether a backup is still being read, when there is something to sweep behind it.
 const HELD_PAUSE: Duration = Duration::from_secs(1);
-/// How often to look whether compacting is worth it while the disk is nearly full: nothing else may give room back.
+/// How often an idle store tries to give room back, while that is urgent or was put off.
 const LOW_PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) struct Worker {
+pub(super) struct CheckpointWorker {
     state: Arc<State>,
     /// The same, for those who read.
     current: Arc<Current>,
     options: StoreOptions,
     /// When it was last seen whether compacting is worth it.
     looked: Instant,
+    /// The next look was put off. It takes place even if nothing else happens.
+    is_look_owed: bool,
     /// The last copy that was given up.
     useless: Option<compaction::Useless>,
-    disk: Arc<dyn Disk>,
-    journal: PathBuf,
+    recycler: SegmentRecycler,
     sweeps: Vec<Sweep>,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Orders that came while a checkpoint waited for the journal.
-    postponed: VecDeque<Order>,
+    postponed: VecDeque<CheckpointOrder>,
     holds: Holds,
 }
 
-impl Worker {
+impl CheckpointWorker {
     pub(super) fn new(
         (state, current): (Arc<State>, &Arc<Current>),
-        (disk, journal): (Arc<dyn Disk>, PathBuf),
+        recycler: SegmentRecycler,
         (sweeps, options): (Vec<Sweep>, &StoreOptions),
         progress: Progress,
         events: UnboundedSender<StoreEvent>,
@@ -64,9 +67,9 @@ impl Worker {
             current: Arc::clone(current),
             options: options.clone(),
             looked: Instant::now(),
+            is_look_owed: false,
             useless: None,
-            disk,
-            journal,
+            recycler,
             sweeps,
             progress,
             events,
@@ -75,7 +78,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn run(self, orders: UnboundedReceiver<Order>) {
+    pub(super) async fn run(self, orders: UnboundedReceiver<CheckpointOrder>) {
         let (progress, events, path) =
             (self.progress.clone(), self.events.clone(), self.state.path().to_owned());
         let _alarm = Alarm { progress: progress.clone(), events: events.clone() };
@@ -90,20 +93,28 @@ impl Worker {
     }
 
     /// Until there is nothing more to do.
-    async fn work(mut self, mut orders: UnboundedReceiver<Order>) -> Result<(), Stop> {
+    async fn work(mut self, mut orders: UnboundedReceiver<CheckpointOrder>) -> Result<(), Stop> {
+        let mut cleaner = Cleaner::start(&self.state)?;
         loop {
             let next = match self.postponed.pop_front() {
                 Some(order) => Next::Order(order),
-                None => self.wait(&mut orders).await,
+                None => self.wait(&cleaner, &mut orders).await,
             };
             match next {
-                Next::Order(Order::Checkpoint(job)) => self.checkpoint(*job, &mut orders).await?,
-                Next::Order(Order::GoBack) => self.go_back().await?,
-                Next::Order(Order::BackUp(order)) => self.back_up(order)?,
+                Next::Order(CheckpointOrder::Checkpoint(job)) => {
+                    self.checkpoint(*job, &mut orders).await?;
+                    // Also while checkpoints and sweeps leave no pause.
+                    self.clean(&mut cleaner).await?;
+                }
+                Next::Order(CheckpointOrder::GoBack) => self.go_back().await?,
+                Next::Order(CheckpointOrder::BackUp(order)) => self.back_up(order)?,
                 Next::Sweep => self.sweep().await?,
+                Next::Clean => self.clean(&mut cleaner).await?,
                 Next::Nothing => {}
-                Next::End => return Ok(()),
+                Next::End => return self.recycler.finish(),
             }
+            self.recycler.trim(&self.options)?;
+            cleaner.find_due(&self.state);
             self = self.compact()?;
         }
     }
@@ -116,7 +127,8 @@ impl Worker {
         }
         let interval = Duration::from_millis(self.options.compaction_interval_ms);
         let interval = if self.is_low() { interval.min(LOW_PAUSE) } else { interval };
-        if self.looked.elapsed() < interval {
+        self.is_look_owed = self.looked.elapsed() < interval;
+        if self.is_look_owed {
             return Ok(self);
         }
         self.looked = Instant::now();
@@ -128,9 +140,15 @@ impl Worker {
         Ok(Self { state, ..self })
     }
 
-    async fn wait(&self, orders: &mut UnboundedReceiver<Order>) -> Next {
+    async fn wait(&self, cleaner: &Cleaner, orders: &mut UnboundedReceiver<CheckpointOrder>) -> Next {
         let pause = match (self.sweeps.is_empty(), self.holds.are_held()) {
-            (true, _) if self.is_low() => Some(LOW_PAUSE),
+            (true, _) if cleaner.is_due() => None,
+            (true, _) if self.is_low() || cleaner.waits_for_room() || self.recycler.has_free_segments() => {
+                Some(LOW_PAUSE)
+            }
+            (true, _) if self.is_look_owed => {
+                Some(Duration::from_millis(self.options.compaction_interval_ms))
+            }
             (true, _) => return orders.recv().await.map_or(Next::End, Next::Order),
             (false, true) => Some(HELD_PAUSE),
             (false, false) => None,
@@ -144,6 +162,7 @@ impl Worker {
         }
         match orders.try_recv() {
             Ok(order) => Next::Order(order),
+            Err(TryRecvError::Empty) if self.sweeps.is_empty() => Next::Clean,
             Err(TryRecvError::Empty) => Next::Sweep,
             Err(TryRecvError::Disconnected) => Next::End,
         }
@@ -170,7 +189,7 @@ impl Worker {
     async fn settled(
         &mut self,
         (index, cuts): (u64, u64),
-        orders: &mut UnboundedReceiver<Order>,
+        orders: &mut UnboundedReceiver<CheckpointOrder>,
     ) -> Result<bool, Stop> {
         let progress = self.progress.clone();
         let mut settled = std::pin::pin!(progress.wait(index, cuts));
@@ -179,8 +198,8 @@ impl Worker {
                 biased;
                 settled = &mut settled => return Ok(settled),
                 Some(order) = orders.recv() => match order {
-                    Order::BackUp(order) => self.back_up(order)?,
-                    Order::Checkpoint(_) | Order::GoBack => self.postponed.push_back(order),
+                    CheckpointOrder::BackUp(order) => self.back_up(order)?,
+                    CheckpointOrder::Checkpoint(_) | CheckpointOrder::GoBack => self.postponed.push_back(order),
                 },
             }
         }
@@ -190,13 +209,7 @@ impl Worker {
     fn purge_journal(&mut self, applied: u64) -> Result<(), Stop> {
         // A disk without room would end this node; the others can get another copy.
         let needed = self.holds.journal_from().filter(|_| !self.is_low());
-        // Who is alone has nobody who could need more.
-        let is_shared = self.progress.is_shared();
-        let kept = if is_shared { self.options.segments_kept(&*self.disk, &self.journal) } else { 0 };
-        let applied = needed.map_or(applied, |needed| needed.min(applied));
-        journal::purge(&*self.disk, &self.journal, (applied, kept), self.progress.newest())
-            .map(drop)
-            .map_err(|error| Stop::Failed(format!("removing from {}: {error}", self.journal.display())))
+        self.recycler.purge(needed.map_or(applied, |needed| needed.min(applied)), &self.options)
     }
 
     /// Lets others go first where what comes next shows.
@@ -214,6 +227,11 @@ impl Worker {
         Ok(())
     }
 
+    async fn clean(&self, cleaner: &mut Cleaner) -> Result<(), Stop> {
+        self.turn().await;
+        Ok(cleaner.step(&self.state, &self.options)?)
+    }
+
     /// Reads the latest checkpoint again, as a start does.
     async fn go_back(&mut self) -> Result<(), Stop> {
         self.turn().await;
@@ -223,12 +241,16 @@ impl Worker {
         Ok(())
     }
 
-    async fn checkpoint(&mut self, job: Job, orders: &mut UnboundedReceiver<Order>) -> Result<(), Stop> {
+    async fn checkpoint(
+        &mut self,
+        job: Job,
+        orders: &mut UnboundedReceiver<CheckpointOrder>,
+    ) -> Result<(), Stop> {
         let started = Instant::now();
         let Job { applied, cuts, engine, overlay, dirty, backup } = job;
         let mut plan = Plan::of(&self.state, &dirty)?;
         let dirty = dirty.queues;
-        let mut packer = pack::Packer::new(&self.state);
+        let mut packer = pack::Packer::new(BodyWriter::new(&self.state, self.options.body_file_bytes()));
         let changed = overlay.lanes.keys().map(|lane| lane.queue).chain(dirty.keys().copied());
         for id in changed.collect::<BTreeSet<_>>() {
             self.turn().await;
@@ -242,7 +264,7 @@ impl Worker {
         }
         remembered::write(&self.state, overlay.ids.iter())?;
         remembered::change(&self.state, overlay.ids.iter(), dirty.values(), &mut plan.sums)?;
-        let packed = packer.packed();
+        let packed = packer.finish()?;
         let removed = length(plan.dead.len());
         // The state must never be ahead of the journal: what is not on disk there, or may still be cut off, may be taken back.
         if !self.settled((applied.index, cuts), orders).await? {
@@ -321,17 +343,19 @@ impl Worker {
                 let what = format!("queue {} has messages past its next sequence {next}", id.queue.0);
                 return Err(Stop::Failed(what));
             }
-            let old = stored.as_ref().map_or(merge::Bounds::default(), |old| merge::Bounds::of(old, lane));
+            let old =
+                stored.as_ref().map_or(merge::LaneBounds::default(), |old| merge::LaneBounds::of(old, lane));
             pack::lane(packer, plan, id, changes, old.next)?;
-            merge::lane(&self.state, plan, id, changes, old, merge::Bounds::of(record, lane))?;
+            merge::lane(&self.state, plan, id, changes, old, merge::LaneBounds::of(record, lane))?;
         }
         Ok(())
     }
 }
 
 enum Next {
-    Order(Order),
+    Order(CheckpointOrder),
     Sweep,
+    Clean,
     Nothing,
     End,
 }

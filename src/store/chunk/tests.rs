@@ -23,7 +23,7 @@ fn a_chunk_has_known_bytes_and_reads_back() {
     let slots = decode(&value, Sequence(5)).unwrap().slots;
     assert_eq!(slots.iter().map(|slot| slot.sequence.0).collect::<Vec<_>>(), [5, 8]);
     assert_eq!(slots[0].published_at, Timestamp(300));
-    let Place::Here(range) = slots[0].place.clone() else { panic!("{slots:?}") };
+    let ContentPlace::Here(range) = slots[0].place.clone() else { panic!("{slots:?}") };
     assert_eq!(&value[range], b"ab");
 }
 
@@ -40,7 +40,7 @@ fn a_large_message_goes_into_parts() {
     assert_eq!(extent(&value), Ok(Extent { last: Sequence(5), parts: 4 }));
     assert!(parts.iter().all(|part| part.len() <= VALUE_BYTES_MAX));
     let slots = decode(&value, Sequence(5)).unwrap().slots;
-    let Place::Parts { length, checksum, count } = slots[0].place.clone() else { panic!("{slots:?}") };
+    let ContentPlace::Parts { length, checksum, count } = slots[0].place.clone() else { panic!("{slots:?}") };
     assert_eq!((length, count), (100_000, 4));
     let parts: Vec<Bytes> = parts.into_iter().map(Bytes::from).collect();
     assert_eq!(join(&parts, length, checksum, Sequence(5)).unwrap(), content);
@@ -90,7 +90,7 @@ fn what_repeats_is_compressed_and_reads_back() {
     let decoded = decode(&value, Sequence(5)).unwrap();
     assert_eq!(decoded.slots.len(), orders.len());
     for (slot, order) in decoded.slots.iter().zip(&orders) {
-        let Place::Here(range) = slot.place.clone() else { panic!("{slot:?}") };
+        let ContentPlace::Here(range) = slot.place.clone() else { panic!("{slot:?}") };
         assert_eq!((slot.sequence, &decoded.text(&value)[range]), (order.sequence, &order.content.0[..]));
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::types::{
-    Arrival, Attempt, CallId, Claim, Consumer, Content, Copies, Durability, Epoch, Holder, Moved, Moving,
-    OrderingKey, Pick, Priority, ProducerCall, ProducerId, ProducerName, Publication, QueueSettings,
+    Attempt, CallId, Claim, Consumer, Content, Copies, Durability, Epoch, Holder, Moved, MovedContent,
+    Moving, OrderingKey, Pick, Priority, ProducerCall, ProducerId, ProducerName, Publication, QueueSettings,
     SessionId, TopicCommand, TransactionId, TransactionName,
 };
 
@@ -9,7 +9,7 @@ fn pick(sequence: u64, offer: Option<u32>, priority: Priority, key: Option<Order
     Pick { sequence: Sequence(sequence), size: 2, offer, priority, key }
 }
 
-fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<Arrival>) -> Moved {
+fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<MovedContent>) -> Moved {
     let size = u32::try_from(sequence).unwrap() + 1;
     Moved { sequence: Sequence(sequence), size, priority, key, to }
 }
@@ -26,7 +26,7 @@ fn commands() -> Vec<Command> {
         lease_duration: Duration(300),
         ..QueueSettings::default()
     };
-    let arrival = Arrival { queue: QueueId(8), content: Content(Bytes::from_static(b"yo")) };
+    let arrival = MovedContent { queue: QueueId(8), content: Content(Bytes::from_static(b"yo")) };
     let consumer = Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None };
     vec![
         Command::StartEpoch { limit: 9, grace: Duration(0) },

@@ -42,6 +42,10 @@ impl Disk for Machine {
         Ok(Box::new(OpenOptions::new().write(true).open(file)?))
     }
 
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
     fn remove(&self, file: &Path) -> io::Result<()> {
         fs::remove_file(file)
     }

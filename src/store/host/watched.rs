@@ -14,6 +14,7 @@ pub(crate) enum Operation {
     Write,
     Create,
     Open,
+    Rename,
     Remove,
     SyncDirectory,
     WriteAt,
@@ -134,6 +135,11 @@ impl Disk for Watched {
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.note(Operation::Open, file)?;
         Ok(self.file(file, Disk::open(&Machine, file)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.note(Operation::Rename, from)?;
+        Machine.rename(from, to)
     }
 
     fn remove(&self, file: &Path) -> io::Result<()> {

@@ -9,8 +9,8 @@ use super::{record, scan, segment};
 
 /// Writes a segment of records, changes the byte at `place` by `flip`, and reads it.
 pub(in crate::store) fn segment(place: usize, flip: u8, payloads: &[u8]) {
-    let name = segment::Name { generation: 0, first: 1 };
-    let header = segment::Header { name, before: 0, salt: 7 };
+    let name = segment::SegmentName { generation: 0, first: 1 };
+    let header = segment::SegmentHeader::new(name, 0, 7);
     let mut bytes = header.encode().to_vec();
     let mut ends = vec![bytes.len()];
     let mut rest = payloads;

@@ -2,10 +2,11 @@
 //!
 //! It never knows what an entry means, nor what became of it: that is the state's part.
 //!
-//! Files are segments of records. A thread writes and syncs them; purging removes whole segments that a checkpoint made
-//! useless. Opening works after any power cut: see `scan` for what counts then.
+//! Files are segments of records. A thread writes and syncs them; segments that a checkpoint made needless are reused or
+//! removed. Opening works after any power cut: see `scan` for what counts then.
 
 pub(super) mod charter;
+mod free;
 pub(super) mod fuzzing;
 mod looks;
 mod opening;
@@ -30,15 +31,16 @@ use crate::types::LogId;
 use super::codec::length;
 use super::host::Disk;
 use super::{Awaited, EntryBuilder, StoreEvent};
-use writer::Order;
+use writer::JournalOrder;
 
 pub use charter::CharterFile;
+pub(super) use free::{FreeSegments, is_free_segment};
 pub use looks::JournalSummary;
 pub(super) use looks::{Survey, summarize, survey};
-pub(super) use opening::{Found, begin, found, open};
+pub(super) use opening::{OpenedJournal, begin, found, open};
 pub(super) use progress::Progress;
 pub use replay::{Records, Replay, ReplayEntry};
-pub(super) use segment::purge;
+pub(super) use segment::purgeable;
 pub use votes::{Vote, Votes};
 pub(super) use writer::Alarm;
 
@@ -50,11 +52,12 @@ pub(super) const NODE_FILES: [&str; 3] = [votes::FILE, charter::FILES[0], charte
 /// Dropping it waits until the entries that it took are on disk.
 #[derive(Debug)]
 pub struct Journal {
-    orders: Option<UnboundedSender<Order>>,
+    orders: Option<UnboundedSender<JournalOrder>>,
     thread: Option<JoinHandle<()>>,
     reader: JournalReader,
     first: u64,
     pub(super) progress: Progress,
+    pub(super) free: FreeSegments,
     last: LogId,
     written: u64,
     durable: u64,
@@ -90,8 +93,10 @@ impl JournalReader {
         let mut segments = segment::list(&*self.disk, &self.directory)?;
         segment::take_cut(&mut segments);
         let gone = || io::Error::new(io::ErrorKind::NotFound, "the journal is being made");
-        let (_, path) = segments.first().ok_or_else(gone)?;
-        let header = segment::Header::read(&*self.disk, path)?.ok_or_else(gone)?;
+        let (name, path) = segments.first().ok_or_else(gone)?;
+        let header = segment::SegmentHeader::read(&*self.disk, path)?;
+        // The file may have been reused meanwhile.
+        let header = header.filter(|header| header.name == *name).ok_or_else(gone)?;
         Ok(LogId { term: header.before, index: header.name.first - 1 })
     }
 
@@ -116,7 +121,6 @@ impl JournalReader {
 /// left; if the disk changed it, the entries that it held are gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment.
     pub file: PathBuf,
     /// Where it began there.
     pub offset: u64,
@@ -139,7 +143,7 @@ impl Journal {
         self.last = id;
         let record = entry.into_record();
         let bytes = length(record.len());
-        self.order(Order::Append(writer::Append { id, record, awaited }));
+        self.order(JournalOrder::Append(writer::Append { id, record, awaited }));
         bytes
     }
 
@@ -156,10 +160,10 @@ impl Journal {
         self.durable = self.durable.min(last.index);
         self.cutting += 1;
         self.progress.cut(last.index);
-        self.order(Order::Cut(last));
+        self.order(JournalOrder::Cut(last));
     }
 
-    fn order(&self, order: Order) {
+    fn order(&self, order: JournalOrder) {
         if let Some(orders) = &self.orders {
             // After a failure nobody is there, and the owner has been told.
             let _ = orders.send(order);
@@ -199,9 +203,10 @@ impl Journal {
         match event {
             StoreEvent::Cut { last } => {
                 self.cutting = self.cutting.saturating_sub(1);
-                // All that was left is on disk, or the next cut takes it.
-                self.durable = last.index.min(self.last.index);
-                self.written = self.durable;
+                // While another cut is under way, this index may be that of a newer entry.
+                if self.cutting == 0 {
+                    (self.durable, self.written) = (last.index, last.index);
+                }
             }
             StoreEvent::Written { index } if self.cutting == 0 => self.written = self.written.max(*index),
             StoreEvent::Durable { index, .. } if self.cutting == 0 => self.durable = self.durable.max(*index),

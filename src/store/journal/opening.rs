@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::segment::Name;
+use super::segment::{SegmentKind, SegmentName};
 use super::{
-    CharterFile, Journal, JournalReader, Progress, Replay, TornTail, Votes, charter, scan, segment, writer,
+    CharterFile, FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, Votes, charter,
+    is_free_segment, scan, segment, writer,
 };
 use crate::store::error::Context;
 use crate::store::host::{Disk, Threads};
@@ -20,7 +21,7 @@ use crate::types::LogId;
 pub(super) const TORN_MAX: usize = 8;
 
 /// A journal as opening found it.
-pub(in crate::store) struct Found {
+pub(in crate::store) struct OpenedJournal {
     pub(in crate::store) journal: Journal,
     pub(in crate::store) replay: Replay,
     /// Bytes that `replay` will read.
@@ -34,7 +35,7 @@ pub(in crate::store) fn open(
     options: &StoreOptions,
     applied: LogId,
     events: UnboundedSender<StoreEvent>,
-) -> Result<Found, OpenError> {
+) -> Result<OpenedJournal, OpenError> {
     let segment_bytes = options.segment_bytes;
     let is_shared = charter::is_there(&**disk, directory).context("list", directory)?;
     let kept = if is_shared { options.segments_kept(&**disk, directory) } else { 0 };
@@ -47,36 +48,41 @@ pub(in crate::store) fn open(
         );
         return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
     }
+    // A torn tail may need their room.
+    let files = disk.list(directory).context("list", directory)?;
+    remove(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
     let kept = scan.torn.as_ref().map(|torn| keep_aside(&**disk, directory, torn, scan.last.index));
     let torn = kept.transpose()?;
     let last = if scan.last.index == applied.index { scan.last.max(applied) } else { scan.last };
-    let (file, name, salt, (end, room)) = if let Some(segment) = scan.segments.last() {
-        let clean = scan.torn.is_none();
+    let (file, header, (end, room)) = if let Some(segment) = scan.segments.last() {
+        // Among the old bytes of a reused file may be records that reached the disk out of order.
+        let clean = scan.torn.is_none() && segment.header.kind == SegmentKind::New;
         let bytes = affordable(&**disk, directory, segment_bytes, segment.end);
         let file = segment::reopen(&**disk, &segment.path, (segment.end, clean), bytes);
         let (file, room) = file.context("open", &segment.path)?;
-        (file, segment.header.name, segment.header.salt, (segment.end, room.min(segment_bytes)))
+        (file, segment.header, (segment.end, room.min(segment_bytes)))
     } else {
         let generation = scan.unborn.as_ref().map_or(0, |(name, _)| name.generation);
-        let name = Name { generation, first: last.index + 1 };
-        let header = segment::Header { name, before: last.term, salt: disk.salt() };
+        let name = SegmentName { generation, first: last.index + 1 };
+        let header = segment::SegmentHeader::new(name, last.term, disk.salt());
         let bytes = affordable(&**disk, directory, segment_bytes, segment::HEADER_BYTES);
         let file = segment::create(&**disk, directory, header, bytes);
-        (file.context("create", &name.path(directory))?, name, header.salt, (segment::HEADER_BYTES, bytes))
+        (file.context("create", &name.path(directory))?, header, (segment::HEADER_BYTES, bytes))
     };
     disk.sync_directory(directory).context("fsync directory", directory)?;
-    let path = name.path(directory);
+    let path = header.name.path(directory);
     let useless = scan.unused.iter().chain(scan.unborn.iter().map(|(_, path)| path));
     remove(&**disk, directory, &useless.filter(|useless| **useless != path).collect::<Vec<_>>())?;
-    let progress = Progress::starting_at(last.index, name);
+    let progress = Progress::starting_at(last.index, header.name);
+    let free = FreeSegments::default();
     let writer = writer::Writer {
         disk: Arc::clone(disk),
         threads: Arc::clone(threads),
         directory: directory.to_owned(),
         segment_bytes,
+        free: free.clone(),
         file,
-        name,
-        salt,
+        header,
         end,
         room,
         written: last,
@@ -95,6 +101,7 @@ pub(in crate::store) fn open(
         reader: JournalReader { disk: Arc::clone(disk), directory: directory.to_owned() },
         first: scan.first,
         progress,
+        free,
         last,
         written: last.index,
         durable: last.index,
@@ -103,20 +110,17 @@ pub(in crate::store) fn open(
         torn,
     };
     let replay = Replay::new(Arc::clone(disk), scan.segments, applied.index);
-    Ok(Found { journal, replay, bytes: scan.bytes })
+    Ok(OpenedJournal { journal, replay, bytes: scan.bytes })
 }
 
 /// Removes files whose place others have taken, which are on disk. They stay away: one without a header must not come back before
-/// segments that are made later.
+/// segments that are made later, and none in front of a gap.
 fn remove(disk: &dyn Disk, directory: &Path, useless: &[&PathBuf]) -> Result<(), OpenError> {
     for path in useless {
         disk.remove(path).context("remove", path)?;
+        disk.sync_directory(directory).context("fsync directory", directory)?;
     }
-    if useless.is_empty() {
-        Ok(())
-    } else {
-        disk.sync_directory(directory).context("fsync directory", directory)
-    }
+    Ok(())
 }
 
 /// Gives a journal that was just begun a charter, and the votes of the one before.
@@ -137,8 +141,8 @@ pub(in crate::store) fn begin(
     applied: LogId,
     segment_bytes: u64,
 ) -> Result<(), OpenError> {
-    let name = Name { generation: 0, first: applied.index + 1 };
-    let header = segment::Header { name, before: applied.term, salt: disk.salt() };
+    let name = SegmentName { generation: 0, first: applied.index + 1 };
+    let header = segment::SegmentHeader::new(name, applied.term, disk.salt());
     segment::create(disk, directory, header, segment_bytes).context("create", &name.path(directory))?;
     disk.sync_directory(directory).context("fsync directory", directory)
 }

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::segment::Name;
+use super::segment::SegmentName;
 
 #[derive(Debug, Default)]
-struct State {
+struct ProgressState {
     durable: u64,
     /// Up to which entry nothing will be cut off any more; `None` if that is so of all that is durable.
     committed: Option<u64>,
     /// How often it was cut off.
     cuts: u64,
     /// The last segment whose name is on disk.
-    newest: Name,
+    newest: SegmentName,
     /// Nothing more will come.
     ended: bool,
     failed: bool,
@@ -24,10 +24,10 @@ struct State {
 
 /// Shared by the journal's owner, its thread, which moves it, and the checkpoint thread, which waits for it.
 #[derive(Clone, Debug, Default)]
-pub(in crate::store) struct Progress(Arc<watch::Sender<State>>);
+pub(in crate::store) struct Progress(Arc<watch::Sender<ProgressState>>);
 
 impl Progress {
-    pub(super) fn starting_at(durable: u64, newest: Name) -> Self {
+    pub(super) fn starting_at(durable: u64, newest: SegmentName) -> Self {
         let progress = Self::default();
         progress.0.send_modify(|state| {
             state.durable = durable;
@@ -37,12 +37,12 @@ impl Progress {
     }
 
     /// A segment is on disk, and so is its name.
-    pub(super) fn began(&self, newest: Name) {
+    pub(super) fn began(&self, newest: SegmentName) {
         self.0.send_modify(|state| state.newest = newest);
     }
 
     /// The last segment that is on disk by name.
-    pub(in crate::store) fn newest(&self) -> Name {
+    pub(in crate::store) fn newest(&self) -> SegmentName {
         self.0.borrow().newest
     }
 
@@ -86,14 +86,18 @@ impl Progress {
         self.0.send_modify(|state| state.failed = true);
     }
 
+    pub(in crate::store) fn has_failed(&self) -> bool {
+        self.0.borrow().failed
+    }
+
     /// Waits until entry `index` is on disk and can't be cut off; false if that will never be, or if the journal was cut off since there
     /// had been so many cuts: then it may be another entry. Cancel safe.
     pub(in crate::store) async fn wait(&self, index: u64, cuts: u64) -> bool {
         let mut states = self.0.subscribe();
-        let is_there = |state: &State| {
+        let is_there = |state: &ProgressState| {
             state.durable >= index && state.committed.is_none_or(|committed| committed >= index)
         };
-        let is_over = |state: &State| state.cuts != cuts || state.failed || state.ended;
+        let is_over = |state: &ProgressState| state.cuts != cuts || state.failed || state.ended;
         let reached = states.wait_for(|state| is_there(state) || is_over(state)).await;
         reached.is_ok_and(|state| !state.failed && state.cuts == cuts && is_there(&state))
     }

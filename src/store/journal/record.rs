@@ -16,7 +16,7 @@ pub(super) const COUNTED: usize = HEADER_BYTES - 8;
 
 /// What stands before the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct RecordHeader {
     /// Bytes of the payload.
     pub(super) payload: usize,
     pub(super) crc: u32,
@@ -45,7 +45,7 @@ pub(super) fn checksum(record: &[u8], salt: u64) -> u32 {
 }
 
 /// Reads a header; `None` where no record can begin, such as at the zeros after the last one.
-pub(super) fn header(bytes: &[u8]) -> Option<Header> {
+pub(super) fn header(bytes: &[u8]) -> Option<RecordHeader> {
     let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
     let number = |at: usize| bytes[at..at + 8].iter().fold(0_u64, |n, &byte| n << 8 | u64::from(byte));
     let short = |at: usize| bytes[at..at + 4].iter().fold(0_u32, |n, &byte| n << 8 | u32::from(byte));
@@ -53,11 +53,11 @@ pub(super) fn header(bytes: &[u8]) -> Option<Header> {
     let id = LogId { term: number(8), index: number(16) };
     let durable = number(24);
     let sound = id.term > 0 && durable < id.index;
-    sound.then_some(Header { payload, crc: short(4), id, durable })
+    sound.then_some(RecordHeader { payload, crc: short(4), id, durable })
 }
 
 /// The record at the front of `bytes`, if it is there as it was written.
-pub(super) fn whole(bytes: &[u8], salt: u64) -> Option<Header> {
+pub(super) fn whole(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
     let found = header(bytes)?;
     let record = bytes.get(..HEADER_BYTES.checked_add(found.payload)?)?;
     (checksum(record, salt) == found.crc).then_some(found)

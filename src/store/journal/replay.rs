@@ -103,7 +103,7 @@ impl Records {
         let mut segments = Vec::new();
         let mut next = until;
         for (name, path) in files.into_iter().rev().filter(|(name, _)| name.first < until) {
-            let Some(header) = segment::Header::read(&*disk, &path)? else { continue };
+            let Some(header) = segment::SegmentHeader::read(&*disk, &path)? else { continue };
             segments.push(Segment { path, header, until: next, end: 0 });
             next = name.first;
             if next <= from {
@@ -128,7 +128,11 @@ impl Records {
                 self.open = None;
                 continue;
             }
-            let (id, payload) = open.record()?;
+            let (id, payload) = open.record().or_else(|error| {
+                // A segment that was purged and reused meanwhile is missing, not damaged.
+                self.disk.reader(&open.segment.path, 0).map_err(|source| failed(&open.segment, source))?;
+                Err(error)
+            })?;
             if id.index >= self.from {
                 return Ok(Some((id, payload)));
             }

@@ -12,13 +12,14 @@ use crate::store::error::Context;
 use crate::store::host::Disk;
 use crate::types::LogId;
 
+use super::segment::SegmentKind;
 use super::{record, segment};
 
 /// A segment that counts.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,
-    pub(super) header: segment::Header,
+    pub(super) header: segment::SegmentHeader,
     /// The first entry that is not in it, or was cut off.
     pub(super) until: u64,
     /// Where its records end.
@@ -42,7 +43,7 @@ pub(super) struct Scan {
     /// Segments with nothing after the checkpoint, and those that were cut off.
     pub(super) unused: Vec<PathBuf>,
     /// The last file that was made, if a power cut left it without a header: it never held a record.
-    pub(super) unborn: Option<(segment::Name, PathBuf)>,
+    pub(super) unborn: Option<(segment::SegmentName, PathBuf)>,
     pub(super) torn: Option<Torn>,
     /// The first entry that is still there, or would be.
     pub(super) first: u64,
@@ -74,7 +75,7 @@ pub(super) fn scan(
     let mut files = segment::list(disk, directory).context("list", directory)?;
     let mut scan = Scan::default();
     if let Some((name, path)) = files.last()
-        && segment::Header::read(disk, path).context("read", path)?.is_none()
+        && segment::SegmentHeader::read(disk, path).context("read", path)?.is_none()
         && is_empty(disk, path)?
     {
         if files.len() == 1 {
@@ -89,7 +90,7 @@ pub(super) fn scan(
     files.drain(..segment::needless(&files, (applied, 0)));
     let mut files = files.into_iter().peekable();
     while let Some((name, path)) = files.next() {
-        let Some(header) = segment::Header::read(disk, &path).context("read", &path)? else {
+        let Some(header) = segment::SegmentHeader::read(disk, &path).context("read", &path)? else {
             return Err(corrupt(&path, 0, "its header is not whole, but records follow".to_owned()));
         };
         if header.name != name {
@@ -103,8 +104,10 @@ pub(super) fn scan(
                 scan.begin(&path, before, applied)?;
             }
             Some(before) if name.first != expected => {
-                let reason =
-                    format!("entry {expected} is broken or missing, but {} proves it", path.display());
+                let reason = format!(
+                    "entry {expected} is broken or missing, but {} proves it was on disk",
+                    path.display()
+                );
                 return Err(corrupt(&before.path, before.end, reason));
             }
             Some(_) => {}
@@ -154,11 +157,23 @@ fn read_segment(disk: &dyn Disk, scan: &mut Scan, mut found: Segment, applied: u
 /// What follows the last whole record is a torn tail, unless something in it proves that more had been synced.
 fn look_behind(scan: &mut Scan, found: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
     let (tail, broken) = (&bytes[found.end..], scan.last.index + 1);
-    if let Some(at) = proof(tail, found.header.salt, broken) {
-        let reason = format!("entry {broken} is broken, but a record at byte {} proves it", found.end + at);
+    let written = match found.header.kind {
+        SegmentKind::New => Some(tail),
+        SegmentKind::Reused => memchr::memmem::rfind(tail, &found.header.end_mark()).map(|at| &tail[..at]),
+    };
+    if let Some(at) = proof(written.unwrap_or(tail), found.header.salt, broken) {
+        let reason = format!(
+            "entry {broken} is broken, but a record at byte {} proves it was on disk",
+            found.end + at
+        );
         return Err(corrupt(&found.path, found.end, reason));
     }
-    if let Some(last) = tail.iter().rposition(|&byte| byte != 0) {
+    // Without an end mark, only the broken record can be told from old bytes.
+    let torn = written.unwrap_or_else(|| {
+        let header = record::header(tail).filter(|header| header.id.index == broken);
+        &tail[..tail.len().min(record::HEADER_BYTES + header.map_or(0, |header| header.payload))]
+    });
+    if let Some(last) = torn.iter().rposition(|&byte| byte != 0) {
         let (from, until) = (found.end, found.end + last + 1);
         scan.torn = Some(Torn { path: found.path.clone(), from, until });
     }
@@ -184,7 +199,7 @@ fn search<'a>(tail: &'a [u8], salt: u64, broken: u64, sums: &mut PrefixSums<'a>)
             continue;
         }
         let before = length(at / record::HEADER_BYTES);
-        let proves = |header: &record::Header| {
+        let proves = |header: &record::RecordHeader| {
             header.durable >= broken && header.id.index <= broken.saturating_add(before)
         };
         if let Some(header) = record::header(&tail[at..]).filter(proves) {

@@ -12,8 +12,10 @@ use crate::store::{Awaited, EntryBuilder, OpenError, StoreOptions};
 use crate::types::{Command, Timestamp};
 
 use super::opening::TORN_MAX;
-use super::segment::Name;
+use super::segment::SegmentName;
 use super::*;
+
+mod reuse;
 
 const SEGMENT: u64 = 64 << 10;
 
@@ -22,11 +24,17 @@ fn options() -> StoreOptions {
 }
 
 /// Made after all others.
-const LAST: Name = Name { generation: u32::MAX, first: 0 };
+const LAST: SegmentName = SegmentName { generation: u32::MAX, first: 0 };
 
 /// A segment that begins with this entry.
-fn named(first: u64) -> Name {
-    Name { generation: 0, first }
+fn named(first: u64) -> SegmentName {
+    SegmentName { generation: 0, first }
+}
+
+/// Returns how many segments were removed.
+fn purge(disk: &dyn Disk, directory: &Path, bounds: (u64, usize), newest: SegmentName) -> io::Result<usize> {
+    let segments = purgeable(disk, directory, bounds, newest)?;
+    FreeSegments::default().add(disk, &segments, SEGMENT, 0).map(|()| segments.len())
 }
 
 struct Fixture {
@@ -34,7 +42,7 @@ struct Fixture {
 }
 
 struct Running {
-    found: Found,
+    found: OpenedJournal,
     events: UnboundedReceiver<StoreEvent>,
     next: u64,
 }
@@ -144,7 +152,7 @@ impl Running {
 /// Where the records of a segment begin, and where the last ends.
 fn bounds(path: &Path) -> Vec<usize> {
     let bytes = fs::read(path).unwrap();
-    let salt = segment::Header::decode(&bytes).unwrap().salt;
+    let salt = segment::SegmentHeader::decode(&bytes).unwrap().salt;
     let mut bounds = vec![segment::HEADER_BYTES];
     while let Some(header) = record::whole(&bytes[bounds[bounds.len() - 1]..], salt) {
         bounds.push(bounds[bounds.len() - 1] + record::HEADER_BYTES + header.payload);
@@ -212,7 +220,7 @@ fn a_torn_write_of_several_records_keeps_the_whole_ones_before_the_hole() {
     let bounds = bounds(&fixture.segments()[0]);
     // Entries 4 to 6 in one write that was never synced: all say that entry 3 was the last that was.
     let path = &fixture.segments()[0];
-    let salt = segment::Header::read(&Machine, path).unwrap().unwrap().salt;
+    let salt = segment::SegmentHeader::read(&Machine, path).unwrap().unwrap().salt;
     let mut at = bounds[3];
     let mut starts = Vec::new();
     for index in 4..=6 {
@@ -479,7 +487,7 @@ fn a_journal_without_entries_goes_on_after_the_checkpoint() {
     for remove in [false, true] {
         let fixture = Fixture::with(3);
         let before = fixture.segments();
-        let header = segment::Header { name: named(4), before: 1, salt: 9 };
+        let header = segment::SegmentHeader::new(named(4), 1, 9);
         drop(segment::create(&Machine, fixture.path(), header, SEGMENT).unwrap());
         before.iter().filter(|_| remove).for_each(|path| fs::remove_file(path).unwrap());
         check(fixture);
@@ -531,8 +539,8 @@ fn a_failed_write_is_final() {
         directory: directory.path().to_owned(),
         segment_bytes: SEGMENT,
         file: Box::new(OpenOptions::new().write(true).open("/dev/full").unwrap()),
-        name: named(1),
-        salt: 1,
+        header: segment::SegmentHeader::new(named(1), 0, 1),
+        free: FreeSegments::default(),
         room: SEGMENT,
         end: segment::HEADER_BYTES,
         written: LogId::default(),
@@ -546,7 +554,7 @@ fn a_failed_write_is_final() {
     for index in 1..=3 {
         let record = EntryBuilder::new(Timestamp(1)).into_record();
         let append = writer::Append { id: LogId { term: 1, index }, record, awaited: Awaited::Durable };
-        _ = sender.send(Order::Append(append));
+        _ = sender.send(JournalOrder::Append(append));
     }
     thread.join().unwrap();
     let Some(StoreEvent::Failed { what }) = reported.blocking_recv() else { panic!("no failure") };
@@ -674,4 +682,16 @@ fn entries_are_read_from_any_place_while_others_come() {
     drop(running);
     let scan = scan::scan(&Machine, fixture.path(), (7, 2)).unwrap();
     assert_eq!((scan.first, scan.segments.len(), scan.unused.len()), (3, 1, 0), "a start keeps them, too");
+}
+
+#[test]
+fn an_earlier_cut_says_nothing_of_entries_behind_a_later_one() {
+    let fixture = Fixture::with(5);
+    let mut running = fixture.open(0).unwrap();
+    let journal = &mut running.found.journal;
+    journal.cut(LogId { term: 1, index: 4 });
+    journal.cut(LogId { term: 1, index: 2 });
+    journal.append(LogId { term: 2, index: 3 }, EntryBuilder::new(Timestamp(3)), Awaited::Durable);
+    journal.handle(&running.events.blocking_recv().unwrap());
+    assert_eq!(journal.durable(), 2);
 }

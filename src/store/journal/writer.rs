@@ -18,14 +18,14 @@ use crate::store::space::affordable;
 use crate::store::{Awaited, StoreEvent};
 use crate::types::LogId;
 
-use super::segment::Name;
-use super::{Progress, record, segment};
+use super::segment::{SegmentHeader, SegmentKind, SegmentName};
+use super::{FreeSegments, Progress, record, segment};
 
 /// A batch stops growing at this size, so that the first of it need not wait for the sync of too much.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// What the journal's thread is to do.
-pub(super) enum Order {
+pub(super) enum JournalOrder {
     Append(Append),
     /// Entries behind this one never happened.
     Cut(LogId),
@@ -46,9 +46,9 @@ pub(super) struct Writer {
     pub(super) threads: Arc<dyn Threads>,
     pub(super) directory: PathBuf,
     pub(super) segment_bytes: u64,
+    pub(super) free: FreeSegments,
     pub(super) file: Box<dyn DiskFile>,
-    pub(super) name: Name,
-    pub(super) salt: u64,
+    pub(super) header: SegmentHeader,
     pub(super) end: usize,
     /// How large the open file may become: what it was given, which is less on a disk that is nearly full.
     pub(super) room: u64,
@@ -62,7 +62,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Runs until the channel closes, which it does after the last entry is on disk, or until something fails.
-    pub(super) async fn run(mut self, mut orders: UnboundedReceiver<Order>) {
+    pub(super) async fn run(mut self, mut orders: UnboundedReceiver<JournalOrder>) {
         let _alarm = Alarm { progress: self.progress.clone(), events: self.events.clone() };
         let mut next = None;
         while let Some(order) = match next.take() {
@@ -70,14 +70,14 @@ impl Writer {
             None => orders.recv().await,
         } {
             let done = match order {
-                Order::Append(first) => self.commit(first, &mut orders).await,
-                Order::Cut(last) => self.cut(last).await.map(|()| None),
+                JournalOrder::Append(first) => self.commit(first, &mut orders).await,
+                JournalOrder::Cut(last) => self.cut(last).await.map(|()| None),
             };
             match done {
                 Ok(order) => next = order,
                 Err(error) => {
                     self.progress.fail();
-                    let path = self.name.path(&self.directory);
+                    let path = self.header.name.path(&self.directory);
                     let what = with_advice(format!("journal: could not write {}: {error}", path.display()));
                     _ = self.events.send(StoreEvent::Failed { what });
                     return;
@@ -90,13 +90,13 @@ impl Writer {
     async fn commit(
         &mut self,
         first: Append,
-        orders: &mut UnboundedReceiver<Order>,
-    ) -> io::Result<Option<Order>> {
+        orders: &mut UnboundedReceiver<JournalOrder>,
+    ) -> io::Result<Option<JournalOrder>> {
         let started = Instant::now();
         let mut bytes = 0;
         let mut awaited = Awaited::Durable;
-        let mut next = Some(Order::Append(first));
-        while let Some(Order::Append(append)) = next {
+        let mut next = Some(JournalOrder::Append(first));
+        while let Some(JournalOrder::Append(append)) = next {
             bytes += append.record.len();
             awaited = awaited.min(append.awaited);
             turn(&self.threads).await;
@@ -129,27 +129,38 @@ impl Writer {
         if !segment::fits(self.end, record.len(), self.room) {
             // The new segment's header says that all before it is on disk.
             self.sync().await?;
-            self.begin(self.name.generation, record.len()).await?;
+            self.begin(self.header.name.generation, record.len()).await?;
         }
-        record::seal(&mut record, self.salt, id, self.durable);
+        record::seal(&mut record, self.header.salt, id, self.durable);
+        let end = self.end + record.len();
+        self.header.mark_end(&mut record, self.end, self.room);
         self.file.write_all_at(&record, segment::position(self.end))?;
-        self.end += record.len();
+        self.end = end;
         self.written = id;
         Ok(())
     }
 
     /// Goes on in a new segment behind the last entry, with room for a record of that size.
     async fn begin(&mut self, generation: u32, record: usize) -> io::Result<()> {
-        let name = Name { generation, first: self.written.index + 1 };
-        let header = segment::Header { name, before: self.written.term, salt: self.disk.salt() };
+        let name = SegmentName { generation, first: self.written.index + 1 };
+        self.header = SegmentHeader::new(name, self.written.term, self.disk.salt());
         let least = record + segment::HEADER_BYTES;
-        let bytes = affordable(&*self.disk, &self.directory, self.segment_bytes, least);
-        self.name = name;
-        self.file = segment::create(&*self.disk, &self.directory, header, bytes)?;
+        let is_usual = length(least + segment::END_MARK_BYTES) <= self.segment_bytes;
+        self.file = if is_usual && let Some(free) = self.free.take() {
+            (self.header.kind, self.room) = (SegmentKind::Reused, self.segment_bytes);
+            segment::reuse(&*self.disk, (&free, &self.directory), self.header, self.room)?
+        } else {
+            self.room = affordable(&*self.disk, &self.directory, self.segment_bytes, least);
+            segment::create(&*self.disk, &self.directory, self.header, self.room)?
+        };
         turn(&self.threads).await;
         self.disk.sync_directory(&self.directory)?;
+        if self.progress.has_failed() {
+            // That may have been an fsync of this directory, so ours proves nothing.
+            return Err(io::Error::other("a checkpoint has failed"));
+        }
         self.progress.began(name);
-        (self.salt, self.end, self.room) = (header.salt, segment::HEADER_BYTES, bytes);
+        self.end = segment::HEADER_BYTES;
         Ok(())
     }
 
@@ -165,7 +176,7 @@ impl Writer {
             self.sync().await?;
         }
         self.written = last;
-        self.begin(self.name.generation + 1, 0).await?;
+        self.begin(self.header.name.generation + 1, 0).await?;
         turn(&self.threads).await;
         let mut segments = segment::list(&*self.disk, &self.directory)?;
         for path in segment::take_cut(&mut segments) {

@@ -92,7 +92,7 @@ fn memory_is_counted_up_and_down() {
     let mut overlay = overlay([stored(1, 2), stored(3, 1)]);
     assert_eq!(overlay.bytes(), 3 * (4 + MESSAGE_COST));
     overlay.apply(tracked(1));
-    assert_eq!(overlay.bytes(), 3 * (4 + MESSAGE_COST) + TOUCH_COST);
+    assert_eq!(overlay.bytes(), 3 * (4 + MESSAGE_COST) + TRACK_COST);
     overlay.apply(settled(1));
     overlay.apply(purged(2, 3));
     assert_eq!(overlay.bytes(), 4 + MESSAGE_COST);

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 
 use super::spare;
-use crate::store::Look;
+use crate::store::DiskCheck;
 use crate::store::StoreEvent;
 use crate::store::host::{Disk, Threads, turn};
 
@@ -33,9 +33,9 @@ impl Keeper {
         (root, spare): (&Path, Option<&Path>),
         reserve: u64,
         events: UnboundedSender<StoreEvent>,
-    ) -> std::io::Result<(Self, Look)> {
+    ) -> std::io::Result<(Self, DiskCheck)> {
         let (orders, receiver) = unbounded_channel();
-        let mut worker = Worker {
+        let mut worker = SpaceWorker {
             disk,
             threads: Arc::clone(threads),
             root: root.to_owned(),
@@ -64,7 +64,7 @@ impl Drop for Keeper {
     }
 }
 
-struct Worker {
+struct SpaceWorker {
     disk: Arc<dyn Disk>,
     threads: Arc<dyn Threads>,
     root: PathBuf,
@@ -75,7 +75,7 @@ struct Worker {
     written: u64,
 }
 
-impl Worker {
+impl SpaceWorker {
     async fn run(mut self, mut orders: UnboundedReceiver<u64>, events: UnboundedSender<StoreEvent>) {
         let mut pause = SELDOM;
         loop {
@@ -91,7 +91,7 @@ impl Worker {
         }
     }
 
-    fn look(&mut self) -> Look {
+    fn look(&mut self) -> DiskCheck {
         let mut free = self.free();
         let mut spare_is_missing = false;
         if let Some(spare) = &self.spare {
@@ -109,7 +109,7 @@ impl Worker {
             }
             spare_is_missing = !is_there;
         }
-        Look { free, spare_is_missing, written: self.written }
+        DiskCheck { free, spare_is_missing, written: self.written }
     }
 
     /// A file system that can't tell has room, until it refuses.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::crash::copy;
-use super::model::{Harness, expected, options};
+use super::model::{self, Harness, expected};
 use crate::store::check::check;
 use crate::store::compaction::{are_equal, fill};
 use crate::store::directory::Directory;
@@ -20,6 +20,11 @@ use crate::store::{OpenError, StoreOptions, open};
 const SEED: u64 = 11;
 const ENTRIES: u64 = 900;
 
+/// Bodies are the quickest way to make sled's file large.
+fn options() -> StoreOptions {
+    StoreOptions { bodies_in_sled: true, ..model::options() }
+}
+
 fn compacting() -> StoreOptions {
     StoreOptions { compaction_bytes: 1 << 20, ..options() }
 }
@@ -30,7 +35,7 @@ fn size(path: &Path) -> u64 {
 
 /// Much has come and gone, and little lives; some entries are in the journal alone.
 fn grown(path: &Path) {
-    let mut harness = Harness::open(path, SEED);
+    let mut harness = Harness::of(open(path, &options()).unwrap(), SEED);
     for entry in 1..=ENTRIES {
         harness.step();
         if entry % 40 == 0 {
@@ -71,12 +76,26 @@ fn files_much_larger_than_what_lives_are_compacted() {
     assert_eq!(report.damage.first, []);
 }
 
+#[test]
+fn body_files_outlast_a_compaction() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    grown(path);
+    let mut harness = Harness::open(path, SEED);
+    (0..100).for_each(|_| harness.step());
+    harness.checkpoint();
+    drop(harness);
+    assert!(fs::read_dir(path.join("bodies")).unwrap().count() > 0);
+    assert!(verify(path, &StoreOptions { bodies_in_sled: false, ..compacting() }).is_some());
+    assert_eq!(check(path, |_, _| ()).unwrap().damage.first, []);
+}
+
 /// What lives is not copied if it is more than a part of the files.
 #[test]
 fn files_full_of_what_lives_stay_as_they_are() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let mut harness = Harness::open(path, SEED);
+    let mut harness = Harness::of(open(path, &options()).unwrap(), SEED);
     harness.push(&[super::lifecycle::create()]);
     for round in 0..30 {
         harness.push(&[super::lifecycle::publish(1 + round * 300, 300)]);

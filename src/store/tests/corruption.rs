@@ -93,7 +93,7 @@ fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
 
 fn files(path: &Path) -> Vec<PathBuf> {
     let mut found = vec![path.join("FORMAT")];
-    for part in ["journal", "state"] {
+    for part in ["journal", "state", "bodies"] {
         let entries = fs::read_dir(path.join(part)).unwrap().map(|entry| entry.unwrap().path());
         found.extend(entries.filter(|path| path.is_file()));
     }
@@ -147,6 +147,7 @@ fn judged(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'stati
                 "snap.",
                 "chunks",
                 "parts",
+                ".bodies",
                 "db is damaged",
                 "has format",
             ];
@@ -303,8 +304,8 @@ fn ids_that_are_missing_or_changed_are_noticed() {
     let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
     type Damage<'a> = &'a dyn Fn(&Tree);
     let damages: [(&str, Damage<'_>); 4] = [
-        ("first", &|ids| ids.remove(key(13)).unwrap()),
-        ("last", &|ids| ids.remove(key(30)).unwrap()),
+        ("first", &|ids| _ = ids.remove(key(13)).unwrap()),
+        ("last", &|ids| _ = ids.remove(key(30)).unwrap()),
         ("changed", &|ids| ids.insert(key(20), &ids.get(key(21)).unwrap().unwrap()[..]).unwrap()),
         ("more", &|ids| ids.insert(key(15), &[7; 24]).unwrap()),
     ];

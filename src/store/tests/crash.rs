@@ -14,8 +14,8 @@ pub(super) fn copy(from: &Path, to: &Path) {
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
+        } else if let Err(error) = fs::copy(entry.path(), target) {
+            assert!(!entry.path().exists(), "{error}");
         }
     }
 }
@@ -44,7 +44,10 @@ fn a_random_history_survives_crashes() {
                 let from = directory.path().join(generation.to_string());
                 generation += 1;
                 let to = directory.path().join(generation.to_string());
-                copy(&from, &to);
+                // Body files are being cleaned. The rows point into those from before, or from after.
+                for part in ["bodies", "", "bodies"] {
+                    copy(&from.join(part), &to.join(part));
+                }
                 harness = Harness::open(&to, seed);
                 assert_eq!(harness.last.index, round, "seed {seed}");
                 assert_eq!(harness.model, expected(seed, round), "seed {seed}");

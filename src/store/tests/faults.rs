@@ -56,6 +56,14 @@ fn run(disk: &Watched, path: &Path) -> Outcome {
                 return Outcome { durable, said };
             }
         }
+        // Body files are cleaned after a checkpoint has ended.
+        let Harness { journal, store, mut events, .. } = harness;
+        drop((journal, store));
+        while let Ok(event) = events.try_recv() {
+            if let StoreEvent::Failed { what } = event {
+                return Outcome { durable, said: Some(what) };
+            }
+        }
     }
     Outcome { durable, said: None }
 }

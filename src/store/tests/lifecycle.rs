@@ -33,7 +33,7 @@ fn an_empty_directory_becomes_a_store() {
         assert_eq!(opened.snapshot, Snapshot::default());
         assert_eq!(opened.replay.count(), 0);
         drop(opened.store);
-        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 2 "));
+        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 3 "));
         fs::remove_dir_all(&path).unwrap();
     }
 }
@@ -70,7 +70,7 @@ fn a_directory_of_another_format_or_program_is_refused() {
     fs::write(path.join("holiday.jpg"), b"x").unwrap();
     let Err(OpenError::Foreign { found, .. }) = open(path, &options()) else { panic!("opened") };
     assert_eq!(found, "holiday.jpg");
-    for other in [1, 3] {
+    for other in [1, 4] {
         fs::write(path.join("FORMAT"), format!("bbq format {other} shards 3\n")).unwrap();
         let Err(OpenError::OtherFormat { found, .. }) = open(path, &options()) else { panic!("opened") };
         assert_eq!(found, other);

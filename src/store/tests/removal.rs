@@ -21,7 +21,7 @@ use super::model::{Harness, content, options, set_frontier, track};
 const QUEUE: QueueId = QueueId(0);
 
 /// Stores `count` messages of `size` bytes in one checkpoint.
-fn store(harness: &mut Harness, count: u64, size: usize) {
+pub(super) fn store(harness: &mut Harness, count: u64, size: usize) {
     let messages = vec![Content(Bytes::from(vec![1; size])); usize::try_from(count).unwrap()];
     let record = &mut harness.model.queues.get_mut(&QUEUE).unwrap().record;
     let first = record.next_sequence;
@@ -38,7 +38,7 @@ fn store(harness: &mut Harness, count: u64, size: usize) {
     harness.checkpoint();
 }
 
-fn frontier(harness: &mut Harness, frontier: u64) {
+pub(super) fn frontier(harness: &mut Harness, frontier: u64) {
     let record = &mut harness.model.queues.get_mut(&QUEUE).unwrap().record;
     set_frontier(record, Sequence(frontier));
     harness.push(&[]);
@@ -181,13 +181,16 @@ fn chunks_that_no_transaction_named_are_removed() {
     assert_eq!(usize::try_from(inspection.parts).unwrap().min(1), large.min(1));
 }
 
-/// Waits for the background: inspecting needs the lock, so the store is opened and dropped until nothing is left to do.
-fn swept(path: &std::path::Path) -> u32 {
-    for restarts in 0..1000 {
-        if inspect(path).unwrap().sweeps == 0 {
-            return restarts;
+/// Interrupts the sweeps with a few restarts, then waits for them. Returns whether there were any.
+fn swept(path: &std::path::Path) -> bool {
+    let were_any = inspect(path).unwrap().sweeps > 0;
+    (0..3).for_each(|_| drop(Harness::open(path, 0)));
+    let harness = Harness::open(path, 0);
+    for _ in 0..12_000 {
+        if harness.store.current.get().unwrap().sweeps.is_empty() {
+            return were_any;
         }
-        drop(Harness::open(path, 0));
+        std::thread::sleep(std::time::Duration::from_millis(10));
     }
     panic!("sweeps don't end");
 }
@@ -293,6 +296,6 @@ fn a_sweep_that_never_began_is_done_after_the_restart() {
     rows::transaction([&state.meta], |[meta]| sums.write(&meta)).unwrap();
     state.persist().unwrap();
     drop(state);
-    assert!(swept(directory.path()) > 0);
+    assert!(swept(directory.path()));
     assert_eq!(inspect(directory.path()).unwrap().queues, []);
 }

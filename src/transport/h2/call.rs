@@ -23,12 +23,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
-use tower::ServiceExt as _;
 use tower_service::Service;
 
 use super::H2Settings;
 use crate::transport::early_cancels::EarlyCancels;
-use crate::transport::observer::{CountedBody, StreamCount, TransportObserver};
+use crate::transport::observer::{StreamCount, TransportObserver};
 use crate::transport::peer::PeerInfo;
 use crate::transport::places::ConnectionPlace;
 use crate::transport::{BoxError, grpc};
@@ -107,7 +106,7 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    type Response = Response<CountedBody>;
+    type Response = Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
@@ -116,28 +115,18 @@ where
         let mut request = request.map(|body| Body::new(body.map_err(|error| cut(&error))));
         self.peer.insert_into(request.extensions_mut());
         self.place.insert_into(request.extensions_mut());
-        let refusal = grpc::refusal(&request);
         let service = self.service.clone();
         let alt_svc = self.alt_svc.clone();
         let unanswered = Unanswered { opened: Instant::now(), cancels: Some(Arc::clone(&self.cancels)) };
         Box::pin(async move {
-            let answer = async move {
-                match refusal {
-                    Some(refusal) => refusal,
-                    None => service
-                        .oneshot(request)
-                        .await
-                        .unwrap_or_else(|error| Status::from_error(error.into()).into_http()),
-                }
-            };
-            let answered = AssertUnwindSafe(answer).catch_unwind().await;
+            let answered = AssertUnwindSafe(grpc::answer(service, request)).catch_unwind().await;
             let mut response =
                 answered.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http());
             if let Some(alt_svc) = alt_svc {
                 response.headers_mut().insert(ALT_SVC, alt_svc);
             }
             unanswered.has_answer();
-            Ok(response.map(|body| CountedBody::new(body, count)))
+            Ok(response.map(|body| crate::body::keeping(body, count)))
         })
     }
 }

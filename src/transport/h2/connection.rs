@@ -1,6 +1,6 @@
 //! One HTTP/2 connection: hyper's, with a drain and tracked tasks.
 //!
-//! Always true: when [`Serving::run`] ends, every task of the connection has ended or been told to.
+//! Always true: when [`ListenerContext::run`] ends, every task of the connection has ended or been told to.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_client::gather::gathering;
 use http::{HeaderValue, Request, Response};
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
@@ -41,7 +42,7 @@ const CUT_WAIT: Duration = Duration::from_secs(5);
 
 /// What every connection of a listener is served with.
 #[derive(Clone)]
-pub(super) struct Serving<S> {
+pub(super) struct ListenerContext<S> {
     pub(super) service: S,
     pub(super) settings: Arc<H2Settings>,
     pub(super) alt_svc: Option<HeaderValue>,
@@ -49,7 +50,7 @@ pub(super) struct Serving<S> {
     pub(super) observer: Arc<dyn TransportObserver>,
 }
 
-impl<S> Serving<S> {
+impl<S> ListenerContext<S> {
     pub(super) fn handshake_timeout(&self) -> Duration {
         Duration::from_millis(self.settings.handshake_timeout_ms)
     }
@@ -69,7 +70,7 @@ impl<S> Serving<S> {
     /// The same for a client that speaks no TLS where it is needed: each call is told so.
     pub(super) fn refusing(
         self,
-    ) -> Serving<
+    ) -> ListenerContext<
         impl Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
         + Clone
         + Send
@@ -81,11 +82,11 @@ impl<S> Serving<S> {
             Ok(status.into_http())
         });
         let Self { settings, drain, observer, .. } = self;
-        Serving { service, settings, alt_svc: None, drain, observer }
+        ListenerContext { service, settings, alt_svc: None, drain, observer }
     }
 }
 
-impl<S> Serving<S>
+impl<S> ListenerContext<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -98,7 +99,7 @@ where
     {
         let Self { service, settings, alt_svc, drain, observer } = self;
         let _count = ConnectionCount::open(&observer, peer.transport);
-        let (streams, ends_at) = (Streams::default(), peer.ends_at);
+        let (streams, ends_at) = (CallExecutor::default(), peer.ends_at);
         let cancels = Cancels::new(&settings);
         let place = Arc::new(place);
         let calls = Calls::new(service, peer, Arc::clone(&place), alt_svc, observer, Arc::clone(&cancels));
@@ -110,7 +111,7 @@ where
                 () = drain.begun_or(ends_at) => None,
                 () = cancels.exceeded() => Some(Ok(())),
                 () = place.ended() => Some(Ok(())),
-                ended = &mut connection => Some(ended),
+                ended = gathering(&mut connection) => Some(ended),
             };
             let ended = match ended {
                 Some(ended) => Some(ended),
@@ -128,7 +129,8 @@ where
     }
 }
 
-fn builder(settings: &H2Settings, streams: Streams) -> http2::Builder<Streams> {
+/// Frames keep their default of 16 KiB. Larger ones would be faster, but h2 buffers several of them for headers, before any token is seen.
+fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallExecutor> {
     let mut builder = http2::Builder::new(streams);
     builder
         .timer(TokioTimer::new())
@@ -146,12 +148,12 @@ fn builder(settings: &H2Settings, streams: Streams) -> http2::Builder<Streams> {
 
 /// Runs hyper's tasks, one a call, where they can be counted and cut.
 #[derive(Clone, Default)]
-struct Streams {
+struct CallExecutor {
     tasks: TaskTracker,
     cut: CancellationToken,
 }
 
-impl<F> Executor<F> for Streams
+impl<F> Executor<F> for CallExecutor
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -162,7 +164,7 @@ where
     }
 }
 
-impl Streams {
+impl CallExecutor {
     /// Cuts what is left of a connection that has ended.
     async fn end(self) {
         self.cut.cancel();

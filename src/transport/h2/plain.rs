@@ -18,10 +18,10 @@ use crate::transport::bind::{BindError, bind_tcp};
 
 /// A listener for HTTP/2 without TLS.
 #[derive(Debug)]
-pub struct PlainListener(Kind);
+pub struct PlainListener(SocketKind);
 
 #[derive(Debug)]
-enum Kind {
+enum SocketKind {
     Tcp(TcpListener),
     Unix { listener: UnixListener, path: PathBuf },
 }
@@ -37,7 +37,7 @@ impl PlainListener {
         }
         let listener = TcpListener::from_std(bind_tcp(address)?)
             .map_err(|source| BindError::new("TCP", address, source))?;
-        Ok(Self(Kind::Tcp(listener)))
+        Ok(Self(SocketKind::Tcp(listener)))
     }
 
     /// Listens on a unix socket that only this user may use. The socket of a server that is gone is replaced. Must be
@@ -72,28 +72,28 @@ impl PlainListener {
             Ok(listener)
         };
         let listener = bind().map_err(failed)?;
-        Ok(Self(Kind::Unix { listener, path: path.to_owned() }))
+        Ok(Self(SocketKind::Unix { listener, path: path.to_owned() }))
     }
 
     /// The address of a TCP listener; `None` for a unix socket.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         match &self.0 {
-            Kind::Tcp(listener) => listener.local_addr().ok(),
-            Kind::Unix { .. } => None,
+            SocketKind::Tcp(listener) => listener.local_addr().ok(),
+            SocketKind::Unix { .. } => None,
         }
     }
 
     /// The next connection and its address. Cancel safe.
     pub(super) async fn accept(&self) -> io::Result<(PlainStream, Option<SocketAddr>)> {
         match &self.0 {
-            Kind::Tcp(listener) => {
+            SocketKind::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // It fails if the peer is gone again, which shows when it is read.
                 let _ = stream.set_nodelay(true);
                 Ok((PlainStream::Tcp(stream), Some(address)))
             }
-            Kind::Unix { listener, .. } => {
+            SocketKind::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
                 Ok((PlainStream::Unix(stream), None))
             }
@@ -103,7 +103,7 @@ impl PlainListener {
 
 impl Drop for PlainListener {
     fn drop(&mut self) {
-        if let Kind::Unix { path, .. } = &self.0 {
+        if let SocketKind::Unix { path, .. } = &self.0 {
             // A socket that stays behind is replaced by the next server.
             let _ = fs::remove_file(path);
         }

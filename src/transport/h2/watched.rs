@@ -10,20 +10,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::transport::peer::Gone;
 
 pin_project! {
-    pub(super) struct Watched<IO> {
+    pub(super) struct WatchedSocket<IO> {
         #[pin]
         io: IO,
         gone: Gone,
     }
 }
 
-impl<IO> Watched<IO> {
+impl<IO> WatchedSocket<IO> {
     pub(super) fn new(io: IO, gone: Gone) -> Self {
         Self { io, gone }
     }
 }
 
-impl<IO: AsyncRead> AsyncRead for Watched<IO> {
+impl<IO: AsyncRead> AsyncRead for WatchedSocket<IO> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -39,7 +39,7 @@ impl<IO: AsyncRead> AsyncRead for Watched<IO> {
     }
 }
 
-impl<IO: AsyncWrite> AsyncWrite for Watched<IO> {
+impl<IO: AsyncWrite> AsyncWrite for WatchedSocket<IO> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.project();
         let written = ready!(this.io.poll_write(cx, bytes));

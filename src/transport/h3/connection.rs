@@ -8,28 +8,31 @@
 //!   reached; then what is left is cut;
 //! - when this task ends, every task of the connection has ended.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
+use bbq_client::http3::{ControlStreams, FrameReader, FrameWriter, close};
 use bytes::Bytes;
 use h3::error::Code;
+use h3::quic::StreamId;
 use http::{Request, Response};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::shared::Shared;
+use super::shared::ConnectionContext;
 use super::{H3Settings, HEADER_BYTES_MAX, request};
 use crate::transport::BoxError;
 use crate::transport::drain::Drain;
 use crate::transport::observer::ConnectionCount;
 use crate::transport::peer::Transport;
-use crate::transport::quic::adapter::{Connection, Handoff};
-use crate::transport::quic::close;
 
 /// Streams that a client may still open before the first GOAWAY reaches it.
-const GRACE_STREAMS: usize = 1 << 20;
+const GRACE_STREAMS: u64 = 1 << 20;
 
 /// The grace after each GOAWAY: one round trip and the time that a peer may take to acknowledge (RFC 9000: 25 ms).
 const GRACE_MIN: Duration = Duration::from_millis(25);
@@ -39,7 +42,7 @@ const GRACE_MAX: Duration = Duration::from_secs(1);
 const CUT_WAIT: Duration = Duration::from_secs(5);
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<S>(shared: Shared, service: S, settings: &H3Settings, drain: &Drain)
+pub(super) async fn serve<S>(shared: ConnectionContext, service: S, settings: &H3Settings, drain: &Drain)
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -47,7 +50,7 @@ where
 {
     let _count = ConnectionCount::open(&shared.observer, Transport::H3);
     let shared = Arc::new(shared);
-    let (adapter, handoff) = Connection::new(&shared.connection);
+    let adapter = ControlStreams::new(&shared.connection, &shared.field_limit);
     // Bounded: a client that lets us open no control stream would keep us here.
     let opening = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
     let mut builder = h3::server::builder();
@@ -62,33 +65,27 @@ where
     };
     let (place, ends_at) = (Arc::clone(&shared.place), shared.peer.ends_at);
     let connection = shared.connection.clone();
-    let mut accepting = Accepting { h3, handoff, shared, service, calls: TaskTracker::new(), next_id: None };
+    let mut accepting =
+        Accepting { h3, announced: None, shared, service, calls: TaskTracker::new(), next_id: 0 };
     let bound = Duration::from_millis(settings.drain_ms);
     tokio::select! {
         biased;
         () = drain.begun_or(ends_at) => accepting.drain(bound).await,
         () = place.ended() => close(&connection, Code::H3_NO_ERROR, b"another connection needs the place, or the client is no longer trusted"),
-        ended = accepting.accept_all() => accepting.after(ended, Instant::now() + bound).await,
+        () = accepting.accept_all() => {}
     }
     accepting.close().await;
 }
 
-/// Why no more requests come.
-enum Ended {
-    /// The client has said that it opens no more, and h3 knows of no call that is left.
-    Goodbye,
-    /// The connection is over.
-    Lost,
-}
-
 struct Accepting<S> {
-    h3: h3::server::Connection<Connection, Bytes>,
-    handoff: Arc<Handoff>,
-    shared: Arc<Shared>,
+    h3: h3::server::Connection<ControlStreams, Bytes>,
+    /// The id in the last GOAWAY.
+    announced: Option<StreamId>,
+    shared: Arc<ConnectionContext>,
     service: S,
     calls: TaskTracker,
     /// The id after the last request that was accepted.
-    next_id: Option<u64>,
+    next_id: u64,
 }
 
 impl<S> Accepting<S>
@@ -97,50 +94,60 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Starts a task for each request. Cancel safe.
-    async fn accept_all(&mut self) -> Ended {
-        loop {
-            match self.h3.accept().await {
-                Ok(Some(resolver)) => {
-                    let Some(accepted) = self.handoff.take() else { continue };
-                    self.next_id = Some(accepted.id + 4);
-                    let shared = Arc::clone(&self.shared);
-                    self.calls.spawn(request::run(shared, self.service.clone(), resolver, accepted));
+    /// Starts a task for each request. Returns when the connection is lost, or when the client has sent GOAWAY and no call is left.
+    /// Cancel safe.
+    async fn accept_all(&mut self) {
+        let Self { h3, announced, shared, service, calls, next_id } = self;
+        let calls = &*calls;
+        let requests = async move {
+            while let Ok((send, recv)) = shared.connection.accept_bi().await {
+                let id = u64::from(send.id());
+                // From here on the streams end with a code, even if their task never runs.
+                let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
+                if announced.is_some_and(|announced| id >= announced.into_inner()) {
+                    writer.reset(Code::H3_REQUEST_REJECTED);
+                    frames.stop(Code::H3_REQUEST_REJECTED);
+                    continue;
                 }
-                Ok(None) => return Ended::Goodbye,
-                Err(_) => return Ended::Lost,
+                *next_id = id + 4;
+                calls.spawn(request::run(Arc::clone(shared), service.clone(), writer, frames));
             }
+        };
+        let mut finished = pin!(calls.wait());
+        // h3 gets no requests, so it is ready only for the client's GOAWAY or an error.
+        let control = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
+            Ok(_) => {
+                calls.close();
+                finished.as_mut().poll(cx)
+            }
+            Err(_) => Poll::Ready(()),
+        });
+        tokio::select! {
+            biased;
+            () = requests => {}
+            () = control => {}
         }
     }
 
-    /// Lets calls finish until `deadline`, unless their connection is gone.
-    async fn after(&mut self, ended: Ended, deadline: Instant) {
-        match ended {
-            Ended::Lost => {}
-            Ended::Goodbye => {
-                self.calls.close();
-                // What has not ended by the deadline is cut by the close.
-                let _ = timeout_at(deadline, self.calls.wait()).await;
-            }
-        }
+    /// Refuses requests from this id on, and says so. `None` if the connection is lost.
+    async fn go_away(&mut self, id: u64) -> Option<()> {
+        self.h3.inner.shutdown(&mut self.announced, id.try_into().ok()?).await.ok()
     }
 
     /// Tells the client to go, takes what it had sent before it could know, and lets calls finish within `bound`.
     async fn drain(&mut self, bound: Duration) {
         let deadline = Instant::now() + bound;
         let grace = (self.shared.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(bound);
-        if self.next_id.is_some() {
-            if self.h3.shutdown(GRACE_STREAMS).await.is_err() {
+        if self.next_id > 0 {
+            if self.go_away(self.next_id + 4 * GRACE_STREAMS).await.is_none() {
                 return;
             }
             tokio::select! {
                 () = sleep(grace) => {}
-                ended = self.accept_all() => return self.after(ended, deadline).await,
+                () = self.accept_all() => return,
             }
         }
-        // h3 counts from the last stream that it accepted, and would still accept the announced id itself.
-        self.handoff.reject_from(self.next_id.unwrap_or(0));
-        if self.h3.shutdown(1).await.is_err() {
+        if self.go_away(self.next_id).await.is_none() {
             return;
         }
         self.calls.close();
@@ -149,7 +156,7 @@ where
         let finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
         tokio::select! {
             ((), ()) = finished => {}
-            ended = self.accept_all() => self.after(ended, deadline).await,
+            () = self.accept_all() => {}
             () = sleep_until(deadline) => {}
         }
     }

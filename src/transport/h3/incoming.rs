@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
+use bbq_client::http3::{Failure, FrameHead, FrameReader};
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use h3::error::Code;
@@ -22,8 +23,6 @@ use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::Status;
-
-use super::frame::{Failure, FrameHead, FrameReader};
 
 /// The longest trailers we skip.
 const TRAILERS_MAX: u64 = 16 * 1024;
@@ -34,15 +33,15 @@ const LINGER: Duration = Duration::from_millis(500);
 
 /// The request side of a call, shared by its task and its body.
 pub(super) struct Incoming {
-    state: Mutex<State>,
-    waiting: Arc<Waiting>,
+    state: Mutex<UploadState>,
+    waiting: Arc<UploadWakers>,
     /// Wakes `waiting`; the only waker that quinn gets.
     waker: Waker,
 }
 
-struct State {
+struct UploadState {
     frames: FrameReader,
-    phase: Phase,
+    phase: UploadPhase,
     /// From `content-length`: bytes still to come.
     announced: Option<u64>,
     trailers_seen: bool,
@@ -52,12 +51,12 @@ struct State {
 
 /// Who waits for the stream.
 #[derive(Default)]
-struct Waiting {
+struct UploadWakers {
     body: AtomicWaker,
     watch: AtomicWaker,
 }
 
-impl Wake for Waiting {
+impl Wake for UploadWakers {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -68,7 +67,7 @@ impl Wake for Waiting {
     }
 }
 
-enum Phase {
+enum UploadPhase {
     Between,
     Data(u64),
     Skip(u64),
@@ -83,8 +82,14 @@ impl Incoming {
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok())
             .and_then(|value| value.parse().ok());
-        let state = State { frames, phase: Phase::Between, announced, trailers_seen: false, closed: false };
-        let waiting = Arc::<Waiting>::default();
+        let state = UploadState {
+            frames,
+            phase: UploadPhase::Between,
+            announced,
+            trailers_seen: false,
+            closed: false,
+        };
+        let waiting = Arc::<UploadWakers>::default();
         let waker = Waker::from(Arc::clone(&waiting));
         Arc::new(Self { state: Mutex::new(state), waiting, waker })
     }
@@ -99,15 +104,15 @@ impl Incoming {
         self.waiting.watch.register(cx.waker());
         let mut state = self.lock();
         match state.phase {
-            Phase::Done => return Poll::Pending,
+            UploadPhase::Done => return Poll::Pending,
             // The handler has the error and may answer it; there is nobody else to tell.
-            Phase::Failed(Failure::Truncated | Failure::Stopped) => return Poll::Pending,
-            Phase::Failed(failure) => return Poll::Ready(failure),
-            Phase::Between | Phase::Data(_) | Phase::Skip(_) => {}
+            UploadPhase::Failed(Failure::Truncated | Failure::Stopped) => return Poll::Pending,
+            UploadPhase::Failed(failure) => return Poll::Ready(failure),
+            UploadPhase::Between | UploadPhase::Data(_) | UploadPhase::Skip(_) => {}
         }
         match state.frames.poll_reset(&mut Context::from_waker(&self.waker)) {
             Poll::Ready(Some(failure)) => {
-                state.phase = Phase::Failed(failure);
+                state.phase = UploadPhase::Failed(failure);
                 self.waiting.body.wake();
                 Poll::Ready(failure)
             }
@@ -120,8 +125,8 @@ impl Incoming {
         let mut state = self.lock();
         state.closed = true;
         state.frames.stop(code);
-        if !matches!(state.phase, Phase::Done | Phase::Failed(_)) {
-            state.phase = Phase::Failed(Failure::Stopped);
+        if !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
+            state.phase = UploadPhase::Failed(Failure::Stopped);
         }
         drop(state);
         self.waiting.body.wake();
@@ -152,36 +157,36 @@ impl Incoming {
     /// Why the upload failed, if it did and not by [`close`](Self::close).
     pub(super) fn failure(&self) -> Option<Failure> {
         match self.lock().phase {
-            Phase::Failed(failure) => Some(failure),
-            Phase::Between | Phase::Data(_) | Phase::Skip(_) | Phase::Done => None,
+            UploadPhase::Failed(failure) => Some(failure),
+            UploadPhase::Between | UploadPhase::Data(_) | UploadPhase::Skip(_) | UploadPhase::Done => None,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, UploadState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl UploadState {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Failure>> {
         loop {
             match &mut self.phase {
-                Phase::Done => return Poll::Ready(Ok(None)),
-                Phase::Failed(failure) => return Poll::Ready(Err(*failure)),
-                Phase::Data(left) => {
+                UploadPhase::Done => return Poll::Ready(Ok(None)),
+                UploadPhase::Failed(failure) => return Poll::Ready(Err(*failure)),
+                UploadPhase::Data(left) => {
                     let data = ready!(self.frames.poll_payload(cx, left))?;
                     if *left == 0 {
-                        self.phase = Phase::Between;
+                        self.phase = UploadPhase::Between;
                     }
                     return Poll::Ready(Ok(Some(data)));
                 }
-                Phase::Skip(left) => {
+                UploadPhase::Skip(left) => {
                     ready!(self.frames.poll_payload(cx, left))?;
                     if *left == 0 {
-                        self.phase = Phase::Between;
+                        self.phase = UploadPhase::Between;
                     }
                 }
-                Phase::Between => {
+                UploadPhase::Between => {
                     let head = ready!(self.frames.poll_head(cx))?;
                     self.phase = self.after(head)?;
                 }
@@ -189,24 +194,24 @@ impl State {
         }
     }
 
-    fn after(&mut self, head: FrameHead) -> Result<Phase, Failure> {
+    fn after(&mut self, head: FrameHead) -> Result<UploadPhase, Failure> {
         match head {
             FrameHead::End if self.announced.is_some_and(|left| left != 0) => Err(Failure::Truncated),
-            FrameHead::End => Ok(Phase::Done),
+            FrameHead::End => Ok(UploadPhase::Done),
             FrameHead::Data(_) | FrameHead::Headers(_) if self.trailers_seen => Err(Failure::Unexpected),
             FrameHead::Data(length) => {
                 if let Some(left) = &mut self.announced {
                     *left = left.checked_sub(length).ok_or(Failure::Malformed)?;
                 }
-                Ok(if length == 0 { Phase::Between } else { Phase::Data(length) })
+                Ok(if length == 0 { UploadPhase::Between } else { UploadPhase::Data(length) })
             }
-            FrameHead::Headers(length) if length > TRAILERS_MAX => Err(Failure::Excessive),
+            FrameHead::Headers(length) if length > TRAILERS_MAX => Err(Failure::Excessive(TRAILERS_MAX)),
             FrameHead::Headers(length) => {
                 self.trailers_seen = true;
-                Ok(if length == 0 { Phase::Between } else { Phase::Skip(length) })
+                Ok(if length == 0 { UploadPhase::Between } else { UploadPhase::Skip(length) })
             }
-            FrameHead::Unknown(0) => Ok(Phase::Between),
-            FrameHead::Unknown(length) => Ok(Phase::Skip(length)),
+            FrameHead::Unknown(0) => Ok(UploadPhase::Between),
+            FrameHead::Unknown(length) => Ok(UploadPhase::Skip(length)),
         }
     }
 }
@@ -221,8 +226,8 @@ impl Body for RequestBody {
         let incoming = &self.0;
         incoming.waiting.body.register(cx.waker());
         let mut state = incoming.lock();
-        if state.closed && !matches!(state.phase, Phase::Done | Phase::Failed(_)) {
-            state.phase = Phase::Failed(Failure::Stopped);
+        if state.closed && !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
+            state.phase = UploadPhase::Failed(Failure::Stopped);
         }
         let read = ready!(state.poll_data(&mut Context::from_waker(&incoming.waker)));
         Poll::Ready(match read {
@@ -234,15 +239,15 @@ impl Body for RequestBody {
             }
             Ok(None) => None,
             Err(failure) => {
-                state.phase = Phase::Failed(failure);
+                state.phase = UploadPhase::Failed(failure);
                 incoming.waiting.watch.wake();
-                Some(Err(Status::aborted(failure.message())))
+                Some(Err(Status::aborted(format!("the upload was cut: {failure}"))))
             }
         })
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.0.lock().phase, Phase::Done)
+        matches!(self.0.lock().phase, UploadPhase::Done)
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_client::http3::FieldLimit;
 use tokio::time::Instant;
 
 use super::H3Settings;
@@ -16,17 +17,18 @@ use crate::transport::places::ConnectionPlace;
 const UNACKNOWLEDGED_MAX: usize = 256;
 
 /// The tasks of a connection share this.
-pub(super) struct Shared {
+pub(super) struct ConnectionContext {
     pub(super) connection: quinn::Connection,
     pub(super) peer: PeerInfo,
     pub(super) place: Arc<ConnectionPlace>,
+    pub(super) field_limit: FieldLimit,
     pub(super) header_timeout: Duration,
     pub(super) early_cancels: EarlyCancels,
     pub(super) unacknowledged: Unacknowledged,
     pub(super) observer: Arc<dyn TransportObserver>,
 }
 
-impl Shared {
+impl ConnectionContext {
     /// What the requests of `connection` will share.
     pub(super) fn new(
         connection: quinn::Connection,
@@ -39,6 +41,7 @@ impl Shared {
             connection,
             peer,
             place: Arc::new(place),
+            field_limit: FieldLimit::default(),
             header_timeout: Duration::from_millis(settings.header_timeout_ms),
             early_cancels: EarlyCancels::new(
                 settings.early_cancels_burst,

@@ -291,13 +291,10 @@ fn sync(directory: &Path) -> io::Result<()> {
 /// A server's certificate and what it takes to make others, as PEM.
 #[derive(Clone)]
 pub struct CertificateSet {
-    /// The authority.
     pub ca: String,
-    /// Its key.
     pub ca_key: String,
     /// The server's certificate.
     pub certificate: String,
-    /// Its key.
     pub key: String,
 }
 

@@ -23,9 +23,6 @@ pub struct ReloadingResolver {
 
 impl ReloadingResolver {
     /// Reads both files and checks that they belong together.
-    ///
-    /// # Errors
-    /// See [`IdentityError`].
     pub fn load(files: &CertificateFiles, provider: Arc<CryptoProvider>) -> Result<Self, IdentityError> {
         let in_use = RwLock::new(read(files, &provider)?);
         Ok(Self { files: files.clone(), provider, in_use })

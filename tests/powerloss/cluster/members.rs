@@ -77,8 +77,7 @@ async fn a_leader_whose_clock_is_a_day_off_ends_no_lease_and_no_message() {
         let leader = cluster.leader().await;
         let next = (leader + 1) % 3;
         cluster.jump(next, seconds);
-        client.move_leader(next as u64 + 1).await.unwrap();
-        assert_eq!(cluster.leader().await, next);
+        cluster.lead(next).await;
         let stats = client.get_queue("q").await.unwrap().stats.unwrap();
         assert_eq!((stats.leased, stats.ready), (1, 1), "{seconds} s off");
         cluster.jump(next, 0);
@@ -177,12 +176,11 @@ async fn a_node_that_was_away_for_long_gets_a_copy_and_a_removed_one_ends() {
         "{}",
         cluster.server(away).log()
     );
-    client.move_leader(away as u64 + 1).await.unwrap();
-    assert_eq!(cluster.leader().await, away);
+    cluster.lead(away).await;
     assert_eq!(client.get_queue("q").await.unwrap().stats.unwrap().ready, 45);
 
     let removed = (away + 1) % 3;
-    client.remove_node(removed as u64 + 1).await.unwrap();
+    cluster.remove(removed).await;
     cluster.until_ended(removed).await;
     let log = cluster.server(removed).log();
     assert!(log.lines().last().unwrap().contains("taken out of its cluster"), "{log}");

@@ -10,8 +10,8 @@ use bbq_client::{Client, Profile};
 use rand::rngs::StdRng;
 
 use super::nets::Nets;
-use crate::disk::Disk;
-use crate::mount::Mounted;
+use crate::powerloss::disk::Disk;
+use crate::powerloss::mount::Mounted;
 use crate::support::notices::notice;
 use crate::support::waiting::eventually;
 use crate::support::{Server, Setup};
@@ -97,12 +97,26 @@ impl Cluster {
         .await;
     }
 
+    /// Makes a node the leader. An election may come between, if the machine stalls.
+    pub async fn lead(&self, place: usize) {
+        let (client, number) = (self.client().await, self.number(place).await);
+        eventually("the node leads", async || {
+            client.move_leader(number).await.ok()?;
+            (self.leader().await == place).then_some(())
+        })
+        .await;
+    }
+
     /// Takes a node out of the cluster, whoever hears it.
     pub async fn remove(&self, place: usize) {
         let (client, address) = (self.client().await, self.server(place).address.to_string());
         eventually("the others take it out", async || {
             let nodes = client.cluster().await.ok()?.nodes;
             match nodes.into_iter().find(|node| node.address == address) {
+                Some(node) if node.role() == NodeRole::Leader => {
+                    _ = client.move_leader(0).await;
+                    None
+                }
                 Some(node) => client.remove_node(node.number).await.ok(),
                 None => Some(()),
             }

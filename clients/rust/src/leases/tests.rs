@@ -2,7 +2,10 @@ use super::*;
 
 fn due(leases: &Leases) -> Vec<String> {
     let book = leases.book();
-    book.by_due.iter().map(|(_, id)| book.held[id].receipt.to_string()).collect()
+    book.due_by(Instant::now() + Duration::from_secs(600))
+        .iter()
+        .map(|(_, receipt)| receipt.to_string())
+        .collect()
 }
 
 #[test]
@@ -14,7 +17,7 @@ fn lease_is_due_at_half_its_time_and_leaves_with_its_holder() {
     assert_eq!(due(&leases), ["short", "long"]);
     assert_eq!(leases.receipts(), ["long", "short"]);
     let halves = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
-    assert!(halves.contains(&leases.book().by_due.first().unwrap().0));
+    assert!(halves.contains(&leases.book().next_look.unwrap()));
     drop(short);
     assert_eq!(due(&leases), ["long"]);
     drop(long);

@@ -1,6 +1,7 @@
 use super::*;
 
-const HEADER: Header = Header { made_at: WallTime(0x0102), applied: LogId { term: 1, index: 0x0304 } };
+const HEADER: BackupHeader =
+    BackupHeader { made_at: WallTime(0x0102), applied: LogId { term: 1, index: 0x0304 } };
 
 /// A small file, and where its blocks begin and it ends.
 fn sample() -> (Vec<u8>, Vec<usize>) {
@@ -8,7 +9,7 @@ fn sample() -> (Vec<u8>, Vec<usize>) {
     let mut file = encoder.header(HEADER);
     let mut borders = vec![0, file.len()];
     for (tree, rows) in [("queues", &[(&b"k"[..], &b"value"[..]), (b"l", b"")][..]), ("chunks", &[])] {
-        let mut block = Rows::of(tree);
+        let mut block = BlockRows::of(tree);
         rows.iter().for_each(|(key, value)| block.push(key, value));
         file.extend(encoder.block(&block));
         borders.push(file.len());
@@ -86,7 +87,7 @@ fn a_file_with_a_block_too_few_or_of_another_file_is_refused() {
     assert!(matches!(read(&without), Err(Flaw::Damaged { reason, .. }) if reason.contains("missing")));
     let mut other = Encoder::default();
     let mut foreign = other.header(HEADER);
-    let mut rows = Rows::of("queues");
+    let mut rows = BlockRows::of("queues");
     rows.push(b"k", b"other");
     rows.push(b"l", b"");
     foreign.extend(other.block(&rows));

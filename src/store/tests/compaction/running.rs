@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{ENTRIES, SEED, compacting, left, verify};
+use super::{ENTRIES, SEED, compacting, left, options, verify};
 use crate::store::host::{Operation, Watched};
 use crate::store::opening::open_through;
 use crate::store::tests::faults::settle;
-use crate::store::tests::model::{Harness, expected, options};
+use crate::store::tests::model::{Harness, expected};
 use crate::store::{Reader, StoreOptions, open};
 use crate::types::{QueueId, Sequence};
 
@@ -58,6 +58,24 @@ fn a_running_store_gives_room_back_and_nobody_misses_a_message() {
     drop(harness);
     assert_eq!(left(path), [false; 2]);
     verify(path, &options());
+}
+
+#[test]
+fn an_idle_store_gives_room_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = StoreOptions { compaction_interval_ms: 5000, ..compacting() };
+    let mut harness = Harness::of(open(directory.path(), &options).unwrap(), SEED);
+    assert_eq!(live(&mut harness, ENTRIES), None);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let compacted = async {
+        while harness.compacted == 0 {
+            let event = harness.events.recv().await.unwrap();
+            harness.handle(&event);
+        }
+    };
+    runtime
+        .block_on(async { tokio::time::timeout(std::time::Duration::from_secs(60), compacted).await })
+        .unwrap();
 }
 
 /// A reader that is in the middle of something keeps its files, and the store goes on with them.
@@ -141,8 +159,10 @@ fn a_full_disk_lends_the_spare_file_to_the_copy() {
     watched.pretend_free(free);
     while harness.compacted == 0 {
         assert!(harness.last.index < 10 * ENTRIES, "it never compacts");
-        assert!(spare.exists(), "it was lent in vain");
+        // A copy that has begun ends before the next checkpoint does.
+        let is_lent = !spare.exists();
         assert_eq!(live(&mut harness, 40), None);
+        assert!(!is_lent || harness.compacted > 0, "it was lent in vain");
     }
     assert!(!spare.exists(), "it is made again once there is room");
     harness.check();

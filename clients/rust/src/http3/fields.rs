@@ -1,0 +1,151 @@
+//! Requests, responses and trailers as header sections, with the rules of RFC 9114, 4.2 and 4.3.
+//!
+//! `limit` is always the largest section that the receiver accepts.
+
+use bytes::Bytes;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
+
+use super::qpack;
+pub use super::qpack::TooLarge;
+use super::reader::Failure;
+
+const OF_REQUESTS: [&str; 4] = [":method", ":scheme", ":authority", ":path"];
+
+pub fn encode_request<B>(request: &Request<B>, authority: &str, limit: u64) -> Result<Vec<u8>, TooLarge> {
+    let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
+    let values = [request.method().as_str(), "https", authority, path].map(str::as_bytes);
+    qpack::encode(OF_REQUESTS.into_iter().zip(values).chain(regular(request.headers())), limit)
+}
+
+pub fn encode_response(status: StatusCode, headers: &HeaderMap, limit: u64) -> Result<Vec<u8>, TooLarge> {
+    qpack::encode([(":status", status.as_str().as_bytes())].into_iter().chain(regular(headers)), limit)
+}
+
+pub fn encode_trailers(trailers: &HeaderMap, limit: u64) -> Result<Vec<u8>, TooLarge> {
+    qpack::encode(regular(trailers), limit)
+}
+
+fn regular(headers: &HeaderMap) -> impl Iterator<Item = (&str, &[u8])> {
+    headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()))
+}
+
+pub fn decode_request(section: Bytes, limit: u64) -> Result<Request<()>, Failure> {
+    let (pseudo, headers) = decode(section, OF_REQUESTS, limit)?;
+    request(pseudo, headers).ok_or(Failure::Malformed)
+}
+
+fn request([method, scheme, authority, path]: [Option<Bytes>; 4], headers: HeaderMap) -> Option<Request<()>> {
+    let authority = match (authority, headers.get(header::HOST).map(HeaderValue::as_bytes)) {
+        (Some(authority), Some(host)) if authority != host => return None,
+        (Some(authority), _) => authority,
+        (None, host) => Bytes::copy_from_slice(host?),
+    };
+    let uri = Uri::builder()
+        .scheme(&scheme?[..])
+        .authority(Authority::from_maybe_shared(authority).ok()?)
+        .path_and_query(PathAndQuery::from_maybe_shared(path?).ok()?);
+    let mut request = Request::new(());
+    *request.method_mut() = Method::from_bytes(&method?).ok()?;
+    *request.uri_mut() = uri.build().ok()?;
+    *request.version_mut() = Version::HTTP_3;
+    *request.headers_mut() = headers;
+    Some(request)
+}
+
+pub fn decode_response(section: Bytes, limit: u64) -> Result<Response<()>, Failure> {
+    let ([status], headers) = decode(section, [":status"], limit)?;
+    let mut response = Response::new(());
+    *response.status_mut() =
+        status.and_then(|status| StatusCode::from_bytes(&status).ok()).ok_or(Failure::Malformed)?;
+    *response.version_mut() = Version::HTTP_3;
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+pub fn decode_trailers(section: Bytes, limit: u64) -> Result<HeaderMap, Failure> {
+    decode(section, [], limit).map(|([], trailers)| trailers)
+}
+
+/// The values of the `allowed` pseudo-headers, and the other fields. A pseudo-header comes once, and before all others.
+fn decode<const N: usize>(
+    section: Bytes,
+    allowed: [&str; N],
+    limit: u64,
+) -> Result<([Option<Bytes>; N], HeaderMap), Failure> {
+    let (mut pseudo, mut headers) = ([const { None }; N], HeaderMap::new());
+    qpack::decode(section, limit, |name, value| {
+        let is_valid = match allowed.iter().position(|allowed| allowed.as_bytes() == name) {
+            Some(at) => headers.is_empty() && pseudo[at].replace(value).is_none(),
+            None => field(name, value).is_some_and(|(name, value)| headers.try_append(name, value).is_ok()),
+        };
+        if is_valid { Ok(()) } else { Err(Failure::Malformed) }
+    })?;
+    Ok((pseudo, headers))
+}
+
+fn field(name: &[u8], value: Bytes) -> Option<(HeaderName, HeaderValue)> {
+    match name {
+        // These belong to a connection of HTTP/1.
+        b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => None,
+        b"te" if !value.eq_ignore_ascii_case(b"trailers") => None,
+        _ => Some((HeaderName::from_lowercase(name).ok()?, HeaderValue::from_maybe_shared(value).ok()?)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `:method POST`, `:scheme https` and `:path /` from the static table, and `:authority h`.
+    const REQUEST: [u8; 8] = [0, 0, 0xc0 | 20, 0xc0 | 23, 0xc0 | 1, 0x50, 1, b'h'];
+
+    fn with(more: &[u8]) -> Result<String, Failure> {
+        decode_request([&REQUEST, more].concat().into(), 1000).map(|request| request.uri().to_string())
+    }
+
+    #[test]
+    fn a_response_has_known_bytes_and_a_limit() {
+        let encoded = |limit| encode_response(StatusCode::OK, &HeaderMap::new(), limit);
+        assert_eq!(encoded(42).unwrap(), b"\0\0\x37\0:status\x03200");
+        assert_eq!(encoded(41).unwrap_err().to_string(), "the headers take 42 bytes, the limit is 41");
+    }
+
+    #[test]
+    fn fields_of_every_length_come_back_and_no_cut_panics() {
+        for length in (1..300).chain([16_510, 16_511]) {
+            let request =
+                Request::post("/a").header("n".repeat(length), "v".repeat(length)).body(()).unwrap();
+            let section = Bytes::from(encode_request(&request, "h:1", u64::MAX).unwrap());
+            assert!(decode_request(section.slice(..section.len() - length), u64::MAX).is_err());
+            let decoded = decode_request(section, u64::MAX).unwrap();
+            assert_eq!(
+                (decoded.uri().to_string(), decoded.headers()),
+                ("https://h:1/a".to_owned(), request.headers())
+            );
+        }
+    }
+
+    #[test]
+    fn a_second_path_is_malformed_however_it_is_written() {
+        assert_eq!(with(&[]).unwrap(), "https://h/");
+        for again in [&[0xc1][..], b"\x51\x01/", b"\x25:path\x01/", b"\x2c\xb9\x58\xd3\x3f\x01/"] {
+            assert_eq!(with(again), Err(Failure::Malformed), "{again:?}");
+        }
+    }
+
+    #[test]
+    fn a_pseudo_header_that_is_late_or_foreign_is_malformed() {
+        let late = [&REQUEST[..5], b"\x21a\x01b", &REQUEST[5..]].concat();
+        assert_eq!(decode_request(late.into(), 1000).err(), Some(Failure::Malformed));
+        assert_eq!(with(&[0xc0 | 25]), Err(Failure::Malformed));
+        assert_eq!(decode_trailers(REQUEST.to_vec().into(), 1000), Err(Failure::Malformed));
+    }
+
+    #[test]
+    fn references_beyond_the_static_table_are_refused() {
+        for field in [&[0x80][..], &[0x40, 0], &[0x10], &[0x00, 0], &[0xff, 36], &[0xff; 20]] {
+            assert_eq!(with(field), Err(Failure::Undecodable), "{field:?}");
+        }
+    }
+}

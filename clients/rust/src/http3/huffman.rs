@@ -1,0 +1,83 @@
+//! Decodes the Huffman code of header fields: RFC 7541, appendix B.
+//!
+//! The code is canonical: codes of one length count up in the order of their bytes, and longer codes go on from there.
+
+/// The bytes by the length of their codes.
+#[rustfmt::skip]
+const BYTES_BY_BITS: [(u32, &[u8]); 21] = [
+    (5, b"012aceiost"),
+    (6, b" %-./3456789=A_bdfghlmnpru"),
+    (7, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
+    (8, b"&*,;XZ"),
+    (10, b"!\"()?"),
+    (11, b"'+|"),
+    (12, b"#>"),
+    (13, &[0, 36, 64, 91, 93, 126]),
+    (14, b"^}"),
+    (15, b"<`{"),
+    (19, &[92, 195, 208]),
+    (20, &[128, 130, 131, 162, 184, 194, 224, 226]),
+    (21, &[153, 161, 167, 172, 176, 177, 179, 209, 216, 217, 227, 229, 230]),
+    (22, &[129, 132, 133, 134, 136, 146, 154, 156, 160, 163, 164, 169, 170, 173, 178, 181, 185, 186, 187, 189, 190, 196, 198, 228, 232, 233]),
+    (23, &[1, 135, 137, 138, 139, 140, 141, 143, 147, 149, 150, 151, 152, 155, 157, 158, 165, 166, 168, 174, 175, 180, 182, 183, 188, 191, 197, 231, 239]),
+    (24, &[9, 142, 144, 145, 148, 159, 171, 206, 215, 225, 236, 237]),
+    (25, &[199, 207, 234, 235]),
+    (26, &[192, 193, 200, 201, 202, 205, 210, 213, 218, 219, 238, 240, 242, 243, 255]),
+    (27, &[203, 204, 211, 212, 214, 221, 222, 223, 241, 244, 245, 246, 247, 248, 250, 251, 252, 253, 254]),
+    (28, &[2, 3, 4, 5, 6, 7, 8, 11, 12, 14, 15, 16, 17, 18, 19, 20, 21, 23, 24, 25, 26, 27, 28, 29, 30, 31, 127, 220, 249]),
+    (30, &[10, 13, 22]),
+];
+
+pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
+    let mut text = Vec::with_capacity(coded.len() * 8 / 5);
+    let mut coded = coded.iter();
+    // The next `held` bits, from the highest on.
+    let (mut window, mut held) = (0_u64, 0);
+    loop {
+        while held <= 56
+            && let Some(&byte) = coded.next()
+        {
+            window |= u64::from(byte) << (56 - held);
+            held += 8;
+        }
+        // Ones fill up the last byte.
+        if held < 8 && window.leading_ones() == held {
+            return Some(text);
+        }
+        let (byte, bits) = first_code(window)?;
+        held = held.checked_sub(bits)?;
+        window <<= bits;
+        text.push(byte);
+    }
+}
+
+/// `None` for the code that ends a string, which must not be sent.
+fn first_code(mut window: u64) -> Option<(u8, u32)> {
+    for (bits, bytes) in BYTES_BY_BITS {
+        if let Some(&byte) = bytes.get(usize::try_from(window >> (64 - bits)).ok()?) {
+            return Some((byte, bits));
+        }
+        window -= (bytes.len() as u64) << (64 - bits);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_examples_of_the_standard_are_decoded() {
+        assert_eq!(decode(b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff").unwrap(), b"www.example.com");
+        assert_eq!(decode(b"\xa8\xeb\x10\x64\x9c\xbf").unwrap(), b"no-cache");
+        assert_eq!(decode(b"").unwrap(), b"");
+    }
+
+    #[test]
+    fn wrong_padding_and_the_end_code_are_refused() {
+        assert_eq!(decode(&[0b0000_0111]).unwrap(), b"0");
+        for wrong in [&[0b0000_0110][..], &[0b0000_0111, 0xff], &[0xff; 4]] {
+            assert_eq!(decode(wrong), None, "{wrong:?}");
+        }
+    }
+}

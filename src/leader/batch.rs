@@ -1,0 +1,138 @@
+//! A batch: the commands of one journal entry, and what came of them.
+
+use super::calls::notice::Notice;
+use super::calls::read::DiskRead;
+use super::outbox::Outgoing;
+use crate::engine::{Effects, Engine, Outcome};
+use crate::store::EntryBuilder;
+use crate::types::{Change, Command, Timestamp};
+
+/// How much one entry does, in changes to messages: some 5 to 15 ms.
+const WORK_MAX: usize = 2048;
+
+/// The stages in which an entry fills, and how much it may have done at the end of each.
+#[derive(Clone, Copy)]
+#[repr(usize)]
+pub(crate) enum Stage {
+    /// What has come to its time.
+    Due = WORK_MAX / 2,
+    /// What callers want.
+    Calls = WORK_MAX,
+    DeadLetters = WORK_MAX + WORK_MAX / 2,
+    Deliveries = 2 * WORK_MAX,
+}
+
+/// What each stage may do in any case, however much was done before it. So nobody waits until others have had everything.
+const STAGE_MIN: usize = WORK_MAX / 4;
+
+/// How much the commands that come in parts may do together. The last of them may be as large as any, such as a `Expire` of 4096
+/// messages.
+const PARTS_MAX: usize = 8 * WORK_MAX;
+
+/// Messages that one part of long work gives back or purges, at most: one or two milliseconds.
+pub(crate) const PART: u32 = 512;
+
+/// The entry that is being filled. All of its commands share one time.
+pub(crate) struct Batch {
+    pub(crate) now: Timestamp,
+    entry: EntryBuilder,
+    /// What its commands did, in changes to messages.
+    work: usize,
+    /// The same for those commands that come in parts.
+    in_parts: usize,
+    /// How much work it may have done at the end of this stage.
+    work_max: usize,
+    /// What leaves when the entry is durable.
+    pub(crate) outgoing: Vec<Outgoing>,
+    /// What leaves when the entry is written.
+    pub(crate) early: Vec<Outgoing>,
+    /// The broker starts them without waiting for the journal.
+    pub(crate) reads: Vec<DiskRead>,
+    /// The leader gets them back in a later batch.
+    pub(crate) notices: Vec<Notice>,
+}
+
+impl Batch {
+    pub(crate) fn new(now: Timestamp) -> Self {
+        let (outgoing, early) = (Vec::new(), Vec::new());
+        Self {
+            now,
+            entry: EntryBuilder::new(now),
+            work: 0,
+            work_max: Stage::Due as usize,
+            in_parts: 0,
+            outgoing,
+            early,
+            reads: Vec::new(),
+            notices: Vec::new(),
+        }
+    }
+
+    /// Puts a command into the entry and lets the engine carry it out.
+    pub(crate) fn act(&mut self, engine: &mut Engine, command: Command, effects: &mut Effects) -> Outcome {
+        self.entry.push(&command);
+        let comes_in_parts = comes_in_parts(&command);
+        let outcome = engine.apply(self.now, command, effects);
+        let work = 1 + effects.changes.iter().map(weight).sum::<usize>();
+        self.work += work;
+        self.in_parts += if comes_in_parts { work } else { 0 };
+        outcome
+    }
+
+    /// The next stage begins.
+    pub(crate) fn begin(&mut self, stage: Stage) {
+        self.work_max = (stage as usize).max(self.work + STAGE_MIN);
+    }
+
+    /// Whether this stage may do more without making others wait for long.
+    pub(crate) fn has_room(&self) -> bool {
+        self.work < self.work_max
+    }
+
+    /// The entry's size so far.
+    pub(crate) fn bytes(&self) -> usize {
+        self.entry.len_bytes()
+    }
+
+    /// Whether there is no command in it.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entry.is_empty()
+    }
+
+    /// Whether it did no more at once than others can wait for. A call is done as a whole: `limits.batch_items` and
+    /// `broker.routed_messages` bound it.
+    pub(crate) fn is_bounded(&self) -> bool {
+        self.in_parts < PARTS_MAX
+    }
+
+    pub(crate) fn into_parts(self) -> (EntryBuilder, Vec<Outgoing>, Vec<Outgoing>) {
+        (self.entry, self.outgoing, self.early)
+    }
+}
+
+/// Whether the broker decides how much such a command does at once.
+fn comes_in_parts(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::StartEpoch { .. }
+            | Command::EndStreams { .. }
+            | Command::Release { .. }
+            | Command::EndTimers { .. }
+            | Command::PurgeWaiting { .. }
+            | Command::Grant { .. }
+            | Command::Expire { .. }
+            | Command::Drop { .. }
+    )
+}
+
+/// How much work a change is. Messages that are stored together cost little each.
+fn weight(change: &Change) -> usize {
+    match change {
+        Change::Stored { messages, .. } => 1 + messages.len() / 8,
+        Change::Tracked { .. }
+        | Change::Settled { .. }
+        | Change::Purged { .. }
+        | Change::Remembered { .. }
+        | Change::Deleted { .. } => 1,
+    }
+}

@@ -1,0 +1,98 @@
+//! Calls that publish and settle, on their way to the broker with their share of the inbox.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::request::Reply;
+use crate::leader::shares::room::Room;
+use crate::types::{
+    Attributes, CallId, Content, Few, Published, QueueName, Receipt, ReceiptFailure, RoutingKey, Sequence,
+    TopicName,
+};
+
+/// Receipts of a queue, as they were read.
+pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
+
+/// What is to be done together: all of it, or nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Submission {
+    /// What to remember it by, if it may be repeated.
+    pub id: Option<CallId>,
+    /// What is done.
+    pub acks: Vec<Receipts>,
+    /// What is published.
+    pub parts: Few<Part>,
+}
+
+/// Messages that go to one place.
+#[derive(Clone, Debug)]
+pub struct Part {
+    pub target: Target,
+    pub messages: Vec<Content>,
+    /// The attributes of each, which a topic looks at; none for a queue.
+    pub attributes: Vec<Attributes>,
+}
+
+/// Where messages go.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// To a queue.
+    Queue(QueueName),
+    /// To those that a topic chooses.
+    Topic(TopicName, RoutingKey),
+}
+
+/// What became of a part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PartResult {
+    /// How the queue numbered it.
+    Queue(Published),
+    /// Where each message went.
+    Topic(Vec<TopicResult>),
+}
+
+/// Where a message went.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicResult {
+    /// The queues that took it, or had it already.
+    pub routed: Vec<Routed>,
+    /// Whether there are some, and all of them had it.
+    pub duplicate: bool,
+}
+
+/// A queue that took a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Routed {
+    pub queue: QueueName,
+    /// The message's number there.
+    pub sequence: Sequence,
+}
+
+/// A submission on its way. All of its messages lie together.
+pub(crate) struct PublishCall {
+    pub(crate) id: Option<CallId>,
+    pub(crate) acks: Vec<Receipts>,
+    pub(crate) addresses: Few<Address>,
+    pub(crate) messages: Vec<Content>,
+    pub(crate) reply: Reply<Few<PartResult>>,
+    pub(crate) room: Room,
+}
+
+/// Where some of its messages go.
+pub(crate) struct Address {
+    pub(crate) target: Target,
+    /// The first and how many.
+    pub(crate) from: u32,
+    pub(crate) count: u32,
+    pub(crate) attributes: Vec<Attributes>,
+}
+
+impl PublishCall {
+    /// The queue or topic that it goes to, if it is one alone.
+    pub(crate) fn destination(&self) -> u64 {
+        match &self.addresses[..] {
+            [Address { target: Target::Queue(queue), .. }] => xxh3_64(queue.as_str().as_bytes()),
+            [Address { target: Target::Topic(topic, _), .. }] => xxh3_64(topic.as_str().as_bytes()),
+            _ => 0,
+        }
+    }
+}

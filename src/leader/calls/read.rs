@@ -1,0 +1,12 @@
+//! The leader never reads the disk. It asks the broker to, and gets a notice with the result.
+
+use super::notice::Notice;
+use crate::leader::prefetch::read_ahead::{Loaded, Wanted};
+use crate::types::{LaneId, QueueId, Sequence};
+
+pub(crate) enum DiskRead {
+    /// `notice` says which part of the leader gets the messages.
+    Messages { queue: QueueId, wanted: Wanted, notice: fn(Loaded) -> Notice },
+    /// The sizes of the oldest messages, to drop enough of them from a full queue.
+    Sizes { lane: LaneId, from: Sequence, count: usize },
+}

@@ -1,0 +1,155 @@
+//! Says how much more a queue or a caller may have. Each token name may have as much as it leaves free for others.
+
+use super::Core;
+use crate::engine::{Queue, Sifted};
+use crate::leader::calls::error::BrokerError;
+use crate::leader::shares::caller_shares::{CallerShares, tracked};
+use crate::leader::shares::name_shares::NameShares;
+use crate::leader::shares::room::CallerName;
+use crate::types::{QueueId, Timestamp, TopicName, room, room_in_queue};
+
+/// How many more messages of a queue may be known one by one, and how many more may wait behind others of their key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct QueueRoom {
+    pub(crate) known: u64,
+    pub(crate) blocked: u64,
+}
+
+/// How many things of a kind are kept in memory, and how many of them for one caller.
+#[derive(Clone, Copy)]
+struct Kept {
+    limit: usize,
+    all: usize,
+    own: u64,
+}
+
+impl Kept {
+    /// Adds so many for a queue that has `in_queue`, of which `counted` count for somebody. If the caller may not have them, how
+    /// many it has: what was there before the start counts for whoever publishes to that queue.
+    fn take(&mut self, in_queue: usize, counted: u64, more: usize) -> Result<(), u64> {
+        let own = self.own + (in_queue as u64).saturating_sub(counted);
+        // The caller has no more there than the queue has.
+        let own_in_queue = own.min(in_queue as u64);
+        let room = room_in_queue(room(self.limit as u64, self.all as u64, own), own_in_queue);
+        if more as u64 > room {
+            return Err(own);
+        }
+        self.all += more;
+        self.own += more as u64;
+        Ok(())
+    }
+}
+
+/// How much room there is for a queue.
+pub(crate) fn room_for(core: &Core, id: QueueId) -> QueueRoom {
+    let Some(queue) = core.replica.engine.queue(id) else { return QueueRoom { known: 0, blocked: 0 } };
+    let consumer = core.consumers.of_queue(id).map(|group| &group.caller);
+    let room = |shares: &NameShares<QueueId>, limit, all, in_queue| {
+        let caller = shares.name_of(&id).or(consumer);
+        let own = caller.map_or(0, |caller| shares.held_by(caller)).max(in_queue);
+        room_in_queue(room(limit, all, own), in_queue)
+    };
+    let (limit, all) = (core.settings.tracked_messages_max as u64, core.replica.engine.tracked() as u64);
+    let known = room(&core.shares.tracked, limit, all, tracked(queue));
+    let (limit, all) = (core.settings.blocked_messages_max, core.replica.engine.blocked());
+    QueueRoom { known, blocked: room(&core.shares.blocked, limit, all, queue.blocked()) }
+}
+
+/// Whether a publisher may have so much more kept in memory for each of these queues.
+pub(crate) fn has_memory<'a>(
+    core: &Core,
+    caller: &CallerName,
+    publishes: impl IntoIterator<Item = (&'a Queue, &'a Sifted)>,
+) -> Result<(), BrokerError> {
+    let CallerShares { ids, delays, .. } = &core.shares;
+    let limit = core.settings.deduplication_ids_max;
+    let mut kept_ids = Kept { limit, all: core.replica.engine.deduplication_ids(), own: ids.held_by(caller) };
+    let limit = core.settings.delayed_messages_max;
+    let mut kept_delays = Kept { limit, all: core.replica.engine.postponed(), own: delays.held_by(caller) };
+    for (queue, Sifted { new, delays: waiting, .. }) in publishes {
+        let (id, name) = (queue.record().id, || queue.record().name.clone());
+        let Kept { limit, all: held, .. } = kept_ids;
+        if !new.is_empty()
+            && let Err(own) = kept_ids.take(queue.deduplication_ids(), ids.held_in(id), new.len())
+        {
+            return Err(BrokerError::TooManyIds { queue: name(), own, held, limit });
+        }
+        let Kept { limit, all: held, .. } = kept_delays;
+        if !waiting.is_empty()
+            && let Err(own) = kept_delays.take(queue.postponed(), delays.held_in(id), waiting.len())
+        {
+            return Err(BrokerError::TooManyDelayed { queue: name(), own, held, limit });
+        }
+    }
+    Ok(())
+}
+
+/// Whether a caller may make one more queue.
+pub(crate) fn may_make_queue(core: &Core, caller: &CallerName) -> Result<(), BrokerError> {
+    let (limit, held) = (core.settings.queues_max, core.replica.engine.queue_count());
+    let own = core.shares.queues.held_by(caller);
+    let has_room = room(limit as u64, held as u64, own) > 0;
+    has_room.then_some(()).ok_or(BrokerError::TooManyQueues { own, held, limit })
+}
+
+/// Whether a caller may make this topic, or add a binding to it.
+pub(crate) fn may_add_to(core: &Core, topic: &TopicName, caller: &CallerName) -> Result<(), BrokerError> {
+    let (limit, held) = (core.settings.bindings_max, core.replica.engine.topic_entries());
+    let own = core.shares.topics.held_by(core.shares.topics.name_of(topic).unwrap_or(caller));
+    let has_room = room(limit as u64, held as u64, own) > 0;
+    has_room.then_some(()).ok_or(BrokerError::TooManyTopics { own, held, limit })
+}
+
+/// Notes how much a topic and its bindings are, for the caller that made it.
+pub(crate) fn count_topic(core: &mut Core, topic: &TopicName, caller: &CallerName) {
+    let entries = core.replica.engine.topic(topic).map_or(0, |topic| 1 + topic.bindings().len() as u64);
+    core.shares.topics.set(topic.clone(), entries, || caller.clone());
+}
+
+/// A queue, or its name, holds its share of what may be known one by one.
+pub(crate) fn stop_tracking(core: &mut Core, id: QueueId, now: Timestamp) {
+    let Some(queue) = core.replica.engine.queue(id) else { return };
+    if core.no_room.to_track.stop(id, now) {
+        tracing::warn!(
+            queue = %queue.record().name,
+            messages = queue.tracked_count(),
+            token = core.shares.tracked.name_of(&id).map_or("", |name| &**name),
+            of_all_queues = core.replica.engine.tracked(),
+            limit = core.settings.tracked_messages_max,
+            "this queue gets no other messages delivered: so many messages are leased, given back, delayed or dead that its token \
+             name has its share; let consumers settle what they hold, or raise broker.tracked_messages_max"
+        );
+    }
+}
+
+/// The same of messages that wait behind others of their key.
+pub(crate) fn stop_blocking(core: &mut Core, id: QueueId, now: Timestamp) {
+    let Some(queue) = core.replica.engine.queue(id) else { return };
+    if core.no_room.to_block.stop(id, now) {
+        tracing::warn!(
+            queue = %queue.record().name,
+            messages = queue.blocked(),
+            of_all_queues = core.replica.engine.blocked(),
+            limit = core.settings.blocked_messages_max,
+            "this queue waits for one ordering key: so many messages wait behind others of their key that its token name has its \
+             share; let consumers settle what they hold, or raise broker.blocked_messages_max"
+        );
+    }
+}
+
+/// Queues that had to stop for want of room go on once there is some, a few at a time: the first may take it all.
+pub(crate) fn wake_those_with_room(core: &mut Core) {
+    if !may_wake(core) {
+        return;
+    }
+    let mut waiting = std::mem::take(&mut core.no_room);
+    let known = waiting.to_track.wake(|id| room_for(core, id).known > 0);
+    let blocked = waiting.to_block.wake(|id| room_for(core, id).blocked > 0);
+    core.no_room = waiting;
+    core.to_dispatch.extend(known.into_iter().chain(blocked));
+}
+
+/// Whether there may be room again for a queue that had to stop.
+pub(crate) fn may_wake(core: &Core) -> bool {
+    core.no_room.to_track.is_due() || core.no_room.to_block.is_due()
+}

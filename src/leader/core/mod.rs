@@ -1,0 +1,317 @@
+//! The core: all parts of the leader share it. Commands reach the engine only through it.
+//!
+//! A command goes into the entry, the engine carries it out, and whoever that concerns is noted: consumers whose credit comes back, queues to
+//! dispatch, messages that died, callers that have more or less than before, what the store must keep.
+
+pub(crate) mod allowance;
+pub(crate) mod census;
+pub(crate) mod consumers;
+pub(crate) mod no_room;
+pub(crate) mod parcels;
+pub(crate) mod stats;
+pub(crate) mod to_dispatch;
+pub(crate) mod turns;
+pub(crate) mod unsettled;
+
+use std::collections::BTreeMap;
+
+use super::batch::Batch;
+use super::outbox::Outgoing;
+use super::settings::BrokerSettings;
+use crate::consensus::LEVEL;
+use crate::engine::{Effects, Freed, LeaseEnd, Outcome, Queue};
+use crate::leader::calls::error::{BrokerError, Stopped};
+use crate::leader::calls::request::{Feed, QueueView};
+use crate::leader::prefetch::read_ahead::{Loaded, ReadKind};
+use crate::leader::shares::caller_shares::CallerShares;
+use crate::leader::shares::quotas::NamespaceUse;
+use crate::leader::shares::room::CallerName;
+use crate::replica::Replica;
+use crate::store::{DiskRoom, Lookup};
+use crate::types::{
+    Change, Command, HolderId, LaneId, QueueId, QueueName, ReceiptFailure, Sequence, TrackState,
+};
+use census::Census;
+use consumers::{Consumers, DeliveryChannel};
+use no_room::StoppedQueues;
+use parcels::Parcels;
+use stats::{Activities, StatsRow};
+use to_dispatch::ToDispatch;
+use turns::Turns;
+
+pub(crate) struct Core {
+    pub(crate) replica: Replica,
+    pub(crate) settings: BrokerSettings,
+    pub(crate) consumers: Consumers,
+    pub(crate) parcels: Parcels,
+    pub(crate) to_dispatch: ToDispatch,
+    pub(crate) no_room: StoppedQueues,
+    /// Queues with dead letters to move.
+    pub(crate) dead: Turns,
+    pub(crate) shares: CallerShares,
+    pub(crate) quotas: NamespaceUse,
+    pub(crate) census: Census,
+    pub(crate) stats: Activities,
+    pub(crate) others: ClusterRoom,
+    /// The newest entries that all nodes of the cluster can carry out.
+    pub(crate) level: u32,
+}
+
+/// Whether the other nodes of the cluster have room for more messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ClusterRoom {
+    /// There are none.
+    #[default]
+    Alone,
+    /// One of them has, and can lead.
+    Somewhere,
+    /// Most have not.
+    Nowhere,
+}
+
+impl Core {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
+        Self {
+            replica,
+            quotas: NamespaceUse::new(settings.quotas.clone()),
+            settings,
+            consumers: Consumers::default(),
+            parcels: Parcels::default(),
+            to_dispatch: ToDispatch::default(),
+            no_room: StoppedQueues::default(),
+            dead: Turns::default(),
+            shares: CallerShares::default(),
+            census: Census::default(),
+            stats: Activities::default(),
+            others: ClusterRoom::Alone,
+            level: LEVEL,
+        }
+    }
+
+    /// Carries out a command as part of the batch.
+    pub(crate) fn act(&mut self, batch: &mut Batch, command: Command) -> Outcome {
+        self.act_for(batch, &CallerName::default(), command)
+    }
+
+    /// The same for a command that publishes: what it stores with a delay or an id counts for `publisher`.
+    pub(crate) fn act_for(&mut self, batch: &mut Batch, publisher: &CallerName, command: Command) -> Outcome {
+        let mut effects = Effects::default();
+        let is_ack = matches!(command, Command::Ack { .. });
+        let blocked = self.replica.engine.blocked();
+        let outcome = batch.act(&mut self.replica.engine, command, &mut effects);
+        self.credit(batch, &effects.freed);
+        let (mut counted, mut in_quota) = (None, None);
+        for change in &effects.changes {
+            self.census.note(change.queue());
+            if in_quota.replace(change.queue()) != Some(change.queue()) {
+                self.quotas.count(&self.replica.engine, change.queue());
+            }
+            if !matches!(change, Change::Stored { .. }) && counted != Some(change.queue()) {
+                counted = Some(change.queue());
+                self.count_queue(change.queue());
+            }
+            self.shares.note(change, publisher);
+            match change {
+                Change::Tracked { track, .. }
+                    if track.lease().is_some() || matches!(track.state, TrackState::Blocked) => {}
+                Change::Tracked { queue, track, .. } if track.is_dead() => {
+                    self.dead.insert(*queue);
+                    self.is_settled(*queue);
+                }
+                Change::Stored { queue, messages, .. } => {
+                    self.stats.of(*queue).published += messages.len() as u64;
+                    // A publish to a topic may go to thousands of queues that nobody consumes from.
+                    let expires = || self.replica.engine.queue(*queue).is_some_and(Queue::may_expire);
+                    if self.consumers.of_queue(*queue).is_some() || expires() {
+                        self.to_dispatch.insert(*queue);
+                    }
+                }
+                Change::Tracked { queue, .. } => {
+                    self.to_dispatch.insert(*queue);
+                }
+                Change::Settled { queue, sequence, .. } => {
+                    if is_ack {
+                        self.is_acked(*queue, *sequence);
+                    }
+                    self.is_settled(*queue);
+                }
+                Change::Deleted { queue } => self.is_settled(*queue),
+                Change::Purged { .. } | Change::Remembered { .. } => {}
+            }
+        }
+        for queue in effects.forgetful {
+            self.shares.forgot(&self.replica.engine, queue);
+        }
+        if self.replica.engine.blocked() < blocked {
+            self.no_room.to_block.look_again();
+        }
+        if effects.dropped > 0 {
+            metrics::counter!("bbq_messages_dropped_total").increment(effects.dropped);
+        }
+        self.replica.keep(effects.changes);
+        outcome
+    }
+
+    /// Leases ended: their consumers may get others. Those that still work on the messages are told.
+    fn credit(&mut self, batch: &mut Batch, ended: &[Freed]) {
+        let mut lost: BTreeMap<HolderId, Vec<_>> = BTreeMap::new();
+        for &Freed { receipt, holder, end, size } in ended {
+            let Some(group) = self.consumers.of_queue_mut(receipt.queue) else { continue };
+            match end {
+                LeaseEnd::Settled => {
+                    if group.dispatch.settled(holder, size)
+                        && let Some(consumer) = self.consumers.consumer_mut(holder)
+                    {
+                        consumer.unsettled.settled_one();
+                    }
+                }
+                LeaseEnd::Expired => {
+                    group.dispatch.ran_out(holder, (receipt.sequence, size), batch.now);
+                    if let Some(consumer) = self.consumers.consumer_mut(holder) {
+                        consumer.unsettled.lease_ran_out();
+                    }
+                }
+                LeaseEnd::Unstarted | LeaseEnd::Overtaken | LeaseEnd::Released | LeaseEnd::Deleted => {
+                    group.dispatch.freed(holder, size);
+                }
+            }
+            self.to_dispatch.insert(receipt.queue);
+            let why = match end {
+                LeaseEnd::Expired => ReceiptFailure::Expired,
+                LeaseEnd::Overtaken => ReceiptFailure::Superseded,
+                LeaseEnd::Deleted => ReceiptFailure::Gone,
+                LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
+            };
+            lost.entry(holder).or_default().push((receipt, why));
+        }
+        for (holder, receipts) in lost {
+            if let Some(DeliveryChannel::Stream(line)) =
+                self.consumers.consumer(holder).map(|consumer| &consumer.line)
+            {
+                batch.outgoing.push(Outgoing::ToStream(line.clone(), Feed::Lost(receipts)));
+            }
+        }
+    }
+
+    /// A message is acked. If its lease was over, its consumer is slow, not dead, and may get more.
+    fn is_acked(&mut self, queue: QueueId, sequence: Sequence) {
+        let holder = self.consumers.of_queue_mut(queue).and_then(|group| group.dispatch.acked(sequence));
+        let Some(holder) = holder else { return };
+        if let Some(consumer) = self.consumers.consumer_mut(holder) {
+            consumer.unsettled.settled_one();
+        }
+        self.to_dispatch.insert(queue);
+    }
+
+    /// Something of a queue is done: where there is an order, or it holds its share, that makes room for the next.
+    fn is_settled(&mut self, queue: QueueId) {
+        self.no_room.to_track.look_again();
+        if self.no_room.to_track.take(queue)
+            || self.replica.engine.queue(queue).is_some_and(Queue::is_ordered)
+        {
+            self.to_dispatch.insert(queue);
+        }
+    }
+
+    /// Notes what a queue has that counts for the caller that consumes from it.
+    fn count_queue(&mut self, id: QueueId) {
+        let queue = self.replica.engine.queue(id);
+        let (known, blocked) = queue
+            .map_or((0, 0), |queue| (crate::leader::shares::caller_shares::tracked(queue), queue.blocked()));
+        let caller = || self.consumers.of_queue(id).map(|group| group.caller.clone()).unwrap_or_default();
+        self.shares.tracked.set(id, known, caller);
+        self.shares.blocked.set(id, blocked, caller);
+    }
+
+    /// Where consumers wait for each other, one that has got something or left may have made room for the next.
+    pub(crate) fn took_turns(&mut self, id: QueueId) {
+        let turns = |queue: &Queue| queue.in_order() || queue.settings().single_active_consumer;
+        if self.replica.engine.queue(id).is_some_and(turns) {
+            self.to_dispatch.insert(id);
+        }
+    }
+
+    /// A consumer that got nothing more, because too much of it was unsent, has sent something.
+    pub(crate) fn is_taken(&mut self, holder: HolderId) {
+        if let Some(queue) = self.consumers.consumer(holder).map(|consumer| consumer.queue)
+            && let Some(group) = self.consumers.of_queue_mut(queue)
+        {
+            group.dispatch.again(holder);
+            self.to_dispatch.insert(queue);
+        }
+    }
+
+    /// Stops if what was to be read is not there, or could not be read.
+    pub(crate) fn check_found(&self, loaded: &Loaded) -> Result<(), Stopped> {
+        let Loaded { queue: id, lane, first, kind, messages } = loaded;
+        let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;
+        let found = match kind {
+            ReadKind::Returned => messages.first().is_some_and(|message| message.sequence == *first),
+            ReadKind::Untracked => !messages.is_empty(),
+        };
+        let ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
+            ReadKind::Returned => queue.is_ready(*lane, *first),
+            ReadKind::Untracked => queue.is_untracked(*lane, *first),
+        });
+        if !found
+            && ready
+            && matches!(self.replica.store.lookup(LaneId::new(*id, *lane), *first), Lookup::Cold)
+        {
+            return Err(Stopped::Store(
+                format!("message {first} of queue {} is in no state file", id.0).into(),
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn named(&self, name: &QueueName) -> Result<&Queue, BrokerError> {
+        self.replica.engine.named(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
+    }
+
+    pub(crate) fn id(&self, name: &QueueName) -> Result<QueueId, BrokerError> {
+        self.named(name).map(|queue| queue.record().id)
+    }
+
+    pub(crate) fn view(&self, queue: &Queue) -> QueueView {
+        let id = queue.record().id;
+        let consumers = self.consumers.of_queue(id).map_or(0, |group| group.dispatch.len() as u64);
+        QueueView { record: queue.record().clone(), depth: queue.depth(), consumers }
+    }
+
+    pub(crate) fn stats_of(&self, queue: &Queue) -> StatsRow {
+        self.stats.row(queue, &self.replica.store, &self.consumers)
+    }
+
+    /// Refuses what takes more room on a disk that has none to give.
+    pub(crate) fn has_disk(&self) -> Result<(), BrokerError> {
+        match self.replica.store.disk_room() {
+            _ if self.others == ClusterRoom::Nowhere => Err(BrokerError::ClusterFull),
+            // It takes over in a moment.
+            DiskRoom::Low { .. } if self.others == ClusterRoom::Somewhere => Err(BrokerError::Behind),
+            DiskRoom::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
+            // What waited for the next look has the reserve.
+            DiskRoom::Enough | DiskRoom::Unknown => Ok(()),
+        }
+    }
+
+    /// The server ends a consumer's stream or call, and says why. What it held has not gone back yet.
+    pub(crate) fn end_consumer(&mut self, batch: &mut Batch, holder: HolderId, why: BrokerError) {
+        self.parcels.end(holder);
+        match self.consumers.leave(holder).map(|consumer| consumer.line) {
+            Some(DeliveryChannel::Stream(line)) => {
+                batch.outgoing.push(Outgoing::ToStream(line, Feed::End(why)));
+            }
+            Some(DeliveryChannel::Receive { reply }) => {
+                batch.outgoing.push(Outgoing::answer(reply, Err(why)));
+            }
+            None => {}
+        }
+    }
+
+    /// Dead letters that wait for this queue, or in it, may go now.
+    pub(crate) fn dead_letters_may_go(&mut self, name: &QueueName) {
+        let waiting = self.replica.engine.dead_letters_into(name).map(|queue| queue.record().id);
+        let own = self.replica.engine.named(name).map(|queue| queue.record().id);
+        self.dead.extend(waiting.chain(own));
+    }
+}

@@ -1,0 +1,83 @@
+//! What a stream was sent and has not settled, in the order in which it was sent.
+//!
+//! If the stream breaks, the consumer was working on the first of these messages at most, as many as it works on at once. Only these
+//! attempts count.
+//!
+//! The same holds when leases run out: what a consumer had not begun goes back uncounted.
+//!
+//! Always true: it knows at most twice as many messages as the stream holds, and some more.
+
+use std::collections::VecDeque;
+
+use crate::engine::{Engine, Queue};
+use crate::types::{Attempt, Charged, HolderId, QueueId, Sequence};
+
+/// Messages below which nobody looks for those that are settled.
+const KNOWN_MIN: usize = 64;
+
+/// What a stream was sent and has not settled.
+#[derive(Debug, Default)]
+pub(crate) struct Unsettled {
+    /// How many messages the consumer works on at once; 0 if it does not say.
+    concurrency: usize,
+    /// How many leases have run out on messages that it worked on, since it last settled one. It is still busy with them, or dead.
+    ran_out: usize,
+    sent: VecDeque<(Sequence, Attempt)>,
+    /// As many as were left when it was last looked for those that are settled, twice.
+    most: usize,
+}
+
+impl Unsettled {
+    pub(crate) fn new(concurrency: u32) -> Self {
+        let concurrency = usize::try_from(concurrency).unwrap_or(usize::MAX);
+        Self { concurrency, ran_out: 0, sent: VecDeque::new(), most: KNOWN_MIN }
+    }
+
+    /// Whether it is known what the consumer has begun.
+    pub(crate) fn is_known(&self) -> bool {
+        self.concurrency > 0
+    }
+
+    pub(crate) fn lease_ran_out(&mut self) {
+        self.ran_out += 1;
+    }
+
+    pub(crate) fn settled_one(&mut self) {
+        self.ran_out = 0;
+    }
+
+    /// The stream is sent more.
+    pub(crate) fn add(
+        &mut self,
+        queue: Option<&Queue>,
+        holder: HolderId,
+        messages: impl IntoIterator<Item = (Sequence, Attempt)>,
+    ) {
+        if self.concurrency == 0 {
+            return;
+        }
+        self.sent.extend(messages);
+        if self.sent.len() > self.most {
+            self.sent.retain(|&sent| queue.is_some_and(|queue| holds(queue, holder, sent)));
+            self.most = KNOWN_MIN.max(2 * self.sent.len());
+        }
+    }
+
+    /// Which attempts count if the consumer is gone.
+    pub(crate) fn charged(&self, engine: &Engine, queue: QueueId, holder: HolderId) -> Charged {
+        if self.concurrency == 0 {
+            return Charged::All;
+        }
+        let Some(queue) = engine.queue(queue) else { return Charged::None };
+        let held = self.sent.iter().filter(|&&sent| holds(queue, holder, sent));
+        let busy = self.concurrency.saturating_sub(self.ran_out);
+        let mut begun: Vec<_> = held.take(busy).map(|&(sequence, _)| sequence).collect();
+        begun.sort_unstable();
+        Charged::Only(begun.into())
+    }
+}
+
+fn holds(queue: &Queue, holder: HolderId, (sequence, attempt): (Sequence, Attempt)) -> bool {
+    let track = queue.track(sequence).filter(|track| track.attempt == attempt);
+    track.and_then(|track| track.lease()).is_some_and(|lease| lease.holder.id() == holder)
+}

@@ -1,0 +1,285 @@
+//! Leases ready messages to consumers, in the entry that made that possible. `deal` lists the messages, and `dispatch` says whose turn it is.
+
+use std::collections::BTreeSet;
+
+use super::deal::{self, Deal, PICKS_MAX};
+use super::keyed;
+use super::wanted::wanted;
+use crate::engine::{Granted, Outcome};
+use crate::leader::batch::Batch;
+use crate::leader::calls::error::Stopped;
+use crate::leader::calls::notice::Notice;
+use crate::leader::calls::parcel::Delivery;
+use crate::leader::calls::read::DiskRead;
+use crate::leader::calls::request::Feed;
+use crate::leader::core::Core;
+use crate::leader::core::allowance::{
+    QueueRoom, may_wake, room_for, stop_blocking, stop_tracking, wake_those_with_room,
+};
+use crate::leader::core::consumers::{ConnectedConsumer, DeliveryChannel};
+use crate::leader::gauges;
+use crate::leader::outbox::Outgoing;
+use crate::leader::prefetch::read_ahead::Loaded;
+use crate::leader::upkeep::expiry::{Expiry, expire};
+use crate::store::Pressure;
+use crate::types::{Attempt, Command, HolderId, Lane, Offer, QueueId, Receipt, Sequence, Track};
+
+/// Reads after which a Receive call that has waited long enough is answered, whatever else there is to read.
+const LAST_READS: u64 = 16;
+
+/// The most grants of a queue in one entry, with what has expired between them.
+const ROUNDS_MAX: usize = 1024;
+
+/// What is left after one grant.
+struct Round {
+    /// What comes next is on disk.
+    cold: bool,
+    /// There is more, behind an expired message.
+    again: bool,
+    /// Messages were stepped over.
+    blocked: bool,
+}
+
+/// Receive calls that want an answer now, even an empty one.
+#[derive(Default)]
+pub(crate) struct Granting {
+    /// The queues where they wait.
+    last_calls: BTreeSet<QueueId>,
+}
+
+impl Granting {
+    /// Hands out what can be handed out.
+    pub(crate) fn dispatch(&mut self, core: &mut Core, expiry: &mut Expiry, batch: &mut Batch) {
+        if matches!(core.replica.store.pressure(), Pressure::Grants) {
+            // A caller that doesn't want to wait is told that there is nothing now.
+            for id in std::mem::take(&mut self.last_calls) {
+                self.answer_last_calls(core, batch, id);
+            }
+            return;
+        }
+        wake_those_with_room(core);
+        for _ in 0..core.to_dispatch.len() {
+            if !batch.has_room() {
+                break;
+            }
+            let Some(id) = core.to_dispatch.next() else { break };
+            if core.replica.store.may_grant(id) {
+                self.dispatch_queue(core, batch, id);
+            } else {
+                core.to_dispatch.wait_for_checkpoint(id);
+                self.answer_last_calls(core, batch, id);
+            }
+            expiry.watch(core, batch, id, None);
+        }
+    }
+
+    fn dispatch_queue(&mut self, core: &mut Core, batch: &mut Batch, id: QueueId) {
+        let (mut cold, mut blocked, mut rounds) = (false, false, 0);
+        while let Some(round) = deal_round(core, batch, id) {
+            cold = round.cold;
+            blocked |= round.blocked;
+            rounds += 1;
+            if !round.again {
+                break;
+            }
+            if rounds == ROUNDS_MAX || batch.bytes() >= core.settings.entry_bytes || !batch.has_room() {
+                core.to_dispatch.insert(id);
+                break;
+            }
+        }
+        if rounds > 0 {
+            if core.consumers.of_queue(id).is_some_and(|group| group.dispatch.waits_for_time()) {
+                core.to_dispatch.wait_for_time(id);
+            }
+            read_ahead(core, batch, id, cold, blocked);
+            self.answer_last_calls(core, batch, id);
+        }
+    }
+
+    /// Answers Receive calls that have waited long enough, once nothing that is being read could still be theirs, or enough was
+    /// read that was not.
+    fn answer_last_calls(&mut self, core: &mut Core, batch: &mut Batch, id: QueueId) {
+        let Some(group) = core.consumers.of_queue_mut(id) else { return };
+        let (loading, reads) = (group.ahead.is_loading(), group.ahead.reads());
+        let due = |&mut (_, begun): &mut (HolderId, u64)| !loading || reads > begun + LAST_READS;
+        let due: Vec<_> = group.last_calls.extract_if(.., due).collect();
+        if group.last_calls.is_empty() {
+            self.last_calls.remove(&id);
+        } else {
+            self.last_calls.insert(id);
+        }
+        for (holder, _) in due {
+            hand_over(core, batch, holder, Vec::new());
+        }
+    }
+
+    /// A Receive call has waited long enough.
+    pub(crate) fn last_call(&mut self, core: &mut Core, holder: HolderId) {
+        let Some(queue) = core.consumers.consumer(holder).map(|consumer| consumer.queue) else { return };
+        if let Some(group) = core.consumers.of_queue_mut(queue) {
+            group.last_calls.push((holder, group.ahead.reads()));
+            core.to_dispatch.insert(queue);
+            self.last_calls.insert(queue);
+        }
+    }
+}
+
+/// Whether queues wait to be dispatched, and may be.
+pub(crate) fn has_to_dispatch(core: &Core) -> bool {
+    let more = !core.to_dispatch.is_empty() || may_wake(core);
+    more && !matches!(core.replica.store.pressure(), Pressure::Grants)
+}
+
+/// Deals as far as one grant goes; nothing if there is nobody to deal to.
+fn deal_round(core: &mut Core, batch: &mut Batch, id: QueueId) -> Option<Round> {
+    let (epoch, now) = (core.replica.engine.record().epoch, batch.now);
+    let QueueRoom { known, blocked } = room_for(core, id);
+    let most = usize::try_from(known).unwrap_or(usize::MAX);
+    let queue = core.replica.engine.queue(id)?;
+    let group = core.consumers.of_queue_mut(id)?;
+    group.dispatch.pass_time(now);
+    if queue.settings().single_active_consumer {
+        group.dispatch.keep_active(core.replica.engine.session_at_work(id), epoch);
+    }
+    let mut deal = if queue.by_key() {
+        keyed::deal(&core.replica.store, queue, (epoch, now), (blocked, most), group)
+    } else {
+        deal::deal(&core.replica.store, queue, (epoch, now), most, group)
+    };
+    let (no_room_to_track, no_room_to_block) = (deal.no_room_to_track, deal.no_room_to_block);
+    if deal.picks.len() >= PICKS_MAX {
+        core.to_dispatch.insert(id);
+    }
+    let blocked = deal.picks.iter().any(|pick| pick.offer.is_none());
+    let round = Round { cold: deal.cold, again: deal.again, blocked };
+    if !deal.over.is_empty() {
+        expire(core, batch, id, std::mem::take(&mut deal.over));
+    }
+    if !deal.picks.is_empty() {
+        grant(core, batch, id, deal);
+        core.took_turns(id);
+    }
+    if no_room_to_track {
+        stop_tracking(core, id, now);
+    }
+    if no_room_to_block {
+        stop_blocking(core, id, now);
+    }
+    Some(round)
+}
+
+fn grant(core: &mut Core, batch: &mut Batch, id: QueueId, deal: Deal) {
+    let Deal { takers, picks, messages, .. } = deal;
+    let Some(queue) = core.replica.engine.queue(id) else { return };
+    let (standard, leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
+    let attempts_max = queue.settings().max_attempts;
+    let offers: Vec<Offer> =
+        takers.iter().filter_map(|&taker| core.consumers.offer(taker, standard)).collect();
+    debug_assert_eq!(offers.len(), takers.len(), "whoever was dealt to is there");
+    let ends: Vec<_> = offers.iter().map(|offer| leases.then(|| batch.now.after(offer.duration))).collect();
+    let outcome = core.act(batch, Command::Grant { queue: id, offers, picks: picks.clone() });
+    let mut granted = match outcome {
+        Outcome::Granted(granted) => granted.into_iter().peekable(),
+        _ => Vec::new().into_iter().peekable(),
+    };
+    let epoch = core.replica.engine.record().epoch;
+    let (mut delivered, mut again) = (0, 0);
+    let mut hands: Vec<Vec<Delivery>> = takers.iter().map(|_| Vec::new()).collect();
+    for (pick, message) in picks.into_iter().zip(messages) {
+        let Some(place) = pick.offer else { continue };
+        let place = usize::try_from(place).unwrap_or(usize::MAX);
+        let (Some(&taker), Some(hand)) = (takers.get(place), hands.get_mut(place)) else { continue };
+        let Some(Granted { attempt, sequence, counted }) =
+            granted.next_if(|granted| granted.sequence == pick.sequence)
+        else {
+            if let Some(group) = core.consumers.of_queue_mut(id) {
+                group.dispatch.untaken(taker, pick.size);
+            }
+            continue;
+        };
+        delivered += 1;
+        again += u64::from(attempt > Attempt(1));
+        let receipt = Receipt { queue: id, sequence, attempt, epoch };
+        hand.push(Delivery {
+            receipt,
+            attempt: counted,
+            is_last_attempt: attempts_max > 0 && counted >= attempts_max,
+            lease_expires_at: ends.get(place).copied().flatten(),
+            message,
+        });
+    }
+    gauges::delivered(delivered, again);
+    let activity = core.stats.of(id);
+    activity.delivered += delivered;
+    activity.redelivered += again;
+    for (taker, hand) in takers.into_iter().zip(hands) {
+        if !hand.is_empty() {
+            hand_over(core, batch, taker, hand);
+        }
+    }
+}
+
+fn hand_over(core: &mut Core, batch: &mut Batch, holder: HolderId, deliveries: Vec<Delivery>) {
+    let Some(ConnectedConsumer { line, unsent, unsettled, queue, .. }) = core.consumers.consumer_mut(holder)
+    else {
+        return;
+    };
+    let sent = deliveries.iter().map(|delivery| (delivery.receipt.sequence, delivery.receipt.attempt));
+    unsettled.add(core.replica.engine.queue(*queue), holder, sent);
+    match line {
+        DeliveryChannel::Stream(line) => {
+            let parcels = core.parcels.pack(holder, unsent, deliveries);
+            batch.outgoing.extend(parcels.map(|it| Outgoing::ToStream(line.clone(), Feed::Parcel(it))));
+        }
+        DeliveryChannel::Receive { .. } => {
+            let parcel = core.parcels.pack_one(holder, unsent, deliveries);
+            if let Some(DeliveryChannel::Receive { reply }) =
+                core.consumers.leave(holder).map(|gone| gone.line)
+            {
+                batch.outgoing.push(Outgoing::answer(reply, Ok(parcel)));
+            }
+        }
+    }
+}
+
+/// Asks for a read of what the queue needs next, unless one is running or enough is there.
+fn read_ahead(core: &mut Core, batch: &mut Batch, id: QueueId, cold: bool, blocked: bool) {
+    let Some(queue) = core.replica.engine.queue(id) else { return };
+    let Some(group) = core.consumers.of_queue_mut(id) else { return };
+    if group.ahead.bytes() > 0 {
+        let within = group.ahead.bytes() <= core.settings.read_ahead_bytes;
+        let first = |lane: Lane| match lane.is_delayed() {
+            true => Sequence(u64::MAX),
+            false => queue.lane(lane.priority()).frontier,
+        };
+        group.ahead.forget(first, |sequence| {
+            queue.track(sequence).is_some_and(Track::is_ready) || (within && queue.is_blocked(sequence))
+        });
+    }
+    if group.ahead.is_loading() || (!cold && group.ahead.bytes() == 0) {
+        return;
+    }
+    let window = core.settings.read_ahead_bytes;
+    if !cold && group.ahead.bytes() > window / 2 {
+        return;
+    }
+    let total = core.consumers.read_ahead_bytes();
+    let bytes = if total < core.settings.read_ahead_total_bytes { window } else { 1 };
+    let Some(group) = core.consumers.of_queue_mut(id) else { return };
+    let Some(wanted) = wanted(&core.replica.store, queue, group, bytes, blocked) else { return };
+    group.ahead.started(bytes);
+    batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: Notice::Loaded });
+}
+
+/// Takes what was read. What is ready and in no overlay is on disk; if it is not, something confirmed is lost, and to
+/// go on would hide it.
+pub(crate) fn on_loaded(core: &mut Core, loaded: Loaded) -> Result<(), Stopped> {
+    core.check_found(&loaded)?;
+    let Loaded { queue: id, lane, first, kind, messages } = loaded;
+    let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
+    if let Some(group) = core.consumers.of_queue_mut(id) {
+        group.ahead.finished(lane, first, kind, messages);
+        core.to_dispatch.insert(id);
+    }
+    Ok(())
+}

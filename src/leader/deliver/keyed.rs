@@ -1,0 +1,218 @@
+//! Dealing by ordering key: one pass over a BY_KEY queue.
+//!
+//! First come the messages whose key's turn it is and that were stepped over or came back, then the lane. A message in the
+//! lane whose key has to wait is blocked, so that it stalls nobody else; it is met once, and known by its number from then on.
+
+use std::collections::HashMap;
+
+use super::deal::{Deal, PICKS_MAX};
+use crate::engine::{Queue, Turn};
+use crate::leader::core::consumers::QueueConsumers;
+use crate::leader::dispatch::{Dealer, Dispatch};
+use crate::leader::prefetch::walk::{self, Go, Step};
+use crate::leader::upkeep::expiry::is_over;
+use crate::store::{Lookup, Store};
+use crate::types::{
+    Dropped, Epoch, HolderId, Lane, LaneId, OrderingKey, Priority, Sequence, StoredMessage, Timestamp,
+};
+
+/// The most messages of one key that follow its first within a pass.
+pub(crate) const RUN_MAX: usize = 64;
+/// The most heads on disk that a pass looks at: enough for the next read.
+pub(crate) const COLD_MAX: usize = 256;
+
+/// A pass under way.
+struct Pass<'a> {
+    store: &'a Store,
+    queue: &'a Queue,
+    epoch: Epoch,
+    now: Timestamp,
+    expires: bool,
+    dealer: Dealer,
+    /// Whom the latest message of a key went to in this pass; nobody, if one was blocked.
+    dealt: HashMap<OrderingKey, Option<HolderId>>,
+    /// How many messages may be blocked, and how many more may be known one by one besides.
+    room: u64,
+    most: usize,
+    deal: Deal,
+}
+
+/// One pass over a queue, in which at most `room` messages are blocked, and after which at most `most` more are known one by one.
+pub(crate) fn deal(
+    store: &Store,
+    queue: &Queue,
+    (epoch, now): (Epoch, Timestamp),
+    (room, most): (u64, usize),
+    group: &mut QueueConsumers,
+) -> Deal {
+    let (dealer, dealt, deal) = (Dealer::new(queue, epoch), HashMap::new(), Deal::default());
+    let expires = queue.may_expire();
+    let mut pass = Pass { store, queue, epoch, now, expires, dealer, dealt, room, most, deal };
+    if pass.heads(group) == Go::On {
+        let QueueConsumers { dispatch, ahead, .. } = group;
+        walk::untracked((store, queue, Priority::default()), ahead, |step| match step {
+            Step::Ready(_, message) => pass.meet(dispatch, message),
+            Step::Cold => {
+                pass.deal.cold = true;
+                Go::Stop
+            }
+            Step::Alone => unreachable!("where there is an order nothing goes alone"),
+        });
+    }
+    pass.deal
+}
+
+impl Pass<'_> {
+    fn is_over(&self, dispatch: &Dispatch) -> bool {
+        self.deal.len() >= PICKS_MAX || !self.dealer.hungry(dispatch)
+    }
+
+    /// Deals what is not untracked. Keys don't wait for each other: what is on disk is left for the next pass.
+    fn heads(&mut self, group: &mut QueueConsumers) -> Go {
+        let mut cold = Vec::new();
+        for head in self.queue.heads() {
+            if self.is_over(&group.dispatch) || cold.len() == COLD_MAX {
+                return Go::Stop;
+            }
+            let Some(message) = self.find(group, head) else {
+                cold.push(head);
+                self.deal.cold = true;
+                continue;
+            };
+            let size = message.content.size();
+            if !self.has_room(head) {
+                return Go::Stop;
+            }
+            if self.has_expired(&message) {
+                if self.expire(&message) == Go::Stop {
+                    return Go::Stop;
+                }
+                // What comes behind it of its key is looked at in the next round.
+                self.deal.again = true;
+                self.dealt.extend(self.queue.key_of(head).map(|key| (key, None)));
+                continue;
+            }
+            let Some(holder) = self.dealer.deal(&mut group.dispatch, size) else { return Go::Stop };
+            let key = self.queue.key_of(head);
+            self.give(group, holder, key, message);
+            if let Some(key) = key {
+                let all = self.follow(group, holder, key, head);
+                self.dealt.insert(key, all.then_some(holder));
+            }
+        }
+        Go::On
+    }
+
+    /// Deals to the same holder what comes behind the head of a key; whether that was all of the key but what is in the lane.
+    fn follow(
+        &mut self,
+        group: &mut QueueConsumers,
+        holder: HolderId,
+        key: OrderingKey,
+        head: Sequence,
+    ) -> bool {
+        let (run, more) = self.queue.run_behind(head, RUN_MAX);
+        for next in run {
+            let message = if self.deal.len() < PICKS_MAX { self.find(group, next) } else { None };
+            let Some(message) = message.filter(|message| !self.has_expired(message)) else { return false };
+            if !self.has_room(next)
+                || !self.dealer.deal_to(&mut group.dispatch, holder, message.content.size())
+            {
+                return false;
+            }
+            self.give(group, holder, Some(key), message);
+        }
+        !more
+    }
+
+    /// Whether a message may be known one by one, if it is not.
+    fn has_room(&mut self, sequence: Sequence) -> bool {
+        let lasts = !self.queue.at_most_once();
+        self.queue.track(sequence).is_some() || !lasts || !self.deal.has_no_room(self.most)
+    }
+
+    /// Whether the time of a message is over.
+    fn has_expired(&self, message: &StoredMessage) -> bool {
+        self.expires && is_over(self.queue, message, self.now)
+    }
+
+    fn expire(&mut self, message: &StoredMessage) -> Go {
+        let (sequence, size) = (message.sequence, message.content.size());
+        self.deal.expire(Dropped { sequence, size, priority: Priority::default() })
+    }
+
+    fn give(
+        &mut self,
+        group: &mut QueueConsumers,
+        holder: HolderId,
+        key: Option<OrderingKey>,
+        message: StoredMessage,
+    ) {
+        group.ahead.take(Lane::default(), message.sequence);
+        self.deal.fresh += usize::from(self.queue.track(message.sequence).is_none());
+        self.deal.give(Some(holder), Lane::default(), key, message);
+    }
+
+    fn find(&self, group: &QueueConsumers, sequence: Sequence) -> Option<StoredMessage> {
+        let lane = Lane::default();
+        match self.store.lookup(LaneId::new(self.queue.record().id, lane), sequence) {
+            Lookup::Hot(message) => Some(message),
+            Lookup::Cold => group.ahead.get(lane, sequence).cloned(),
+            Lookup::Gone => unreachable!("a ready message is in the store"),
+        }
+    }
+
+    /// Deals or parks the next message of the lane.
+    fn meet(&mut self, dispatch: &mut Dispatch, message: StoredMessage) -> Go {
+        if self.is_over(dispatch) {
+            return Go::Stop;
+        }
+        let priority = Priority::default();
+        if self.queue.is_deleted(priority, message.sequence) {
+            let (sequence, size) = (message.sequence, message.content.size());
+            return self.deal.pass(Dropped { sequence, size, priority });
+        }
+        if !self.has_room(message.sequence) {
+            return Go::Stop;
+        }
+        if self.has_expired(&message) {
+            return self.expire(&message);
+        }
+        let key = message.content.envelope().and_then(|envelope| envelope.key);
+        let size = message.content.size();
+        let holder = match self.turn(key, message.sequence) {
+            Turn::Anyone => match self.dealer.deal(dispatch, size) {
+                None => return Go::Stop,
+                holder => holder,
+            },
+            Turn::Only(epoch, holder) => {
+                let may = epoch == self.epoch && self.dealer.deal_to(dispatch, holder, size);
+                may.then_some(holder)
+            }
+            Turn::Nobody => None,
+        };
+        // At most once, nothing is blocked, as nothing is in anybody's hands for long.
+        if holder.is_none() && (self.queue.at_most_once() || self.room == 0) {
+            self.deal.no_room_to_block = !self.queue.at_most_once();
+            return Go::Stop;
+        }
+        self.room -= u64::from(holder.is_none());
+        self.deal.fresh += usize::from(holder.is_some());
+        if let Some(key) = key {
+            self.dealt.insert(key, holder);
+        }
+        self.deal.give(holder, Lane::default(), key, message);
+        Go::On
+    }
+
+    /// Who may get an untracked message, after all that was dealt in this pass.
+    fn turn(&self, key: Option<OrderingKey>, sequence: Sequence) -> Turn {
+        let Some(key) = key else { return Turn::Anyone };
+        match self.dealt.get(&key) {
+            Some(Some(_)) if self.queue.at_most_once() => Turn::Anyone,
+            Some(Some(holder)) => Turn::Only(self.epoch, *holder),
+            Some(None) => Turn::Nobody,
+            None => self.queue.turn_of(key, sequence),
+        }
+    }
+}

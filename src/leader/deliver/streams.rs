@@ -1,0 +1,284 @@
+//! Consumers come and go: Subscribe streams, and Receive calls that wait.
+//!
+//! A consumer that is gone gives back what it held: the first part at once, the rest with the next entries.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::sessions::{Absent, ResumedLeases, may_return, resume};
+use crate::engine::Queue;
+use crate::leader::batch::{Batch, PART};
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::parcel::Parcel;
+use crate::leader::calls::request::{OpenedStream, Reply, Terms};
+use crate::leader::core::Core;
+use crate::leader::core::consumers::{ConnectedConsumer, DeliveryChannel};
+use crate::leader::core::parcels::Withdrawn;
+use crate::leader::core::unsettled::Unsettled;
+use crate::leader::dispatch::UnsentShares;
+use crate::leader::outbox::Outgoing;
+use crate::leader::shares::room::CallerName;
+use crate::types::{Charged, Command, Duration, Holder, HolderId, QueueId, QueueName, Retry, Timestamp};
+
+/// The most streams that are looked at in one step: most of them have sent everything.
+const LOOKS_MAX: usize = 8192;
+
+/// Consumers that come and go.
+pub(crate) struct Streams {
+    /// What each caller has not been sent yet.
+    unsent: UnsentShares,
+    absent: Absent,
+    /// What streams that have ended had not settled, until their messages have gone back.
+    departed: HashMap<HolderId, Unsettled>,
+    /// Holders that are gone and still have messages.
+    leaving: VecDeque<GoneHolder>,
+    /// Nobody may come any more.
+    draining: bool,
+    /// Who waits until everybody has left.
+    drained: Vec<oneshot::Sender<()>>,
+}
+
+/// A holder that is gone.
+struct GoneHolder {
+    queue: QueueId,
+    holder: HolderId,
+    charged: Charged,
+}
+
+impl Streams {
+    pub(crate) fn new(unsent_bytes_max: u64) -> Self {
+        Self {
+            unsent: UnsentShares::new(unsent_bytes_max),
+            absent: Absent::default(),
+            departed: HashMap::new(),
+            leaving: VecDeque::new(),
+            draining: false,
+            drained: Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining
+    }
+
+    /// Whether everybody who has left has given back everything, and nobody waits for that.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.leaving.is_empty() && self.drained.is_empty()
+    }
+
+    pub(crate) fn open(
+        &mut self,
+        core: &mut Core,
+        batch: &mut Batch,
+        name: &QueueName,
+        caller: &CallerName,
+        holder: HolderId,
+        terms: Terms,
+    ) -> Result<OpenedStream, BrokerError> {
+        if self.draining {
+            return Err(BrokerError::Draining);
+        }
+        let mut kept = resume(core, batch, core.id(name)?, holder, &terms);
+        let refused = std::mem::take(&mut kept.refused);
+        let (line, feed) = mpsc::unbounded_channel();
+        self.join(core, name, (caller, holder), terms, DeliveryChannel::Stream(line), kept)
+            .map_err(|(error, _)| error)?;
+        Ok(OpenedStream { feed, refused })
+    }
+
+    /// A Receive call waits for messages. If it can't, that is its answer.
+    pub(crate) fn wait(
+        &mut self,
+        core: &mut Core,
+        name: &QueueName,
+        caller: &CallerName,
+        holder: HolderId,
+        terms: Terms,
+        reply: Reply<Parcel>,
+    ) -> Option<Outgoing> {
+        match self.join(
+            core,
+            name,
+            (caller, holder),
+            terms,
+            DeliveryChannel::Receive { reply },
+            ResumedLeases::default(),
+        ) {
+            Err((error, DeliveryChannel::Receive { reply })) => Some(Outgoing::answer(reply, Err(error))),
+            Err((_, DeliveryChannel::Stream(_))) | Ok(()) => None,
+        }
+    }
+
+    fn join(
+        &mut self,
+        core: &mut Core,
+        name: &QueueName,
+        (caller, holder): (&CallerName, HolderId),
+        terms: Terms,
+        line: DeliveryChannel,
+        kept: ResumedLeases,
+    ) -> Result<(), (BrokerError, DeliveryChannel)> {
+        if self.draining {
+            return Err((BrokerError::Draining, line));
+        }
+        let queue = match core.id(name) {
+            Ok(queue) => queue,
+            Err(error) => return Err((error, line)),
+        };
+        let Terms { credit, lease_duration, consumer: who, concurrency, receipts: _ } = terms;
+        let (unsent, caller) = (self.unsent.join(caller), Arc::clone(caller));
+        let mut unsettled = Unsettled::new(concurrency);
+        unsettled.add(core.replica.engine.queue(queue), holder, kept.messages);
+        let consumer = ConnectedConsumer { queue, caller, lease_duration, who, unsent, unsettled, line };
+        core.consumers.join(holder, credit, kept.held, consumer);
+        core.to_dispatch.insert(queue);
+        Ok(())
+    }
+
+    /// A stream or call is gone.
+    pub(crate) fn left(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId) {
+        if self.absent.contains(holder) {
+            // It did not leave: the server ended its stream.
+            return;
+        }
+        if let Some(gone) = core.consumers.leave(holder) {
+            core.took_turns(gone.queue);
+            self.departed.insert(holder, gone.unsettled);
+        }
+        if core.parcels.leave(holder) {
+            self.take_back_unsent(core, batch);
+        } else {
+            self.release(core, batch, holder, true);
+        }
+    }
+
+    /// The server ended a stream.
+    pub(crate) fn ended(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId) {
+        let Some(gone) = core.consumers.leave(holder) else { return };
+        core.took_turns(gone.queue);
+        core.parcels.end(holder);
+        self.release_unless_back(core, batch, holder, may_return(core, &gone.who));
+    }
+
+    /// Gives back what the consumer of a stream had that the server ended, at once or if it does not come back.
+    fn release_unless_back(
+        &mut self,
+        core: &mut Core,
+        batch: &mut Batch,
+        holder: HolderId,
+        may_return: bool,
+    ) {
+        if may_return {
+            self.absent.wait_for(holder, batch.now.after(Duration(core.settings.session_grace_ms)));
+        } else {
+            self.release(core, batch, holder, false);
+        }
+    }
+
+    /// Ends all streams and refuses what comes. `done` hears when everything has gone back.
+    pub(crate) fn drain(&mut self, core: &mut Core, batch: &mut Batch, done: oneshot::Sender<()>) {
+        self.draining = true;
+        for holder in core.consumers.ids() {
+            let who = core.consumers.consumer(holder).map(|consumer| &consumer.who);
+            let back = who.is_some_and(|who| may_return(core, who));
+            core.end_consumer(batch, holder, BrokerError::Draining);
+            self.release_unless_back(core, batch, holder, back);
+        }
+        self.drained.push(done);
+    }
+
+    /// Gives back what a holder that is gone holds. Attempts of streams count, unless the server ended them; those of
+    /// Receive never do, because only calls whose answer was not handed over give anything back.
+    fn release(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId, counted: bool) {
+        let unsettled = self.departed.remove(&holder).unwrap_or_default();
+        let Some((queue, kind)) = core.replica.engine.holding(holder) else { return };
+        let charged = match kind {
+            Holder::Stream(_) if counted => unsettled.charged(&core.replica.engine, queue, holder),
+            Holder::Stream(_) | Holder::Receive(_) => Charged::None,
+        };
+        self.give_back(core, batch, queue, holder, charged);
+    }
+
+    /// Gives back what a holder has that is gone: the first part at once, the rest with the next entries.
+    fn give_back(
+        &mut self,
+        core: &mut Core,
+        batch: &mut Batch,
+        queue: QueueId,
+        holder: HolderId,
+        charged: Charged,
+    ) {
+        if batch.has_room() {
+            self.give_back_part(core, batch, GoneHolder { queue, holder, charged });
+        } else {
+            self.leaving.push_back(GoneHolder { queue, holder, charged });
+        }
+    }
+
+    fn give_back_part(&mut self, core: &mut Core, batch: &mut Batch, leaving: GoneHolder) {
+        let GoneHolder { queue, holder, charged } = &leaving;
+        let (queue, holder, charged) = (*queue, *holder, charged.clone());
+        core.act(batch, Command::Release { queue, holder, charged, limit: PART });
+        if core.replica.engine.holding(holder).is_some() {
+            self.leaving.push_back(leaving);
+        }
+    }
+
+    /// Gives back the next part of what somebody had who is gone. Whether there was any.
+    pub(crate) fn go_on(&mut self, core: &mut Core, batch: &mut Batch) -> bool {
+        let Some(leaving) = self.leaving.pop_front() else { return false };
+        self.give_back_part(core, batch, leaving);
+        true
+    }
+
+    /// Tells those who wait until everybody has left.
+    pub(crate) fn all_left(&mut self, batch: &mut Batch) {
+        batch.outgoing.extend(self.drained.drain(..).map(Outgoing::Drained));
+    }
+
+    /// Takes back what was not sent in time or before its stream ended, and lets go what else such streams held; whether that
+    /// was all.
+    pub(crate) fn take_back_unsent(&mut self, core: &mut Core, batch: &mut Batch) -> bool {
+        for _ in 0..LOOKS_MAX {
+            if !batch.has_room() {
+                break;
+            }
+            let engine = &core.replica.engine;
+            let is_ordered = |queue| engine.queue(queue).is_some_and(Queue::is_ordered);
+            let Some(withdrawn) = core.parcels.withdraw(batch.now, PART, is_ordered) else {
+                return true;
+            };
+            let Withdrawn { queue, claims, left } = withdrawn;
+            if !claims.is_empty() {
+                let (retry, reason) = (Retry::Unstarted, "".into());
+                core.act(batch, Command::Nack { queue, claims, retry, reason });
+            }
+            if let Some(holder) = left {
+                self.release(core, batch, holder, true);
+            }
+        }
+        core.parcels.next().is_none_or(|at| at > batch.now)
+    }
+
+    /// When the next consumer is waited for no longer.
+    pub(crate) fn next_absent(&self, core: &Core) -> Option<Timestamp> {
+        let engine = &core.replica.engine;
+        let old = engine.has_old_sessions().then(|| engine.record().sessions_until);
+        self.absent.next().into_iter().chain(old).min()
+    }
+
+    /// Gives back the messages of those that did not come back in time.
+    pub(crate) fn give_up_absent(&mut self, core: &mut Core, batch: &mut Batch) {
+        while batch.has_room()
+            && let Some(holder) = self.absent.next_late(batch.now)
+        {
+            self.release(core, batch, holder, false);
+        }
+        let over = core.replica.engine.record().sessions_until <= batch.now;
+        if over && batch.has_room() && core.replica.engine.has_old_sessions() {
+            core.act(batch, Command::EndStreams { limit: PART, sessions: true });
+        }
+    }
+}

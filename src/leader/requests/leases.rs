@@ -1,0 +1,102 @@
+//! Leases: consumers settle and extend them, or they run out.
+
+use std::collections::BTreeMap;
+
+use crate::engine::Outcome;
+use crate::leader::batch::{Batch, PART};
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::receipts::Sorted;
+use crate::leader::calls::request::{Feed, RefusedReceipt, Settlement};
+use crate::leader::core::Core;
+use crate::leader::core::consumers::DeliveryChannel;
+use crate::leader::outbox::Outgoing;
+use crate::types::{
+    Charged, Claim, Command, HolderId, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp,
+};
+
+/// Settles or extends what receipts name; which of them did nothing.
+pub(crate) fn settle(
+    core: &mut Core,
+    batch: &mut Batch,
+    name: &QueueName,
+    receipts: &[Result<Receipt, ReceiptFailure>],
+    what: Settlement,
+) -> Result<Vec<RefusedReceipt>, BrokerError> {
+    let queue = core.named(name)?;
+    let (id, standard) = (queue.record().id, queue.record().settings.lease_duration);
+    let mut sorted = Sorted::new(id, receipts);
+    let claims = std::mem::take(&mut sorted.claims);
+    let acked = what == Settlement::Ack;
+    let asked = claims.len();
+    let (name, command) = match what {
+        Settlement::Ack => ("ack", Command::Ack { queue: id, claims }),
+        Settlement::Nack { retry, reason } => ("nack", Command::Nack { queue: id, claims, retry, reason }),
+        Settlement::Extend(duration) => {
+            ("extend", Command::Extend { queue: id, claims, duration: duration.unwrap_or(standard) })
+        }
+    };
+    let mut failures = Vec::new();
+    if asked > 0
+        && let Outcome::Claimed(refused) = core.act(batch, command)
+    {
+        let settled = (asked - refused.len()) as u64;
+        metrics::counter!("bbq_messages_settled_total", "how" => name).increment(settled);
+        if acked {
+            core.stats.of(id).acked += settled;
+        }
+        failures = refused;
+    }
+    Ok(sorted.refused(failures))
+}
+
+/// When the next lease or delay ends. Once the store has much to write, that waits, too.
+pub(crate) fn next_deadline(core: &Core) -> Option<Timestamp> {
+    core.replica.engine.next_deadline().filter(|_| !core.replica.store.is_behind())
+}
+
+/// Ends leases and delays whose time has come: a part of them, and more while nobody waits.
+pub(crate) fn end_due(core: &mut Core, batch: &mut Batch, is_awaited: &dyn Fn() -> bool) {
+    while next_deadline(core).is_some_and(|at| at <= batch.now) {
+        give_back_unbegun(core, batch);
+        core.act(batch, Command::EndTimers { limit: PART });
+        if !batch.has_room() || is_awaited() {
+            break;
+        }
+    }
+}
+
+/// Messages whose leases are over, and that their consumers had not begun to work on: their attempts don't count.
+fn give_back_unbegun(core: &mut Core, batch: &mut Batch) {
+    let mut due: BTreeMap<(QueueId, HolderId), Vec<Claim>> = BTreeMap::new();
+    for (id, sequence) in core.replica.engine.due(batch.now).take(PART as usize) {
+        // Where there is an order, what goes back takes along what was leased after it.
+        let Some(queue) = core.replica.engine.queue(id).filter(|queue| !queue.is_ordered()) else {
+            continue;
+        };
+        let Some(track) = queue.track(sequence) else { continue };
+        let Some(lease) = track.lease() else { continue };
+        let holder = lease.holder.id();
+        if core.consumers.consumer(holder).is_some_and(|consumer| consumer.unsettled.is_known()) {
+            let claim = Claim { sequence, attempt: track.attempt, epoch: lease.epoch };
+            due.entry((id, holder)).or_default().push(claim);
+        }
+    }
+    for ((queue, holder), mut claims) in due {
+        let Some(consumer) = core.consumers.consumer(holder) else { continue };
+        let Charged::Only(begun) = consumer.unsettled.charged(&core.replica.engine, queue, holder) else {
+            continue;
+        };
+        claims.retain(|claim| begun.binary_search(&claim.sequence).is_err());
+        if claims.is_empty() {
+            continue;
+        }
+        let lost = claims.iter().map(|&Claim { sequence, attempt, epoch }| {
+            (Receipt { queue, sequence, attempt, epoch }, ReceiptFailure::Expired)
+        });
+        if let DeliveryChannel::Stream(line) = &consumer.line {
+            batch.outgoing.push(Outgoing::ToStream(line.clone(), Feed::Lost(lost.collect())));
+        }
+        let (retry, reason) = (Retry::Unstarted, "".into());
+        core.act(batch, Command::Nack { queue, claims, retry, reason });
+    }
+}

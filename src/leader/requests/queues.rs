@@ -1,0 +1,199 @@
+//! Queues come, change and go, and messages go from one to another.
+//!
+//! Always true: a dry run asks the engine the same question as the real one, and changes nothing.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::single_messages::{is_there, may_choose};
+use crate::engine::{Created, Depth, Outcome, Queue, Removals, Updated};
+use crate::leader::batch::Batch;
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::request::{MoveResult, Page, Patch, QueueView, Relocation, RunMode, Window};
+use crate::leader::core::Core;
+use crate::leader::core::allowance::may_make_queue;
+use crate::leader::shares::quotas::NamespaceChange;
+use crate::leader::shares::room::CallerName;
+use crate::leader::upkeep::dead_letters::anew;
+use crate::store::Pressure;
+use crate::types::{
+    self, Attributes, Command, Full, Measure, MovedContent, Moving, Overflow, QueueId, QueueName,
+    QueueRecord, QueueSettings, SettingsField,
+};
+
+/// What comes to a queue with a move.
+#[derive(Debug, Default)]
+struct Coming {
+    messages: u64,
+    bytes: u64,
+}
+
+impl Coming {
+    /// Adds a message, or says why it has no room.
+    fn add(&mut self, queue: &Queue, size: u64) -> Option<Full> {
+        let Self { messages, bytes } = *self;
+        // A queue that drops its oldest messages makes room with the next publish.
+        let rejects = queue.settings().overflow == Overflow::Reject;
+        let full = queue.full(&Removals::default(), messages + 1, bytes + size).filter(|_| rejects);
+        if full.is_none() {
+            *self = Self { messages: messages + 1, bytes: bytes + size };
+        }
+        full.map(|full| match full.measure {
+            Measure::Messages => Full { held: full.held + messages, more: 1, ..full },
+            Measure::Bytes => Full { held: full.held + bytes, more: size, ..full },
+        })
+    }
+}
+
+pub(crate) fn create(
+    core: &mut Core,
+    batch: &mut Batch,
+    caller: &CallerName,
+    name: QueueName,
+    settings: QueueSettings,
+    run: RunMode,
+) -> Result<QueueView, BrokerError> {
+    match core.replica.engine.check_create(&name, &settings) {
+        Some(Created::New(_) | Created::Existed(_)) => return core.named(&name).map(|it| core.view(it)),
+        Some(Created::Conflict) => return Err(other_settings(core, name, &settings)),
+        Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
+        None => core.has_disk()?,
+    }
+    may_make_queue(core, caller)?;
+    core.quotas.allows(&NamespaceChange::new_queue(&name))?;
+    match run {
+        RunMode::Dry => {
+            let record = QueueRecord::new(QueueId(0), name, settings, batch.now);
+            Ok(QueueView { record, depth: Depth::default(), consumers: 0 })
+        }
+        RunMode::Real => {
+            core.act(batch, Command::CreateQueue { name: name.clone(), settings });
+            core.dead_letters_may_go(&name);
+            let queue = core.named(&name)?;
+            let (id, view) = (queue.record().id, core.view(queue));
+            core.shares.queues.set(id, 1, || Arc::clone(caller));
+            core.quotas.enter(&core.replica.engine, id, &name);
+            Ok(view)
+        }
+    }
+}
+
+fn other_settings(core: &Core, name: QueueName, wanted: &QueueSettings) -> BrokerError {
+    let settings = match core.named(&name) {
+        Ok(queue) => queue.settings(),
+        Err(error) => return error,
+    };
+    let differs = |field: &SettingsField| settings.clone().with(wanted, &[*field]) != *settings;
+    BrokerError::OtherSettings(name, SettingsField::ALL.iter().copied().filter(differs).collect())
+}
+
+pub(crate) fn update(
+    core: &mut Core,
+    batch: &mut Batch,
+    name: QueueName,
+    patch: &Patch,
+    run: RunMode,
+) -> Result<QueueView, BrokerError> {
+    let queue = core.named(&name)?;
+    let id = queue.record().id;
+    let settings = queue.settings().clone().with(&patch.settings, &patch.fields);
+    settings.check().map_err(BrokerError::Settings)?;
+    if let Some(waits_for) = &queue.settings().dead_letter_queue
+        && settings.dead_letter_queue.is_none()
+        && queue.dead().next().is_some()
+    {
+        let (dead, waits_for) = (queue.depth().dead, waits_for.clone());
+        return Err(BrokerError::DeadWait { queue: name, dead, waits_for });
+    }
+    match core.replica.engine.check_update(queue, &settings) {
+        None | Some(Updated::Done) => {}
+        Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),
+        Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
+    }
+    if run == RunMode::Dry {
+        let view = core.view(queue);
+        return Ok(QueueView { record: QueueRecord { settings, ..view.record }, ..view });
+    }
+    core.act(batch, Command::UpdateQueue { queue: id, settings });
+    core.to_dispatch.insert(id);
+    core.dead_letters_may_go(&name);
+    core.named(&name).map(|queue| core.view(queue))
+}
+
+/// Moves what is still ready, up to the first for which its new queue has no room, and says how many that were.
+pub(crate) fn relocate(
+    core: &mut Core,
+    batch: &mut Batch,
+    name: &QueueName,
+    messages: Vec<Relocation>,
+) -> Result<MoveResult, BrokerError> {
+    let queue = core.named(name)?.record().id;
+    if !matches!(core.replica.store.pressure(), Pressure::None) {
+        return Err(BrokerError::Behind);
+    }
+    core.has_disk()?;
+    may_choose(core, name)?;
+    let mut moves = Vec::with_capacity(messages.len());
+    let mut coming: HashMap<QueueId, Coming> = HashMap::new();
+    let mut full = None;
+    for Relocation { sequence, size, lane, to: (target, content) } in messages {
+        if !core.replica.engine.queue(queue).is_some_and(|queue| is_there(queue, lane, sequence)) {
+            continue;
+        }
+        let queue = core.named(&target)?;
+        let (id, content) = (queue.record().id, anew(&content, Attributes::new()));
+        if let Some(why) = coming.entry(id).or_default().add(queue, u64::from(content.size())) {
+            full = Some(BrokerError::Full(target, why));
+            break;
+        }
+        let to = Some(MovedContent { queue: id, content });
+        moves.push(types::Moved { sequence, size, priority: lane.priority(), key: None, to });
+    }
+    if moves.is_empty() {
+        return Ok(MoveResult { messages: 0, full });
+    }
+    let outcome = core.act(batch, Command::Move { queue, which: Moving::Chosen, messages: moves });
+    // What was behind them may be in front now.
+    core.to_dispatch.insert(queue);
+    match outcome {
+        Outcome::Moved { messages } => {
+            metrics::counter!("bbq_messages_redriven_total").increment(messages);
+            Ok(MoveResult { messages, full })
+        }
+        _ => Err(BrokerError::NoQueue(name.clone())),
+    }
+}
+
+pub(crate) fn delete(core: &mut Core, batch: &mut Batch, name: QueueName) -> Result<u64, BrokerError> {
+    let queue = core.id(&name)?;
+    let holders = core.consumers.at(queue);
+    let outcome = core.act(batch, Command::DeleteQueue { queue });
+    if let Outcome::Named(by) = outcome {
+        return Err(BrokerError::InUse { queue: name, by });
+    }
+    if let Outcome::QueueBound { topic, binding } = outcome {
+        let (pattern, attributes) = (binding.pattern, binding.attributes);
+        return Err(BrokerError::QueueBound { queue: name, topic, pattern, attributes });
+    }
+    core.stats.remove(queue);
+    // Callers that wait for the queue learn that it is gone.
+    core.to_dispatch.insert(queue);
+    for holder in holders {
+        core.end_consumer(batch, holder, BrokerError::NoQueue(name.clone()));
+    }
+    match outcome {
+        Outcome::Deleted { messages } => Ok(messages),
+        _ => Err(BrokerError::NoQueue(name)),
+    }
+}
+
+pub(crate) fn list(core: &Core, window: &Window<String>, prefix: &str) -> Page<QueueView, QueueName> {
+    let from = if window.from.as_str() < prefix { prefix } else { &window.from };
+    let mut queues = core
+        .replica
+        .engine
+        .queues_from(from)
+        .take_while(|queue| queue.record().name.as_str().starts_with(prefix));
+    let items = queues.by_ref().take(window.count).map(|queue| core.view(queue)).collect();
+    Page { items, next: queues.next().map(|queue| queue.record().name.clone()) }
+}

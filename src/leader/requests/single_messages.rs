@@ -1,0 +1,72 @@
+//! Single messages that somebody chose: deleted, or brought forward.
+//!
+//! A deleted message that nobody ever got stays on disk until its queue has passed it, and is known one by one until then. So there is a
+//! limit, which it shares with messages that are leased or delayed.
+
+use crate::engine::{Outcome, Queue};
+use crate::leader::batch::Batch;
+use crate::leader::calls::error::BrokerError;
+use crate::leader::calls::request::Chosen;
+use crate::leader::core::Core;
+use crate::leader::core::allowance::room_for;
+use crate::types::{Command, Dropped, Lane, QueueName, Sequence};
+
+/// Since this level nodes know the commands for it.
+const LEVEL: u32 = 2;
+
+/// Whether messages may be taken out of the middle of a queue.
+pub(crate) fn may_choose(core: &Core, name: &QueueName) -> Result<(), BrokerError> {
+    if core.level < LEVEL {
+        return Err(BrokerError::OldNode);
+    }
+    let queue = core.named(name)?;
+    let deleted = queue.deleted_count();
+    if deleted > 0 && room_for(core, queue.record().id).known == 0 {
+        return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted });
+    }
+    Ok(())
+}
+
+/// Whether a message that somebody found is still there. The engine can't tell that of one that nobody knows by itself: it would take another one
+/// for it.
+pub(crate) fn is_there(queue: &Queue, lane: Lane, sequence: Sequence) -> bool {
+    queue.track(sequence).is_some() || queue.is_blocked(sequence) || queue.is_untracked(lane, sequence)
+}
+
+/// Deletes those that are still there, and says how many that were.
+pub(crate) fn delete_messages(
+    core: &mut Core,
+    batch: &mut Batch,
+    name: &QueueName,
+    mut picks: Vec<Chosen>,
+) -> Result<u64, BrokerError> {
+    may_choose(core, name)?;
+    let queue = core.named(name)?;
+    picks.sort_unstable_by_key(|pick| pick.sequence);
+    picks.dedup_by_key(|pick| pick.sequence);
+    picks.retain(|pick| is_there(queue, pick.lane, pick.sequence));
+    let pick = |Chosen { sequence, size, lane }| Dropped { sequence, size, priority: lane.priority() };
+    let (queue, picks) = (queue.record().id, picks.into_iter().map(pick).collect());
+    match core.act(batch, Command::DeleteMessages { queue, picks }) {
+        Outcome::Dropped { messages } => {
+            metrics::counter!("bbq_messages_deleted_total").increment(messages);
+            Ok(messages)
+        }
+        _ => Err(BrokerError::NoQueue(name.clone())),
+    }
+}
+
+/// Makes those that are delayed ready, and says how many that were.
+pub(crate) fn bring_forward(
+    core: &mut Core,
+    batch: &mut Batch,
+    name: &QueueName,
+    sequences: Vec<Sequence>,
+) -> Result<u64, BrokerError> {
+    may_choose(core, name)?;
+    let queue = core.id(name)?;
+    match core.act(batch, Command::BringForward { queue, sequences }) {
+        Outcome::Returned { messages } => Ok(messages),
+        _ => Err(BrokerError::NoQueue(name.clone())),
+    }
+}

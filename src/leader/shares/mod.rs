@@ -1,0 +1,8 @@
+//! Who holds how much of what is bounded: callers, token names and namespaces.
+
+pub(crate) mod caller_shares;
+pub(crate) mod name_shares;
+pub(crate) mod publisher_shares;
+pub(crate) mod quotas;
+pub(crate) mod room;
+pub(crate) mod unsaved;

@@ -1,0 +1,37 @@
+//! Who published what no checkpoint has yet: that is memory, and a caller may have no more of it than it leaves free for others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::room::CallerName;
+
+/// Bytes by caller.
+#[derive(Debug, Default)]
+pub(crate) struct Unsaved {
+    /// Published since the latest checkpoint began.
+    active: HashMap<CallerName, u64>,
+    /// Published before that. Forgotten when it ends.
+    frozen: HashMap<CallerName, u64>,
+}
+
+impl Unsaved {
+    pub(crate) fn add(&mut self, caller: &CallerName, bytes: u64) {
+        if let Some(known) = self.active.get_mut(caller) {
+            *known += bytes;
+        } else if bytes > 0 {
+            self.active.insert(Arc::clone(caller), bytes);
+        }
+    }
+
+    pub(crate) fn of(&self, caller: &CallerName) -> u64 {
+        [&self.active, &self.frozen].into_iter().filter_map(|bytes| bytes.get(caller)).sum()
+    }
+
+    pub(crate) fn checkpoint_begins(&mut self) {
+        self.frozen = std::mem::take(&mut self.active);
+    }
+
+    pub(crate) fn checkpoint_ended(&mut self) {
+        self.frozen.clear();
+    }
+}

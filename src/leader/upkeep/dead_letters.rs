@@ -1,0 +1,238 @@
+//! Dead letters: what was given up goes to its queue's dead-letter queue, in the same entry if its body is in memory, else
+//! right after it was read.
+//!
+//! One read at a time for all queues. A dead-letter queue that is not there is waited for; nothing is lost.
+
+use std::collections::BTreeMap;
+
+use crate::engine::{Outcome, Queue};
+use crate::leader::attributes;
+use crate::leader::batch::Batch;
+use crate::leader::calls::error::Stopped;
+use crate::leader::calls::notice::Notice;
+use crate::leader::calls::read::DiskRead;
+use crate::leader::core::Core;
+use crate::leader::core::turns::Turns;
+use crate::leader::prefetch::read_ahead::{Loaded, Wanted};
+use crate::store::{Lookup, Pressure};
+use crate::types::{
+    Attributes, Command, Content, Envelope, Lane, LaneId, Moved, MovedContent, Moving, QueueId, QueueName,
+    Sequence, StoredMessage, Track, TrackState,
+};
+
+/// What all attributes of a dead letter begin with.
+pub(crate) const PREFIX: &str = "bbq-dead-letter-";
+/// The queue that gave a message up.
+pub(crate) const SOURCE: &str = "bbq-dead-letter-queue";
+
+/// The most messages that one read fetches.
+const READ_MAX: usize = 256;
+/// The most messages of one queue that move at once.
+const MOVED_MAX: usize = 1024;
+
+/// Dead letters on their way that have to be read first, or wait for their queue.
+#[derive(Debug, Default)]
+pub(crate) struct DeadLetters {
+    /// Queues whose first dead are on disk only and have to be read.
+    unread: Turns,
+    /// Whether a read is under way.
+    reading: bool,
+    /// Queues whose dead-letter queue is missing, with the name that was told.
+    missing: BTreeMap<QueueId, Option<QueueName>>,
+}
+
+impl DeadLetters {
+    /// Moves what can be moved now, as much as the entry has room for.
+    pub(crate) fn move_dead_letters(&mut self, core: &mut Core, batch: &mut Batch) {
+        // A move stores a message anew before its old place is free.
+        if core.has_disk().is_err() {
+            return;
+        }
+        for _ in 0..core.dead.len() {
+            if !batch.has_room() || batch.bytes() >= core.settings.entry_bytes {
+                return;
+            }
+            let Some(id) = core.dead.next() else { break };
+            self.move_dead_letters_of(core, batch, id);
+        }
+        self.read_next_dead(core, batch);
+    }
+
+    /// Moves the dead of a queue that are in memory, and notes it if there are more.
+    fn move_dead_letters_of(&mut self, core: &mut Core, batch: &mut Batch, id: QueueId) {
+        let Some(queue) = core.replica.engine.queue(id).filter(|queue| queue.dead().next().is_some()) else {
+            return;
+        };
+        let Some(target) = target(core, queue) else { return self.warn_of_missing(core, id) };
+        let (mut letters, mut cold, mut bytes) = (Vec::new(), 0, batch.bytes());
+        let mut more = false;
+        for sequence in queue.dead() {
+            if bytes >= core.settings.entry_bytes || letters.len() >= MOVED_MAX {
+                more = true;
+                break;
+            }
+            let Some(track) = queue.track(sequence) else { continue };
+            match core.replica.store.lookup(LaneId::new(id, track.lane), sequence) {
+                Lookup::Hot(message) => {
+                    bytes += usize::try_from(track.size).unwrap_or(0);
+                    letters.push(letter(queue, &message, target));
+                }
+                Lookup::Cold if cold == READ_MAX => break,
+                Lookup::Cold => cold += 1,
+                Lookup::Gone => unreachable!("a dead message is in the store"),
+            }
+        }
+        if !letters.is_empty() {
+            self.post(core, batch, id, letters);
+        }
+        if more {
+            core.dead.insert(id);
+        }
+        if cold > 0 {
+            self.unread.insert(id);
+        }
+    }
+
+    /// Reads the first dead of the next queue that has any on disk, unless a read is under way or the store has much to write.
+    fn read_next_dead(&mut self, core: &Core, batch: &mut Batch) {
+        while !self.reading && matches!(core.replica.store.pressure(), Pressure::None) {
+            let Some(id) = self.unread.next() else { return };
+            let wanted = core.replica.engine.queue(id).map(|queue| cold_dead(core, queue));
+            if let Some((lane, sequences)) = wanted.filter(|(_, sequences)| !sequences.is_empty()) {
+                self.reading = true;
+                let wanted = Wanted::Returned { lane, sequences };
+                batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: Notice::DeadRead });
+            }
+        }
+    }
+
+    fn post(&mut self, core: &mut Core, batch: &mut Batch, queue: QueueId, messages: Vec<Moved>) {
+        self.missing.remove(&queue);
+        let outcome = core.act(batch, Command::Move { queue, which: Moving::Dead, messages });
+        if let Outcome::Moved { messages } = outcome {
+            metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
+            core.stats.of(queue).dead_lettered += messages;
+        }
+        if core.replica.engine.queue(queue).is_some_and(Queue::may_expire) {
+            // More of it may expire.
+            core.to_dispatch.insert(queue);
+        }
+    }
+
+    /// Takes what was read. What is dead and in no overlay is on disk; if it is not, something confirmed is lost, and to go
+    /// on would hide it.
+    pub(crate) fn on_dead_read(
+        &mut self,
+        core: &mut Core,
+        batch: &mut Batch,
+        loaded: Loaded,
+    ) -> Result<(), Stopped> {
+        self.reading = false;
+        let Loaded { queue: id, lane, first, messages, .. } = loaded;
+        let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
+        let Some(queue) = core.replica.engine.queue(id) else { return Ok(()) };
+        let is_dead = |sequence| queue.track(sequence).is_some_and(Track::is_dead);
+        let found = messages.first().is_some_and(|message| message.sequence == first);
+        if !found
+            && is_dead(first)
+            && matches!(core.replica.store.lookup(LaneId::new(id, lane), first), Lookup::Cold)
+        {
+            return Err(Stopped::Store(
+                format!("message {first} of queue {} is in no state file", id.0).into(),
+            ));
+        }
+        if let Some(target) = target(core, queue) {
+            let dead = messages.iter().filter(|message| is_dead(message.sequence));
+            let letters: Vec<_> = dead.map(|message| letter(queue, message, target)).collect();
+            if !letters.is_empty() {
+                self.post(core, batch, id, letters);
+            }
+        }
+        core.dead.insert(id);
+        Ok(())
+    }
+
+    fn warn_of_missing(&mut self, core: &mut Core, id: QueueId) {
+        let Some(queue) = core.replica.engine.queue(id) else { return };
+        let target = &queue.settings().dead_letter_queue;
+        if self.missing.insert(id, target.clone()).as_ref() == Some(target) {
+            return;
+        }
+        let (name, dead) = (&queue.record().name, queue.depth().dead);
+        match target {
+            Some(target) => tracing::warn!(
+                queue = %name, dead_letter_queue = %target, dead,
+                "messages wait for a dead-letter queue that is not there; create it"
+            ),
+            None => tracing::warn!(
+                queue = %name, dead,
+                "messages wait for a dead-letter queue, and none is set any more; set one, or purge the queue"
+            ),
+        }
+    }
+}
+
+/// What died before the last stop and was not moved.
+pub(crate) fn note_all_dead(core: &mut Core) {
+    let dead = core.replica.engine.queues().filter(|queue| queue.dead().next().is_some());
+    core.dead.extend(dead.map(|queue| queue.record().id));
+}
+
+/// The first dead of a queue that are on disk only, of one lane.
+fn cold_dead(core: &Core, queue: &Queue) -> (Lane, Vec<Sequence>) {
+    let (mut lane, mut cold, mut bytes) = (None, Vec::new(), 0);
+    for sequence in queue.dead() {
+        let Some(track) = queue.track(sequence) else { continue };
+        let id = LaneId::new(queue.record().id, track.lane);
+        if !matches!(core.replica.store.lookup(id, sequence), Lookup::Cold) {
+            continue;
+        }
+        bytes += usize::try_from(track.size).unwrap_or(0);
+        let fits = cold.is_empty() || (bytes <= core.settings.read_ahead_bytes && cold.len() < READ_MAX);
+        if !fits || lane.is_some_and(|lane| lane != track.lane) {
+            break;
+        }
+        lane = Some(track.lane);
+        cold.push(sequence);
+    }
+    (lane.unwrap_or_default(), cold)
+}
+
+/// Where the dead of a queue go, if that is there.
+fn target(core: &Core, queue: &Queue) -> Option<QueueId> {
+    let name = queue.settings().dead_letter_queue.as_ref()?;
+    core.replica.engine.named(name).map(|target| target.record().id)
+}
+
+/// A dead message as it arrives in the dead-letter queue.
+fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> Moved {
+    let StoredMessage { sequence, content, .. } = message;
+    let track = queue.track(*sequence);
+    let attempts = track.map_or(0, |track| track.attempt.0.saturating_sub(track.uncounted));
+    let reason = match track.map(|track| &track.state) {
+        Some(TrackState::Dead { reason }) => reason.to_string(),
+        Some(_) | None => String::new(),
+    };
+    let notes = [
+        ("queue", queue.record().name.to_string()),
+        ("reason", reason),
+        ("attempts", attempts.to_string()),
+        ("sequence", sequence.to_string()),
+    ];
+    let notes = notes.map(|(key, value)| (format!("{PREFIX}{key}"), value));
+    let to = MovedContent { queue: target, content: anew(content, notes.into()) };
+    let priority = track.map(|track| track.lane.priority()).unwrap_or_default();
+    Moved { sequence: *sequence, size: content.size(), priority, key: None, to: Some(to) }
+}
+
+/// A message as it arrives in another queue, with these notes about its death. Of its envelope only the key still means something there.
+pub(crate) fn anew(content: &Content, notes: Attributes) -> Content {
+    let key = content.envelope().and_then(|envelope| envelope.key);
+    let message = attributes::replace(&content.message(), PREFIX, notes);
+    Content::new(&Envelope { key, ..Envelope::default() }, &message)
+}
+
+/// The queue that gave a dead letter up, if it is one.
+pub(crate) fn came_from(content: &Content) -> Option<QueueName> {
+    attributes::value(&content.message(), SOURCE)?.parse().ok()
+}

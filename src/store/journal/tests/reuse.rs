@@ -1,0 +1,136 @@
+//! Segments in reused files: old bytes are never taken for entries or for damage.
+
+use std::time::Duration;
+
+use super::*;
+
+/// The last entry before the reused segment.
+const APPLIED: u64 = 2;
+
+fn append_synced(running: &mut Running, bytes: usize) {
+    append_large(running, bytes);
+    while running.found.journal.durable() + 1 < running.next {
+        running.found.journal.handle(&running.events.blocking_recv().unwrap());
+    }
+}
+
+/// The only segment has entries 3 to 6, in the file that had entry 1.
+fn reused() -> Fixture {
+    let fixture = Fixture::new();
+    let mut running = fixture.open(0).unwrap();
+    append_synced(&mut running, 40_000);
+    append_synced(&mut running, 100_000);
+    fixture.overwrite(0, 1000, &[0xa5; 60_000]);
+    running.found.journal.free.add(&Machine, &fixture.segments()[..1], SEGMENT, 1).unwrap();
+    running.append(4);
+    purge(&Machine, fixture.path(), (APPLIED, 0), LAST).unwrap();
+    assert_eq!(fs::read(&fixture.segments()[0]).unwrap()[50_000], 0xa5);
+    fixture
+}
+
+fn header(fixture: &Fixture) -> segment::SegmentHeader {
+    segment::SegmentHeader::read(&Machine, &fixture.segments()[0]).unwrap().unwrap()
+}
+
+/// The last entry that a start finds, and the size of the torn tail.
+fn found(fixture: &Fixture) -> (u64, Option<u64>) {
+    let running = fixture.open(APPLIED).unwrap();
+    (APPLIED + running.check(APPLIED + 1), running.found.journal.torn().map(|torn| torn.bytes))
+}
+
+#[test]
+fn old_bytes_are_no_torn_tail() {
+    let fixture = reused();
+    assert_eq!([found(&fixture), found(&fixture)], [(6, None); 2]);
+    fixture.open(APPLIED).unwrap().append(2);
+    assert_eq!(found(&fixture), (8, None));
+}
+
+#[test]
+fn a_torn_record_is_kept_aside_without_the_old_bytes() {
+    let fixture = reused();
+    let bounds = bounds(&fixture.segments()[0]);
+    // With the end mark, and without.
+    for garbage in [1, 500] {
+        let torn = fixture.copy();
+        torn.overwrite(0, bounds[4] - 1, &vec![0xa5; garbage]);
+        assert_eq!(found(&torn), (5, Some(length(bounds[4] - bounds[3]))));
+    }
+}
+
+#[test]
+fn a_lost_write_that_a_later_record_proves_is_damage() {
+    let fixture = reused();
+    let at = bounds(&fixture.segments()[0])[1];
+    fixture.overwrite(0, at, &header(&fixture).end_mark());
+    assert_corrupt(fixture.open(APPLIED).map(|running| running.next), at);
+}
+
+/// A torn write could put a new entry 7 right in front of it.
+#[test]
+fn a_start_erases_a_record_that_reached_the_disk_behind_the_end_mark() {
+    let fixture = reused();
+    let mut stray = EntryBuilder::new(Timestamp(8)).into_record();
+    record::seal(&mut stray, header(&fixture).salt, LogId { term: 1, index: 8 }, 6);
+    fixture.overwrite(0, 8192, &stray);
+    assert_eq!(found(&fixture), (6, None));
+    assert!(fs::read(&fixture.segments()[0]).unwrap()[8192..].iter().all(|&byte| byte == 0));
+}
+
+#[test]
+fn a_start_removes_a_free_name_that_a_power_cut_left_for_a_segment() {
+    let fixture = reused();
+    let free = fixture.path().join("00000000000000000001-0.free");
+    fs::hard_link(&fixture.segments()[0], &free).unwrap();
+    assert_eq!(found(&fixture), (6, None));
+    assert!(!free.exists());
+}
+
+#[test]
+fn a_reader_of_a_segment_that_is_reused_finds_it_missing() {
+    let fixture = Fixture::new();
+    // More than a reader buffers.
+    segment::create(&Machine, fixture.path(), segment::SegmentHeader::new(named(1), 0, 7), 1 << 20).unwrap();
+    for (index, at) in [(1, segment::HEADER_BYTES), (2, segment::HEADER_BYTES + 400_000)] {
+        let mut bytes = vec![1; 400_000];
+        record::seal(&mut bytes, 7, LogId { term: 1, index }, 0);
+        fixture.overwrite(0, at, &bytes);
+    }
+    let mut records = Records::of(Arc::new(Machine), fixture.path(), 1, 3).unwrap();
+    records.next().unwrap().unwrap();
+    fs::rename(named(1).path(fixture.path()), named(9).path(fixture.path())).unwrap();
+    fixture.overwrite(0, 0, &vec![2; 1 << 20]);
+    let error = records.next().unwrap().unwrap_err();
+    assert!(
+        matches!(&error, OpenError::Io { error, .. } if error.kind() == io::ErrorKind::NotFound),
+        "{error}"
+    );
+}
+
+#[test]
+fn each_step_of_a_reuse_is_on_disk_before_the_next() {
+    use Operation::{Length, Open, Remove, Rename, SyncAll, SyncDirectory, WriteAt};
+    let (fixture, disk, free) = (many_segments(), Watched::default(), FreeSegments::default());
+    free.add(&disk, &fixture.segments()[..3], SEGMENT, 1).unwrap();
+    let header = segment::SegmentHeader::new(named(5), 1, 7);
+    segment::reuse(&disk, (&free.take().unwrap(), fixture.path()), header, SEGMENT).unwrap();
+    let done: Vec<_> = disk.done().into_iter().map(|(operation, _)| operation).collect();
+    assert_eq!(
+        done[..8],
+        [Open, Length, Rename, SyncDirectory, Remove, SyncDirectory, Remove, SyncDirectory]
+    );
+    assert_eq!(done[8..], [Open, WriteAt, SyncAll, Rename]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_files_go_when_they_are_odd_too_many_or_old() {
+    let (fixture, free) = (many_segments(), FreeSegments::default());
+    let files = || fs::read_dir(fixture.path()).unwrap().count();
+    free.add(&Machine, &fixture.segments(), SEGMENT, 9).unwrap();
+    assert_eq!(files(), 3, "the last one is larger");
+    free.trim(&Machine, 2).unwrap();
+    assert_eq!(files(), 2);
+    tokio::time::advance(Duration::from_secs(10)).await;
+    free.trim(&Machine, 2).unwrap();
+    assert_eq!(files(), 0);
+}

@@ -1,0 +1,29 @@
+//! All tests from outside, in one program. CONTRIBUTING.md says which is for what.
+//!
+//! `histories` and `transport` are programs of their own: they run the store and the listeners within their process.
+
+#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+
+mod architecture;
+mod clients;
+mod corpora;
+mod hostile;
+mod kills;
+mod links;
+mod powerloss;
+mod server;
+mod simulation;
+mod soak;
+
+// Shared by the tests.
+#[allow(dead_code, clippy::cast_possible_truncation, reason = "shared with the tests of the transport")]
+#[path = "transport/support/frames.rs"]
+mod frames;
+mod history;
+#[allow(dead_code, reason = "shared with the tests of the transport")]
+#[path = "transport/support/relay.rs"]
+mod relay;
+mod rig;
+mod support;
+mod wire_h3;
+mod workload;

@@ -1,0 +1,290 @@
+//! The workload's link to a simulated broker. The seed cancels some calls, at any await.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bbq::broker::{
+    BrokerError, Delivery, MessageState, NamedBinding, Part, PartResult, Patch, Peeked, Relocation,
+    Settlement, Submission, Subscription, Target, Window,
+};
+use bbq::types::{
+    self, Attributes, CallId, Content, DeduplicationId, Envelope, OrderingKey, Priority, ProducerCall,
+    ProducerId, ProducerName, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
+    TransactionId, TransactionName,
+};
+use bbq_client::{Message, proto};
+use futures_util::StreamExt as _;
+use prost::Message as _;
+use rand::RngExt as _;
+use rand::rngs::SmallRng;
+
+use super::clients::{Client, terms};
+use crate::workload::link::{Answer, Failure, Granted, Link, Settle, Taken};
+use crate::workload::queues::name;
+
+impl From<BrokerError> for Failure {
+    fn from(error: BrokerError) -> Self {
+        match error {
+            BrokerError::NoQueue(_)
+            | BrokerError::NoTopic(_)
+            | BrokerError::Full(..)
+            | BrokerError::Stale { .. } => Self::Refused(error.to_string()),
+            _ => Self::Unknown(error.to_string()),
+        }
+    }
+}
+
+impl Client {
+    async fn call<T>(&self, call: impl Future<Output = T>) -> Answer<T> {
+        if self.is_patient {
+            return Ok(call.await);
+        }
+        self.schedule.unless_cancelled(call).await.ok_or_else(|| Failure::Unknown("cancelled".to_owned()))
+    }
+
+    /// Repeats a cancelled submission if it has an id, as the clients do.
+    async fn submit(&self, submission: Submission) -> Answer<Vec<PartResult>> {
+        let mut done = self.call(self.handle.submit(submission.clone())).await;
+        let is_first = done.is_ok();
+        while done.is_err() && submission.id.is_some() {
+            self.pause(8).await;
+            done = self.call(self.handle.submit(submission.clone())).await;
+        }
+        done?.map(Vec::from_iter).map_err(|error| {
+            if let BrokerError::Draining = error {
+                self.complain("a publish was told of a drain, and nobody drains".to_owned());
+            }
+            if is_first { error.into() } else { Failure::Unknown(error.to_string()) }
+        })
+    }
+
+    fn sequences(&self, results: Vec<PartResult>, each: usize) -> Vec<u64> {
+        let mut sequences = Vec::new();
+        for result in results {
+            let PartResult::Queue(published) = result else { panic!("a queue answered {result:?}") };
+            self.seen(published.first.0);
+            sequences.extend(published.sequences(each).map(|(sequence, _)| sequence.0));
+        }
+        sequences
+    }
+
+    fn taken(&self, deliveries: Vec<Delivery>) -> Vec<Taken<Receipt>> {
+        let taken = |Delivery { receipt, lease_expires_at, message, .. }| {
+            let (sequence, attempt) = (message.sequence.0, receipt.attempt.0);
+            self.seen(sequence << 8 | u64::from(attempt));
+            self.clocks.told(message.published_at.0);
+            let lease =
+                lease_expires_at.map(|until| Granted { receipt, epoch: receipt.epoch.0, until: until.0 });
+            Taken { message: decode(&message.content), sequence, attempt, lease }
+        };
+        deliveries.into_iter().map(taken).collect()
+    }
+
+    async fn is_accepted(&self, queue: &str, receipt: Receipt, what: Settlement) -> Answer<bool> {
+        let refused = self.call(self.handle.settle(name(queue), vec![Ok(receipt)], what)).await??;
+        self.seen(refused.len() as u64);
+        Ok(refused.is_empty())
+    }
+
+    fn spoiled_backup(&self) -> Failure {
+        self.crowd.spoiled.fetch_add(1, Ordering::Relaxed);
+        BrokerError::Backup.into()
+    }
+}
+
+#[tonic::async_trait]
+impl Link for Client {
+    type Receipt = Receipt;
+    type Stream = Subscription;
+
+    fn now(&self) -> u64 {
+        self.clocks.server_ms()
+    }
+
+    fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T {
+        self.schedule.draw(draw)
+    }
+
+    async fn create(&self, queue: &str, settings: QueueSettings) -> Answer<()> {
+        match self.handle.create(name(queue), settings).await {
+            Ok(_) | Err(BrokerError::OtherSettings(..)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn delete(&self, queue: &str) -> Answer<()> {
+        self.seen(self.call(self.handle.delete(name(queue))).await??);
+        Ok(())
+    }
+
+    async fn purge(&self, queue: &str) -> Answer<()> {
+        self.seen(self.call(self.handle.purge(name(queue))).await??);
+        Ok(())
+    }
+
+    async fn set_paused(&self, queue: &str, paused: bool) -> Answer<()> {
+        let settings = QueueSettings { paused, ..QueueSettings::default() };
+        self.handle.update(name(queue), Patch { fields: vec![SettingsField::Paused], settings }).await?;
+        Ok(())
+    }
+
+    async fn depth(&self, queue: &str) -> Answer<Option<u64>> {
+        match self.handle.show(name(queue)).await {
+            Err(BrokerError::NoQueue(_)) => Ok(None),
+            view => Ok(Some(view?.depth.messages())),
+        }
+    }
+
+    async fn peek(&self, queue: &str) -> Answer<Vec<(u64, Message)>> {
+        let (mut found, mut next) = (Vec::new(), Some(Sequence(0)));
+        while let Some(from) = next {
+            let page = self.handle.peek(name(queue), Window { from, count: 50 }, None, 100_000).await?;
+            found.extend(page.items.iter().map(|it| (it.message.sequence.0, decode(&it.message.content))));
+            next = page.next;
+        }
+        Ok(found)
+    }
+
+    async fn bind(&self, topic: &str, queue: &str) -> Answer<()> {
+        self.handle.create_topic(topic.parse().unwrap()).await?;
+        let binding =
+            NamedBinding { queue: name(queue), pattern: "#".parse().unwrap(), attributes: Attributes::new() };
+        Ok(self.handle.bind(topic.parse().unwrap(), binding).await?)
+    }
+
+    async fn delete_topic(&self, topic: &str) -> Answer<()> {
+        Ok(self.call(self.handle.delete_topic(topic.parse().unwrap())).await??)
+    }
+
+    async fn redrive(&self, from: &str, to: &str, most: u32) -> Answer<()> {
+        let window = Window { from: Sequence(0), count: most as usize };
+        let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
+        let moved = |Peeked { message, lane, .. }| Relocation {
+            sequence: message.sequence,
+            size: message.content.size(),
+            lane,
+            to: (name(to), message.content),
+        };
+        let messages = page.items.into_iter().map(moved).collect();
+        self.seen(self.call(self.handle.relocate(name(from), messages)).await??.messages);
+        Ok(())
+    }
+
+    /// Reads slowly, so that checkpoints go on meanwhile. Gives some backups up.
+    async fn backup(&self) -> Answer<Vec<u8>> {
+        let begun = self.call(self.handle.backup()).await;
+        let may_run = self.backup_may_run.fetch_or(begun.is_err(), Ordering::Relaxed);
+        let mut backup = match begun? {
+            Err(BrokerError::Backup) => return Err(self.spoiled_backup()),
+            Err(error @ BrokerError::BackupRunning) if !may_run => {
+                self.complain("a backup that has ended is in the way of the next".to_owned());
+                return Err(error.into());
+            }
+            backup => backup?,
+        };
+        self.backup_may_run.store(false, Ordering::Relaxed);
+        let mut bytes = Vec::new();
+        while let Some(piece) = backup.next_piece().map_err(|_| self.spoiled_backup())? {
+            bytes.extend_from_slice(&piece);
+            self.pause(100).await;
+            if self.draw(|rng| rng.random_ratio(1, 20)) {
+                return Err(Failure::Unknown("given up".to_owned()));
+            }
+        }
+        self.seen(bytes.len() as u64);
+        Ok(bytes)
+    }
+
+    /// Some publishes are numbered, each as the only call of its producer.
+    async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<Answer<u64>> {
+        let count = messages.len();
+        let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| {
+            let producer =
+                ProducerName { owner: "simulated".into(), id: ProducerId([0, self.crowd.workload.number()]) };
+            CallId::Producer(ProducerCall { producer, number: 1, first_open: 1, request: 0 })
+        });
+        let parts = [part(Target::Queue(name(queue)), messages)].into();
+        match self.submit(Submission { id, acks: Vec::new(), parts }).await {
+            Ok(results) => self.sequences(results, count).into_iter().map(Ok).collect(),
+            Err(failure) => vec![Err(failure); count],
+        }
+    }
+
+    async fn publish_to_topic(&self, topic: &str, message: Message) -> Answer<Vec<(String, u64)>> {
+        let parts =
+            [part(Target::Topic(topic.parse().unwrap(), RoutingKey::default()), vec![message])].into();
+        let result = self.submit(Submission { parts, ..Submission::default() }).await?.remove(0);
+        let PartResult::Topic(results) = result else { panic!("a topic answered {result:?}") };
+        Ok(results[0].routed.iter().map(|it| (it.queue.to_string(), it.sequence.0)).collect())
+    }
+
+    async fn transact(
+        &self,
+        id: Option<String>,
+        (from, receipts): (&str, &[Receipt]),
+        (queues, message): (&[&str], Message),
+    ) -> Answer<Vec<u64>> {
+        let id = id.map(|id| TransactionName { namespace: String::new(), owner: "worker".to_owned(), id });
+        let submission = Submission {
+            id: id.map(|name| CallId::Transaction(TransactionId { name: name.into(), request: [0; 2] })),
+            acks: vec![(name(from), receipts.iter().copied().map(Ok).collect())],
+            parts: queues
+                .iter()
+                .map(|queue| part(Target::Queue(name(queue)), vec![message.clone()]))
+                .collect(),
+        };
+        Ok(self.sequences(self.submit(submission).await?, 1))
+    }
+
+    async fn subscribe(&self, queue: &str, credit: u32, lease: u64) -> Answer<Subscription> {
+        Ok(self.call(self.handle.subscribe(name(queue), terms(credit, lease))).await??)
+    }
+
+    async fn next(&self, stream: &mut Subscription) -> Option<Vec<Taken<Receipt>>> {
+        Some(self.taken(stream.next().await?.ok()?))
+    }
+
+    async fn receive(&self, queue: &str, most: u32, wait: u64, lease: u64) -> Answer<Vec<Taken<Receipt>>> {
+        let enough = tokio::time::sleep(Duration::from_millis(wait));
+        let (taken, handout) =
+            self.call(self.handle.receive(name(queue), terms(most, lease), enough)).await??;
+        handout.keep();
+        Ok(self.taken(taken))
+    }
+
+    async fn settle(&self, queue: &str, receipt: Receipt, how: Settle) -> Answer<bool> {
+        let what = match how {
+            Settle::Ack => Settlement::Ack,
+            Settle::Nack => Settlement::Nack { retry: Retry::Backoff, reason: "".into() },
+            Settle::DeadLetter => Settlement::Nack { retry: Retry::Never, reason: "".into() },
+        };
+        self.is_accepted(queue, receipt, what).await
+    }
+
+    async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> Answer<bool> {
+        self.is_accepted(queue, *receipt, Settlement::Extend(Some(types::Duration(lease)))).await
+    }
+}
+
+fn part(target: Target, messages: Vec<Message>) -> Part {
+    let attributes = messages.iter().map(|it| it.attributes.clone().into_iter().collect()).collect();
+    Part { target, messages: messages.into_iter().map(encode).collect(), attributes }
+}
+
+/// The workload's keys and ids are numbers, so they need no hash.
+fn encode(message: Message) -> Content {
+    let time = |time: Duration| types::Duration(time.as_millis().try_into().unwrap());
+    let envelope = Envelope {
+        key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),
+        deduplication: message.deduplication_id.parse().ok().map(|id| DeduplicationId([1, id])),
+        priority: Priority::new(message.priority).unwrap(),
+        delay: message.delay.map(time).unwrap_or_default(),
+        time_to_live: message.time_to_live.map(time),
+    };
+    Content::new(&envelope, &proto::Message::from(message).encode_to_vec())
+}
+
+/// A damaged message becomes an empty one, which the checker reports.
+fn decode(content: &Content) -> Message {
+    proto::Message::decode(content.message()).unwrap_or_default().into()
+}

@@ -1,0 +1,126 @@
+//! Admins create, purge, pause and delete queues, redrive dead letters, and take backups.
+
+use bbq::types::{Duration, QueueSettings};
+use bbq_client::Message;
+
+use super::actor::Actor;
+use super::link::{Answer, Link};
+use super::messages;
+use super::queues::{DEAD, PAUSED, PURGED, REVIVED, settings};
+use crate::history::{Event, Found};
+
+/// Safe to repeat.
+pub async fn create_queues(actor: &Actor<impl Link>) -> Answer<()> {
+    let deduplication_window = Duration(actor.workload.pace.deduplication_window_ms);
+    // Dead-letter queues first.
+    for queue in actor.workload.queues().rev() {
+        actor.link.create(queue, QueueSettings { deduplication_window, ..settings(queue) }).await?;
+    }
+    Ok(())
+}
+
+/// All messages that the server has, to compare a restored backup.
+pub async fn find_all(actor: &Actor<impl Link>) -> Answer<Vec<Found>> {
+    let mut found = Vec::new();
+    for queue in actor.workload.queues() {
+        // The backup may be older than the queue.
+        if actor.link.depth(queue).await?.is_none() {
+            continue;
+        }
+        for (sequence, message) in actor.link.peek(queue).await? {
+            found.push(Found {
+                queue,
+                sequence,
+                id: messages::id(&message),
+                content: messages::content(&message),
+            });
+        }
+    }
+    Ok(found)
+}
+
+/// A queue that exists although its deletion was confirmed.
+pub async fn deleted_but_there(actor: &Actor<impl Link>) -> Answer<Option<String>> {
+    let deleted = actor.workload.deleted.lock().unwrap().clone();
+    for queue in deleted {
+        if actor.link.depth(&queue).await?.is_some() {
+            return Ok(Some(queue));
+        }
+    }
+    Ok(None)
+}
+
+pub async fn create_and_delete(actor: Actor<impl Link>) {
+    let Actor { workload, link } = &actor;
+    // Enough that their removal goes on after a checkpoint.
+    let messages = || (0..8 * workload.pace.batch).map(|_| Message::new(vec![0; 200])).collect();
+    loop {
+        actor.pause(100).await;
+        let number = workload.number();
+        let (queue, topic) = (format!("scratch-{number}"), format!("topic-{number}"));
+        if link.create(&queue, QueueSettings::default()).await.is_err() {
+            continue;
+        }
+        link.publish(&queue, messages()).await;
+        _ = link.receive(&queue, 20, 0, 30_000).await;
+        if actor.one_in(2) {
+            _ = link.purge(&queue).await;
+            link.publish(&queue, messages()).await;
+        } else if link.bind(&topic, &queue).await.is_ok() {
+            _ = link.publish_to_topic(&topic, Message::new("routed")).await;
+            _ = link.delete_topic(&topic).await;
+        }
+        actor.pause(30).await;
+        if link.delete(&queue).await.is_ok() {
+            workload.deleted.lock().unwrap().push(queue);
+        }
+    }
+}
+
+pub async fn purge(actor: Actor<impl Link>) {
+    loop {
+        actor.pause(300).await;
+        actor.record(Event::Purging { queue: PURGED });
+        if actor.link.purge(PURGED).await.is_ok() {
+            actor.record(Event::Purged { queue: PURGED, at: actor.link.now() });
+        }
+    }
+}
+
+pub async fn pause(actor: Actor<impl Link>) {
+    loop {
+        // It may have been paused before a restart.
+        if resume(&actor).await.is_ok() {
+            actor.pause(200).await;
+            if actor.link.set_paused(PAUSED, true).await.is_ok() {
+                actor.record(Event::Paused { queue: PAUSED, at: actor.link.now() });
+            }
+        }
+        // Longer than the clocks may differ, so that a delivery meanwhile is noticed.
+        actor.sleep(1200).await;
+    }
+}
+
+pub async fn resume(actor: &Actor<impl Link>) -> Answer<()> {
+    actor.record(Event::Resuming { queue: PAUSED, at: actor.link.now() });
+    actor.link.set_paused(PAUSED, false).await
+}
+
+pub async fn redrive(actor: Actor<impl Link>) {
+    loop {
+        actor.pause(150).await;
+        _ = actor.link.redrive(DEAD, REVIVED, actor.between(1..=actor.workload.pace.batch)).await;
+    }
+}
+
+pub async fn back_up(actor: Actor<impl Link>) {
+    loop {
+        actor.pause(400).await;
+        let copy = actor.workload.number();
+        actor.record(Event::Copying { copy });
+        if let Ok(bytes) = actor.link.backup().await {
+            actor.record(Event::Copied { copy });
+            *actor.workload.backup.lock().unwrap() = Some((copy, bytes));
+        }
+    }
+}

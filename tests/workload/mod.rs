@@ -1,0 +1,66 @@
+//! The workload of all long tests: simulation, kills, power cuts, cluster faults and churn.
+//!
+//! Producers, consumers and admins use every kind of queue, and record what they are told. `history` checks the records.
+//! They reach the server through a [`Link`], which also gives them the time and random numbers. So a simulation repeats by its seed.
+//! They end when they are dropped. A call without a recorded answer may have happened or not.
+
+mod actor;
+mod admins;
+mod consumers;
+pub mod link;
+mod messages;
+mod pace;
+mod producers;
+pub mod queues;
+mod remote;
+mod tally;
+mod transactions;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+
+pub use actor::{Actor, Workload};
+pub use admins::{create_queues, deleted_but_there, find_all};
+pub use consumers::drain;
+use link::Link;
+pub use pace::{Pace, Wave};
+use queues::{DEAD, ORDERS, PAUSED, PURGED, is_fed};
+pub use remote::{Remote, depth};
+pub use tally::Tally;
+
+/// It never ends by itself.
+pub type Task = BoxFuture<'static, ()>;
+
+/// Producers and consumers. Several sets may run at once.
+pub fn clients(actor: &Actor<impl Link>) -> Vec<Task> {
+    let mut tasks = Vec::new();
+    for queue in actor.workload.queues() {
+        if is_fed(queue) {
+            tasks.push(producers::produce(actor.clone(), queue).boxed());
+        }
+        tasks.push(consumers::subscribe(actor.clone(), queue).boxed());
+        if queue == ORDERS {
+            tasks.push(transactions::publish_to_topic(actor.clone()).boxed());
+            tasks.extend((0..3).map(|_| transactions::transact(actor.clone()).boxed()));
+        } else {
+            tasks.push(consumers::receive(actor.clone(), queue).boxed());
+        }
+    }
+    tasks
+}
+
+/// Only one set may run: the checker expects pauses and purges one after the other.
+pub fn admins(actor: &Actor<impl Link>) -> Vec<Task> {
+    let of_queues = actor.workload.queues().filter_map(|queue| match queue {
+        DEAD => Some(admins::redrive(actor.clone()).boxed()),
+        PAUSED => Some(admins::pause(actor.clone()).boxed()),
+        PURGED => Some(admins::purge(actor.clone()).boxed()),
+        _ => None,
+    });
+    of_queues.chain([admins::create_and_delete(actor.clone()).boxed()]).collect()
+}
+
+/// A server makes one backup at a time.
+pub fn backups(actor: &Actor<impl Link>) -> Task {
+    admins::back_up(actor.clone()).boxed()
+}
