@@ -31,7 +31,10 @@ pub struct Beanstalkd {
 }
 
 /// A connection that puts.
-pub struct Producer(Mutex<Connection>);
+pub struct Producer {
+    reader: Mutex<BufReader<OwnedReadHalf>>,
+    writer: Mutex<OwnedWriteHalf>,
+}
 
 /// A connection that reserves.
 pub struct Consumer {
@@ -76,7 +79,8 @@ impl Peer for Beanstalkd {
     type Consumer = Consumer;
 
     async fn producer(&self) -> Result<Producer> {
-        Ok(Producer(Mutex::new(self.connect().await?)))
+        let Connection { reader, writer, .. } = self.connect().await?;
+        Ok(Producer { reader: Mutex::new(reader), writer: Mutex::new(writer) })
     }
 
     async fn consumer(&self, window: u16) -> Result<Consumer> {
@@ -103,22 +107,21 @@ impl Peer for Beanstalkd {
 }
 
 impl peer::Producer for Producer {
-    // Answers come in the order of the requests, so a connection has one batch under way; it may fill the window.
     const BATCH: u16 = 256;
 
     async fn publish(&self, bodies: Vec<Vec<u8>>) -> Result<()> {
-        let mut connection = self.0.lock().await;
         let mut puts = Vec::new();
         for body in &bodies {
             puts.extend_from_slice(format!("put 0 0 60 {}\r\n", body.len()).as_bytes());
             puts.extend_from_slice(body);
             puts.extend_from_slice(b"\r\n");
         }
-        let Connection { reader, writer, line } = &mut *connection;
+        // Answers come in the order of the requests, and the locks are granted in that order too.
         let answers = async {
+            let (mut reader, mut line) = (self.reader.lock().await, String::new());
             for _ in &bodies {
                 line.clear();
-                reader.read_line(line).await?;
+                reader.read_line(&mut line).await?;
                 if !line.starts_with("INSERTED ") {
                     bail!("beanstalkd answered a put with {:?}", line.trim_end());
                 }
@@ -126,7 +129,7 @@ impl peer::Producer for Producer {
             Ok(())
         };
         // Written and read at once: neither side's buffers hold a whole window of large bodies.
-        let write = async { Ok(writer.write_all(&puts).await?) };
+        let write = async { Ok(self.writer.lock().await.write_all(&puts).await?) };
         tokio::try_join!(write, answers)?;
         Ok(())
     }

@@ -4,10 +4,12 @@
 
 use std::fmt::Write as _;
 
-use crate::figures::Figures;
-use crate::lineup::Outcome;
-use crate::report::{grouped, ms};
+use crate::case::Case;
+use crate::outcome::{Outcome, find};
+use crate::report::{grouped, ms, rounded};
+use crate::settings::Settings;
 use crate::system::System;
+use crate::tables::title;
 
 const WIDTH: f64 = 960.0;
 const ROW: f64 = 34.0;
@@ -20,44 +22,46 @@ const OURS: &str = "#c2410c";
 const THEIRS: &str = "#64748b";
 const UNSAFE: &str = "#cbd5e1";
 
-/// The chart as SVG.
-pub fn draw(rate: u32, outcomes: &[Outcome]) -> String {
-    let measured: Vec<_> =
-        outcomes.iter().filter_map(|outcome| Some((outcome, outcome.throughput()?))).collect();
+/// The chart as SVG. It shows the first table of the page.
+pub fn draw(settings: &Settings, outcomes: &[Outcome]) -> String {
+    let Some(first) = outcomes.first() else { return String::new() };
+    let shown = outcomes.iter().filter(|outcome| (outcome.nodes, outcome.case) == (first.nodes, first.case));
+    let measured: Vec<_> = shown.filter_map(|outcome| Some((outcome, outcome.speed()?))).collect();
+    let paced = |outcome: &Outcome| {
+        find(outcomes, outcome.system, outcome.nodes, Case::Paced).filter(|paced| !paced.runs.is_empty())
+    };
+    let latencies: Vec<_> =
+        measured.iter().filter_map(|(outcome, _)| latency(paced(outcome)?, settings.rate)).collect();
+    let decades = decades(&latencies);
     let rows = measured.iter().fold(0.0, |rows, _| rows + 1.0);
     let height = TOP + rows * ROW + 46.0;
-    let fastest = measured.iter().map(|(_, figures)| figures.end_to_end_per_s).fold(1.0, f64::max);
+    let fastest = measured.iter().map(|(_, speed)| speed.median).fold(1.0, f64::max);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
          font-size=\"13\" role=\"img\">\n<title>Messages a second and latency, side by side</title>\n\
          <rect width=\"{WIDTH}\" height=\"{height}\" fill=\"#ffffff\"/>\n"
     );
     label(&mut svg, SPEED.0, 30.0, "start", "#0f172a\" font-weight=\"bold", "messages a second, end to end");
-    let title = format!("ms at {} msg/s: p50, p99, p99.9", grouped(f64::from(rate)));
+    label(&mut svg, SPEED.0, 50.0, "start", "#64748b", &title(settings, first));
+    let title = format!("ms at {} msg/s: p50 to p99", grouped(f64::from(settings.rate)));
     label(&mut svg, LATENCY.0, 30.0, "start", "#0f172a\" font-weight=\"bold", &title);
-    axis(&mut svg, TOP + rows * ROW, outcomes);
+    axis(&mut svg, TOP + rows * ROW, decades);
     let mut y = TOP;
-    for (outcome, figures) in measured {
+    for (outcome, speed) in measured {
         let colour = colour(outcome.system);
         label(&mut svg, NAMES, y + 17.0, "end", "#0f172a", outcome.system.name());
-        let length = (figures.end_to_end_per_s / fastest * (SPEED.1 - SPEED.0)).max(1.0);
+        let length = (speed.median / fastest * (SPEED.1 - SPEED.0)).max(1.0);
         _ = writeln!(
             svg,
             "<rect x=\"{}\" y=\"{}\" width=\"{length:.1}\" height=\"20\" rx=\"2\" fill=\"{colour}\"/>",
             SPEED.0,
             y + 2.0
         );
-        label(
-            &mut svg,
-            SPEED.0 + length + 6.0,
-            y + 17.0,
-            "start",
-            "#0f172a",
-            &grouped(figures.end_to_end_per_s),
-        );
-        match outcome.latency() {
-            Some(latency) => spread(&mut svg, y + 12.0, colour, &latency, outcomes),
-            None => label(&mut svg, LATENCY.0 + 8.0, y + 17.0, "start", "#64748b", "can't keep up"),
+        label(&mut svg, SPEED.0 + length + 6.0, y + 17.0, "start", "#0f172a", &rounded(speed.median));
+        match paced(outcome).map(|paced| latency(paced, settings.rate)) {
+            None => {}
+            Some(Some(latency)) => spread(&mut svg, y + 12.0, colour, latency, decades),
+            Some(None) => label(&mut svg, LATENCY.0 + 8.0, y + 17.0, "start", "#64748b", "can't keep up"),
         }
         y += ROW;
     }
@@ -68,55 +72,53 @@ pub fn draw(rate: u32, outcomes: &[Outcome]) -> String {
 
 fn colour(system: System) -> &'static str {
     match system {
-        System::BbqHttp3 | System::BbqHttp2 => OURS,
+        System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => OURS,
         System::NatsDefault => UNSAFE,
-        System::Redis | System::Rabbitmq | System::Postgres | System::NatsAlways | System::Beanstalkd => {
-            THEIRS
-        }
+        System::Redis
+        | System::RedisTls
+        | System::Rabbitmq
+        | System::Postgres
+        | System::NatsAlways
+        | System::Beanstalkd => THEIRS,
     }
 }
 
+/// The median p50 and p99, if the system kept up.
+fn latency(paced: &Outcome, rate: u32) -> Option<[f64; 2]> {
+    let (p50, p99) = (paced.spread(|run| run.timing.p50_us)?, paced.spread(|run| run.timing.p99_us)?);
+    paced.keeps_up(rate).then_some([p50.median, p99.median])
+}
+
 /// The decades of the latency panel: whole powers of ten around all that is shown, as exponents of microseconds.
-fn decades(outcomes: &[Outcome]) -> (f64, f64) {
-    let shown = outcomes.iter().filter_map(Outcome::latency);
-    let (low, high) = shown.fold((f64::MAX, 1.0_f64), |(low, high), figures| {
-        (low.min(figures.p50_us), high.max(figures.p99_9_us))
-    });
+fn decades(latencies: &[[f64; 2]]) -> (f64, f64) {
+    let (low, high) =
+        latencies.iter().fold((f64::MAX, 1.0_f64), |(low, high), &[p50, p99]| (low.min(p50), high.max(p99)));
     if low > high { (3.0, 4.0) } else { (low.log10().floor(), high.log10().ceil()) }
 }
 
-fn x_of(us: f64, outcomes: &[Outcome]) -> f64 {
-    let (low, high) = decades(outcomes);
+fn x_of(us: f64, (low, high): (f64, f64)) -> f64 {
     LATENCY.0 + (us.max(1.0).log10() - low) / (high - low).max(1.0) * (LATENCY.1 - LATENCY.0)
 }
 
-fn axis(svg: &mut String, bottom: f64, outcomes: &[Outcome]) {
-    let (low, high) = decades(outcomes);
+fn axis(svg: &mut String, bottom: f64, (low, high): (f64, f64)) {
     let mut exponent = low;
     while exponent <= high {
         let us = 10_f64.powf(exponent);
-        let x = x_of(us, outcomes);
+        let x = x_of(us, (low, high));
         _ = writeln!(svg, "<path d=\"M{x:.1} {} V{bottom}\" stroke=\"#e2e8f0\"/>", TOP - 8.0);
         label(svg, x, TOP - 14.0, "middle", "#64748b", &format!("{}", us / 1000.0));
         exponent += 1.0;
     }
 }
 
-fn spread(svg: &mut String, y: f64, colour: &str, latency: &Figures, outcomes: &[Outcome]) {
-    let [p50, p99, p99_9] = [latency.p50_us, latency.p99_us, latency.p99_9_us].map(|us| x_of(us, outcomes));
-    _ = writeln!(svg, "<path d=\"M{p50:.1} {y} H{p99_9:.1}\" stroke=\"{colour}\" stroke-width=\"2\"/>");
-    _ = writeln!(svg, "<path d=\"M{p50:.1} {y} H{p99:.1}\" stroke=\"{colour}\" stroke-width=\"8\"/>");
-    let values = format!(
-        "p50 {} ms, p99 {} ms, p99.9 {} ms",
-        ms(latency.p50_us),
-        ms(latency.p99_us),
-        ms(latency.p99_9_us)
-    );
+fn spread(svg: &mut String, y: f64, colour: &str, latency: [f64; 2], decades: (f64, f64)) {
+    let [p50, p99] = latency.map(|us| x_of(us, decades));
+    _ = writeln!(svg, "<path d=\"M{p50:.1} {y} H{p99:.1}\" stroke=\"{colour}\" stroke-width=\"4\"/>");
+    let values = format!("p50 {} ms, p99 {} ms", ms(latency[0]), ms(latency[1]));
     _ = writeln!(
         svg,
         "<circle cx=\"{p50:.1}\" cy=\"{y}\" r=\"6\" fill=\"{colour}\"><title>{values}</title></circle>"
     );
-    _ = writeln!(svg, "<path d=\"M{p99_9:.1} {} v10\" stroke=\"{colour}\" stroke-width=\"2\"/>", y - 5.0);
 }
 
 fn label(svg: &mut String, x: f64, y: f64, anchor: &str, fill: &str, text: &str) {

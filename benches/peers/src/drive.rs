@@ -9,30 +9,27 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::figures::Figures;
+use crate::case::Workload;
+use crate::figures::Timing;
 use crate::peer::{Consumer, Peer, Producer};
 use crate::run::{Run, times};
-use crate::settings::Workload;
 
-/// A run that takes longer has lost something.
-pub const RUN_MAX: Duration = Duration::from_secs(600);
+/// The most bytes of one batch, as in BBQ's client.
+const BATCH_BYTES_MAX: u32 = 1 << 20;
 /// How long a server may take to show an empty queue: some count later than they confirm.
 const EMPTY_MAX: Duration = Duration::from_secs(10);
 const EMPTY_POLL: Duration = Duration::from_millis(100);
 
-/// Puts `workload` on `peer` and ends it.
-pub async fn drive<P: Peer>(peer: P, workload: &Workload) -> Result<Figures> {
-    let measured = timeout(RUN_MAX, measure(&peer, workload)).await;
-    let figures =
-        measured.with_context(|| format!("messages are missing after {} s", RUN_MAX.as_secs()))??;
-    empty(&peer).await?;
-    peer.end().await?;
-    Ok(figures)
+/// Puts `workload` on `peer`, and checks that the queue is empty afterwards.
+pub async fn drive<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
+    let timing = measure(peer, workload).await?;
+    empty(peer).await?;
+    Ok(timing)
 }
 
-async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Figures> {
+async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
     let run = Arc::new(Run::new(workload.messages, usize::try_from(workload.size)?));
     let mut consumers = JoinSet::new();
     for _ in 0..workload.consumers {
@@ -54,21 +51,25 @@ async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Figures> {
         while let Some(ended) = producers.join_next().await {
             ended.context("a producer failed")??;
         }
-        anyhow::Ok(begun.elapsed())
+        anyhow::Ok(())
     };
     let consume = async {
         while let Some(ended) = consumers.join_next().await {
             all.add(ended.context("a consumer failed")??)?;
         }
-        anyhow::Ok(begun.elapsed())
+        anyhow::Ok(())
     };
-    let (published, delivered) = tokio::try_join!(publish, consume)?;
-    Ok(Figures::new(workload.messages, published, delivered, &all))
+    tokio::try_join!(publish, consume)?;
+    Ok(Timing::new(workload.messages, begun.elapsed(), &all))
 }
 
 async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, share: u64) -> Result<()> {
     let mut pace = Pace::new(workload.rate, workload.producers);
-    let batch_max = P::BATCH.min(workload.window);
+    let fitting = u16::try_from(BATCH_BYTES_MAX / workload.size).unwrap_or(u16::MAX);
+    let (batch_max, window) = match workload.single_calls {
+        Some(calls) => (1, calls),
+        None => (P::BATCH.min(workload.window).min(fitting), workload.window),
+    };
     let mut calls = FuturesUnordered::new();
     let mut unconfirmed = 0;
     let mut left = share;
@@ -80,7 +81,7 @@ async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, sh
                 Some(confirmed) = calls.next() => unconfirmed -= confirmed?,
             }
         };
-        while unconfirmed + due > u64::from(workload.window) {
+        while unconfirmed + due > u64::from(window) {
             let Some(confirmed) = calls.next().await else { break };
             unconfirmed -= confirmed?;
         }

@@ -1,55 +1,59 @@
-//! What one run measured, and the median of several.
+//! What one run measured, and the median and range of several.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::run::Times;
 
-/// What one run measured.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Figures {
-    /// Messages confirmed a second.
-    pub published_per_s: f64,
-    /// Messages acked a second, from the first publish to the last ack.
-    pub end_to_end_per_s: f64,
-    /// From the sending of a message to its arrival, in microseconds.
+/// What the clients measured.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    /// Messages a second, from the first publish to the last ack.
+    pub per_s: f64,
+    /// From the sending of a message to its arrival.
     pub p50_us: f64,
-    /// The same, for nine of ten.
-    pub p90_us: f64,
-    /// The same, for all but one in a hundred.
     pub p99_us: f64,
-    /// The same, for all but one in a thousand.
-    pub p99_9_us: f64,
-    /// The part of the machine, from 0 to 1, that others had during the run.
+}
+
+/// What one run measured.
+#[derive(Clone, Copy, Debug)]
+pub struct Figures {
+    pub timing: Timing,
+    /// CPU time of all nodes for each message.
+    pub server_cpu_us: f64,
+    /// The part of the machine, from 0 to 1, that other programs used.
     pub others: f64,
 }
 
-impl Figures {
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    pub fn new(messages: u64, published: Duration, delivered: Duration, times: &Times) -> Self {
-        let at = |quantile| times.value_at_quantile(quantile) as f64;
-        Self {
-            published_per_s: messages as f64 / published.as_secs_f64(),
-            end_to_end_per_s: messages as f64 / delivered.as_secs_f64(),
-            p50_us: at(0.5),
-            p90_us: at(0.9),
-            p99_us: at(0.99),
-            p99_9_us: at(0.999),
-            others: 0.0,
-        }
-    }
+/// One figure over several runs.
+#[derive(Clone, Copy, Debug)]
+pub struct Spread {
+    pub median: f64,
+    pub low: f64,
+    pub high: f64,
+}
 
-    /// The median of each figure by itself; of an even number, the mean of the two in the middle.
-    pub fn median(runs: &[Self]) -> Option<Self> {
-        let of = |figure: fn(&Self) -> f64| median(runs.iter().map(figure).collect());
-        Some(Self {
-            published_per_s: of(|run| run.published_per_s)?,
-            end_to_end_per_s: of(|run| run.end_to_end_per_s)?,
-            p50_us: of(|run| run.p50_us)?,
-            p90_us: of(|run| run.p90_us)?,
-            p99_us: of(|run| run.p99_us)?,
-            p99_9_us: of(|run| run.p99_9_us)?,
-            others: of(|run| run.others)?,
-        })
+impl Timing {
+    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    pub fn new(messages: u64, took: Duration, times: &Times) -> Self {
+        let at = |quantile| times.value_at_quantile(quantile) as f64;
+        Self { per_s: messages as f64 / took.as_secs_f64(), p50_us: at(0.5), p99_us: at(0.99) }
+    }
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Timing { per_s, p50_us, p99_us } = self.timing;
+        write!(f, "{per_s:.0} msg/s, p50 {p50_us:.0} us, p99 {p99_us:.0} us, ")?;
+        write!(f, "server CPU {:.1} us, others {:.0} %", self.server_cpu_us, self.others * 100.0)
+    }
+}
+
+impl Spread {
+    /// None without values.
+    pub fn of(mut values: Vec<f64>) -> Option<Self> {
+        values.sort_by(f64::total_cmp);
+        Some(Self { low: *values.first()?, high: *values.last()?, median: median(values)? })
     }
 }
 

@@ -1,112 +1,131 @@
-//! All systems in turn, as often as asked: what there is to measure, and what came of it.
+//! The order of the runs, and how many messages each has.
 //!
-//! Always true: a system is alone on the machine while it is measured, each run starts on an empty directory, and a
-//! system that fails is left out from there on, with the reason.
+//! A system is alone on the machine while it is measured. Every run follows a warm-up that does not count.
+//! No run is dropped: a failure is kept with its reason.
 
-use anyhow::{Result, bail};
+use std::fs::File;
+
+use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
 
+use crate::case::{Case, GROUPS};
 use crate::figures::Figures;
-use crate::others::Usage;
-use crate::settings::{Nodes, Settings, Workload};
+use crate::outcome::Outcome;
+use crate::server::Server;
+use crate::settings::{Nodes, Settings};
 use crate::system::System;
+use crate::tables::title;
 
-/// What came of a system.
-#[derive(Debug)]
-pub struct Outcome {
-    /// Which one.
-    pub system: System,
-    /// With how many nodes.
-    pub nodes: Nodes,
-    /// Its version, if it is there.
-    pub version: Option<String>,
-    /// A run at full speed each round.
-    pub full_speed: Vec<Figures>,
-    /// A run at the rate each round; none for a system that is too slow for it.
-    pub paced: Vec<Figures>,
-    /// Why it could not be measured, or no further.
-    pub trouble: Option<String>,
+/// The warm-up, as a part of `--seconds`.
+const WARM_UP: f64 = 0.125;
+/// The first guess at a system's speed, in messages a second.
+const FIRST_GUESS: f64 = 1000.0;
+/// A system that failed so often in a case is not tried again.
+const ERRORS_MAX: usize = 2;
+
+/// All rows that are asked for, in the order of the page and without runs.
+pub fn plan(settings: &Settings) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    for &nodes in Nodes::value_variants() {
+        for &case in Case::value_variants() {
+            let systems =
+                System::value_variants().iter().filter(|&&system| settings.asks_for(system, nodes, case));
+            outcomes.extend(systems.map(|&system| Outcome {
+                system,
+                nodes,
+                case,
+                runs: vec![],
+                errors: vec![],
+            }));
+        }
+    }
+    outcomes
 }
 
-/// Measures everything that is asked for: first come the systems with one node, then the clusters.
-pub async fn measure(settings: &Settings) -> Result<Vec<Outcome>> {
-    let mut outcomes = Vec::new();
-    for &nodes in Nodes::value_variants().iter().filter(|nodes| settings.nodes.contains(nodes)) {
-        let systems = System::value_variants().iter().filter(|system| system.runs_with(nodes));
-        let systems = systems.filter(|system| settings.only.is_empty() || settings.only.contains(system));
-        outcomes.extend(systems.map(|&system| Outcome::new(system, nodes, settings)));
+/// Adds one run to every row. Even rounds take the systems in reverse, so none is always first.
+pub async fn round(settings: &Settings, round: u32, outcomes: &mut [Outcome]) {
+    let mut systems = System::value_variants().to_vec();
+    if round.is_multiple_of(2) {
+        systems.reverse();
     }
-    for round in 1..=settings.rounds {
-        for outcome in &mut outcomes {
-            if outcome.trouble.is_none()
-                && let Err(error) = outcome.round(settings, round).await
-            {
-                let trouble = format!("{error:#}").replace(['\n', '|'], " ");
-                eprintln!("{}: {trouble}", outcome.name());
-                outcome.trouble = Some(trouble);
+    for &nodes in Nodes::value_variants() {
+        for cases in GROUPS {
+            for &system in &systems {
+                let mut rows: Vec<_> = outcomes
+                    .iter_mut()
+                    .filter(|row| row.system == system && row.nodes == nodes && cases.contains(&row.case))
+                    .filter(|row| row.errors.len() < ERRORS_MAX)
+                    .collect();
+                rows.sort_by_key(|row| cases.iter().position(|&case| case == row.case));
+                if let Err(error) = turn(settings, &mut rows).await {
+                    let error = format!("{error:#}").replace(['\n', '|'], " ");
+                    eprintln!("{}: {error}", system.name());
+                    rows.iter_mut().for_each(|row| row.errors.push(error.clone()));
+                }
             }
         }
     }
-    if outcomes.iter().all(|outcome| outcome.full_speed.is_empty()) {
-        bail!("nothing could be measured");
-    }
-    Ok(outcomes)
 }
 
-/// Those with one node, and the clusters.
-pub fn by_nodes(outcomes: &[Outcome]) -> (&[Outcome], &[Outcome]) {
-    outcomes.split_at(outcomes.partition_point(|outcome| outcome.nodes == Nodes::One))
+/// Starts one system and runs `rows` on it. After an error, `rows` holds those that got no run.
+async fn turn(settings: &Settings, rows: &mut Vec<&mut Outcome>) -> Result<()> {
+    let Some(first) = rows.first() else { return Ok(()) };
+    let directory = tempfile::Builder::new().prefix("bbq-peers-").tempdir_in(settings.directory());
+    let directory = directory.context("no room for a data directory; name another with --dir")?;
+    let server = Server::start(first.system, first.nodes, settings, directory.path()).await?;
+    // Otherwise this system's fsyncs pay for deleting the last one's data.
+    rustix::fs::syncfs(File::open(directory.path())?)?;
+    while let Some(row) = rows.first() {
+        let figures = run(settings, &server, row).await?;
+        eprintln!("{} | {}: {figures}", title(settings, row), row.system.name());
+        rows.remove(0).runs.push(figures);
+    }
+    server.end().await
 }
 
-impl Outcome {
-    fn new(system: System, nodes: Nodes, settings: &Settings) -> Self {
-        let (version, trouble) = match system.version(settings) {
-            Ok(version) => (Some(version), None),
-            Err(error) => (None, Some(format!("{error:#}"))),
-        };
-        Self { system, nodes, version, full_speed: Vec::new(), paced: Vec::new(), trouble }
+async fn run(settings: &Settings, server: &Server, row: &Outcome) -> Result<Figures> {
+    let load = async |per_s: f64, seconds: f64| {
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rough count")]
+        let messages = ((per_s * seconds) as u64).max(settings.producers.into());
+        server.measure(&row.case.workload(settings, messages), settings.run_max()).await
+    };
+    let warm_up = settings.seconds * WARM_UP;
+    if row.case == Case::Paced {
+        load(settings.rate.into(), warm_up).await?;
+        return load(settings.rate.into(), settings.paced_seconds).await;
     }
+    if let Some(speed) = row.speed() {
+        load(speed.median, warm_up).await?;
+        return load(speed.median, settings.seconds).await;
+    }
+    // `bbq bench` takes a count, not a time. So the first round finds each speed with growing warm-ups.
+    let mut guess = FIRST_GUESS;
+    loop {
+        let per_s = load(guess, warm_up * 2.0).await?.timing.per_s;
+        if per_s < guess * 2.0 {
+            return load(per_s, settings.seconds).await;
+        }
+        guess = per_s;
+    }
+}
 
-    /// Its name for people, where others with the same system are near.
-    pub fn name(&self) -> String {
-        match self.nodes {
-            Nodes::One => self.system.name().to_owned(),
-            Nodes::Three => format!("{}, three nodes", self.system.name()),
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn every_case_is_in_one_group() {
+        for case in Case::value_variants() {
+            assert_eq!(GROUPS.iter().filter(|group| group.contains(case)).count(), 1);
         }
     }
 
-    async fn round(&mut self, settings: &Settings, round: u32) -> Result<()> {
-        let name = self.name();
-        let figures = self.run(settings, &settings.full_speed(self.system)).await?;
-        let (speed, others) = (figures.end_to_end_per_s, figures.others * 100.0);
-        eprintln!("round {round}  {name}: {speed:.0} msg/s (others had {others:.0} % of the machine)");
-        self.full_speed.push(figures);
-        // At a rate it can't keep up with, a queue only shows how long the run was.
-        if figures.end_to_end_per_s < f64::from(settings.rate) * 1.2 {
-            return Ok(());
-        }
-        let figures = self.run(settings, &settings.paced()).await?;
-        let (p50, p99, others) = (figures.p50_us, figures.p99_us, figures.others * 100.0);
-        eprintln!(
-            "round {round}  {name}: p50 {p50:.0} us, p99 {p99:.0} us (others had {others:.0} % of the machine)"
-        );
-        self.paced.push(figures);
-        Ok(())
-    }
-
-    async fn run(&self, settings: &Settings, workload: &Workload) -> Result<Figures> {
-        let before = Usage::now()?;
-        let figures = self.system.run(self.nodes, settings, workload).await?;
-        Ok(Figures { others: Usage::now()?.others_since(before), ..figures })
-    }
-
-    /// The median of the runs at full speed.
-    pub fn throughput(&self) -> Option<Figures> {
-        Figures::median(&self.full_speed)
-    }
-
-    /// The median of the runs at the rate.
-    pub fn latency(&self) -> Option<Figures> {
-        Figures::median(&self.paced)
+    #[test]
+    fn all_adds_the_other_cases() {
+        let rows = |flags: &str| plan(&Settings::parse_from(flags.split(' '))).len();
+        assert_eq!(rows("peers --only postgres"), 2);
+        assert_eq!(rows("peers --only postgres --all"), 5);
     }
 }

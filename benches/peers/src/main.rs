@@ -1,17 +1,17 @@
 //! BBQ and other queues under the same workload, side by side.
 //!
-//! Every system is started here, on loopback ports and data directories of its own, with the settings that make it
-//! fsync before it confirms, and ended by its process id. What is written was measured in this run and nothing else.
+//! Every system is started here, on loopback ports and in a directory of its own. The page is written after each round.
 
 mod bbq;
 mod beanstalkd;
+mod case;
 mod chart;
 mod drive;
 mod figures;
 mod lineup;
 mod machine;
 mod nats;
-mod others;
+mod outcome;
 mod peer;
 mod postgres;
 mod process;
@@ -20,39 +20,39 @@ mod rabbitmq;
 mod redis;
 mod report;
 mod run;
+mod server;
 mod settings;
 mod system;
 mod tables;
+mod usage;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use machine::Machine;
-use settings::Settings;
+// `bbq bench` does not use the system's slow allocator, so the peers' clients don't either.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let settings = Settings::parse();
-    let machine = Machine::look(&settings.directory())?;
-    let mut terminate = signal(SignalKind::terminate()).context("signals can't be heard")?;
-    // Whatever is running when this one is told to end is killed, because its owner drops.
-    let outcomes = tokio::select! {
-        outcomes = lineup::measure(&settings) => outcomes?,
-        pressed = tokio::signal::ctrl_c() => {
-            pressed.context("interrupts can't be heard")?;
-            bail!("interrupted, nothing is written");
+    let settings = settings::Settings::parse();
+    let machine = machine::Machine::look(&settings.directory())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut outcomes = lineup::plan(&settings);
+    for round in 1..=settings.rounds {
+        eprintln!("round {round} of {}", settings.rounds);
+        // Dropping a round kills its servers.
+        tokio::select! {
+            () = lineup::round(&settings, round, &mut outcomes) => {}
+            _ = interrupt.recv() => bail!("interrupted; round {round} is not on the page"),
+            _ = terminate.recv() => bail!("terminated; round {round} is not on the page"),
         }
-        _ = terminate.recv() => bail!("terminated, nothing is written"),
-    };
-    let text = report::page(&settings, &machine, &outcomes);
-    // One chart has room for one kind.
-    let (alone, clusters) = lineup::by_nodes(&outcomes);
-    let drawn = chart::draw(settings.rate, if alone.is_empty() { clusters } else { alone });
-    for (name, content) in [("benchmarks.md", text), ("benchmarks.svg", drawn)] {
-        let path = settings.out.join(name);
-        std::fs::write(&path, content).with_context(|| format!("{} can't be written", path.display()))?;
-        eprintln!("wrote {}", path.display());
+        if outcomes.iter().all(|outcome| outcome.runs.is_empty()) {
+            bail!("nothing was measured; check --only, --cases and --nodes, or add --all");
+        }
+        report::write(&settings, &machine, round, &outcomes)?;
     }
     Ok(())
 }

@@ -29,6 +29,8 @@ const CONSUMER: &str = "consumers";
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// How long to wait before a refused stream is asked for again.
 const CREATE_PAUSE: Duration = Duration::from_millis(200);
+/// A cluster without a leader may not answer at all.
+const CREATE_MAX: Duration = Duration::from_secs(1);
 
 /// When the server fsyncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,11 +106,12 @@ impl Nats {
 
     /// Creates the stream. Servers that have just found each other refuse that until they have a leader.
     async fn create(&self, stream: Config) -> Result<Stream> {
-        let (_, context) = self.connect().await?;
+        let (_, mut context) = self.connect().await?;
+        context.set_timeout(CREATE_MAX);
         let until = Instant::now() + ANSWER_MAX;
         loop {
             match context.create_stream(stream.clone()).await {
-                Ok(stream) => return Ok(stream),
+                Ok(_) => return Ok(self.connect().await?.1.get_stream(STREAM).await?),
                 Err(error) if Instant::now() > until => return Err(error.into()),
                 Err(_) => sleep(CREATE_PAUSE).await,
             }
@@ -160,7 +163,7 @@ impl Peer for Nats {
     }
 
     async fn end(self) -> Result<()> {
-        end_all(self.nodes, Signal::TERM).await
+        end_all(self.nodes, Signal::KILL).await
     }
 }
 

@@ -22,7 +22,7 @@ pub trait Peer: Sized {
     /// How many messages are left in the queue.
     async fn left(&self) -> Result<u64>;
 
-    /// Ends the server in order.
+    /// Ends the server. Its data is not needed again, so most are killed to save time.
     async fn end(self) -> Result<()>;
 }
 

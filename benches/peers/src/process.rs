@@ -34,7 +34,7 @@ pub struct Process {
 
 /// A process with all that it starts. They are killed with this.
 #[derive(Debug)]
-pub struct Group(Pid);
+struct Group(Pid);
 
 /// A loopback port that is free now.
 pub fn free_port() -> Result<u16> {
@@ -112,7 +112,7 @@ impl Process {
 
 impl Group {
     /// Starts `command` as the leader of a group.
-    pub fn spawn(command: &mut Command) -> Result<(Child, Self)> {
+    fn spawn(command: &mut Command) -> Result<(Child, Self)> {
         let child = command.process_group(0).kill_on_drop(true).spawn()?;
         let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         Ok((child, Self(id.context("it ended at once")?)))

@@ -162,7 +162,7 @@ impl Peer for RabbitMq {
     }
 
     async fn end(self) -> Result<()> {
-        end_all(self.nodes, Signal::TERM).await?;
+        end_all(self.nodes, Signal::KILL).await?;
         self.names.end(Signal::TERM).await
     }
 }

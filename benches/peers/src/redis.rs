@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail};
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, Value};
+use redis::io::tcp::TcpSettings;
+use redis::{AsyncConnectionConfig, Client, ConnectionInfo, TlsCertificates, Value};
 use rustix::process::Signal;
 use tokio::process::Command;
 
@@ -21,6 +22,13 @@ const STREAM: &str = "bench";
 const GROUP: &str = "consumers";
 /// How long a reader waits before it asks again, in milliseconds.
 const BLOCK_MS: u32 = 1000;
+
+/// How clients connect.
+#[derive(Clone, Copy, Debug)]
+pub enum Encryption {
+    Plaintext,
+    Tls,
+}
 
 /// A running server.
 pub struct Redis {
@@ -41,13 +49,28 @@ pub struct Consumer {
 
 impl Redis {
     /// Starts `program` with its data in `directory`.
-    pub async fn start(program: &Path, directory: &Path) -> Result<Self> {
+    pub async fn start(program: &Path, directory: &Path, encryption: Encryption) -> Result<Self> {
         let port = free_port()?;
         let mut command = Command::new(program);
-        command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(directory);
+        command.args(["--bind", "127.0.0.1", "--dir"]).arg(directory);
         command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--daemonize", "no"]);
+        let client = match encryption {
+            Encryption::Plaintext => {
+                command.args(["--port", &port.to_string()]);
+                Client::open(address("redis", port)?)?
+            }
+            Encryption::Tls => {
+                let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+                let pem = directory.join("server.pem");
+                std::fs::write(&pem, made.cert.pem() + &made.signing_key.serialize_pem())?;
+                command.args(["--port", "0", "--tls-port", &port.to_string()]);
+                command.args(["--tls-protocols", "TLSv1.3", "--tls-auth-clients", "no"]);
+                command.arg("--tls-cert-file").arg(&pem).arg("--tls-key-file").arg(&pem);
+                let trusted = TlsCertificates { client_tls: None, root_cert: Some(made.cert.pem().into()) };
+                Client::build_with_tls(address("rediss", port)?, trusted)?
+            }
+        };
         let process = Process::start("redis", command, directory, port).await?;
-        let client = Client::open(format!("redis://127.0.0.1:{port}/"))?;
         let redis = Self { process, client, members: AtomicU32::new(0) };
         let mut connection = redis.connect().await?;
         let make = redis::Cmd::new()
@@ -66,6 +89,12 @@ impl Redis {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         Ok(self.client.get_multiplexed_async_connection_with_config(&config).await?)
     }
+}
+
+/// Sets `TCP_NODELAY`, which this client leaves off. Small requests would wait without it.
+fn address(scheme: &str, port: u16) -> Result<ConnectionInfo> {
+    let address: ConnectionInfo = format!("{scheme}://127.0.0.1:{port}/").parse()?;
+    Ok(address.set_tcp_settings(TcpSettings::default().set_nodelay(true)))
 }
 
 impl Peer for Redis {

@@ -4,200 +4,190 @@
 
 use std::fmt::Write as _;
 
-use crate::figures::Figures;
-use crate::lineup::{Outcome, by_nodes};
+use anyhow::{Context as _, Result};
+use clap::ValueEnum as _;
+
+use crate::chart;
 use crate::machine::Machine;
-use crate::settings::{Nodes, Settings};
+use crate::outcome::Outcome;
+use crate::settings::{Nodes, Settings, command};
 use crate::system::System;
 use crate::tables;
 
 /// The part of the machine that others may have before the page warns: what a quiet machine's kernel threads reach
 /// while a server writes as fast as it can.
 const OTHERS_MAX: f64 = 0.15;
+/// The page warns if it has fewer rounds.
+const ROUNDS_MIN: u32 = 5;
 
-/// The page as Markdown.
-pub fn page(settings: &Settings, machine: &Machine, outcomes: &[Outcome]) -> String {
-    let (alone, clusters) = by_nodes(outcomes);
-    let head = format!(
-        "# Side by side\n\n\
-         Written by `make bench-peers`; what it says was measured in one run, on {}.\n\n\
-         ![The figures below as bars](benchmarks.svg)\n\n\
-         {} producers with {} unconfirmed messages each and {} consumers with {} unacked ones each, on the same {} cores \
-         as the server; bodies of {} bytes; every publish confirmed, every message acked, the queue empty at the end. \
-         Latency is from the sending of a message to its arrival at a consumer. Every figure is the median of {} runs, \
-         taken in turn: all systems once, then all again.\n\n",
-        machine.date,
-        settings.producers,
-        settings.window,
-        settings.consumers,
-        settings.window,
-        machine.cores,
-        settings.size,
-        settings.rounds,
-    );
-    [
-        head,
+/// Writes the page and its chart, as they stand after so many `rounds`.
+pub fn write(settings: &Settings, machine: &Machine, rounds: u32, outcomes: &[Outcome]) -> Result<()> {
+    let page = [
+        head(machine, rounds),
         disturbed(outcomes),
-        tables::alone(settings, alone),
-        tables::clusters(settings, clusters, alone),
-        missing(outcomes),
-        settings_of(settings, outcomes),
+        "![The first table as bars, with latency beside it](benchmarks.svg)\n\n".to_owned(),
+        tables::all(settings, outcomes),
+        failures(settings, outcomes),
+        method(settings, outcomes),
+        versions(settings, outcomes),
         machine_of(machine),
-        every_run(outcomes),
-    ]
-    .concat()
+    ];
+    for (name, content) in
+        [("benchmarks.md", page.concat()), ("benchmarks.svg", chart::draw(settings, outcomes))]
+    {
+        let path = settings.out.join(name);
+        let written = std::fs::create_dir_all(&settings.out).and_then(|()| std::fs::write(&path, content));
+        written.with_context(|| format!("{} can't be written", path.display()))?;
+        eprintln!("wrote {}", path.display());
+    }
+    Ok(())
 }
 
-/// A warning, if others had more of the machine than a measurement bears.
+fn head(machine: &Machine, rounds: u32) -> String {
+    let runs = if rounds == 1 { "one run".to_owned() } else { format!("{rounds} alternating runs") };
+    let mut text = format!(
+        "# Benchmarks\n\n\
+         `{}` wrote this page on {}. Run it to get the figures for your machine.\n\n\
+         Each figure is the **median** (lowest–highest) of {runs}. Where ranges overlap, call it a tie.\n\
+         Connections are plaintext unless the row says TLS. Ratios compare with plaintext Redis.\n\
+         Servers fsync before they confirm, unless the row says \"no fsync\". Servers and clients share {} cores.\n\n",
+        command(std::env::args().skip(1)),
+        machine.date,
+        machine.cores,
+    );
+    if rounds < ROUNDS_MIN {
+        _ = write!(text, "**Too few runs**: don't quote figures from fewer than {ROUNDS_MIN}.\n\n");
+    }
+    text
+}
+
+/// A warning, if other programs used too much of the machine.
 fn disturbed(outcomes: &[Outcome]) -> String {
-    let runs = outcomes.iter().flat_map(|outcome| outcome.full_speed.iter().chain(&outcome.paced));
-    let (disturbed, all) =
-        runs.fold((0, 0), |(disturbed, all), run| (disturbed + u32::from(run.others > OTHERS_MAX), all + 1));
+    let runs = || outcomes.iter().flat_map(|outcome| &outcome.runs);
+    let disturbed = runs().filter(|run| run.others > OTHERS_MAX).count();
     if disturbed == 0 {
         return String::new();
     }
     format!(
-        "**The machine was not quiet**: in {disturbed} of {all} runs others had more than {:.0} % of it (last table). \
-         Take the order of magnitude, not the ratios.\n\n",
+        "**The machine was not quiet**: in {disturbed} of {} runs, other programs and kernel threads used over {:.0} % \
+         of it. Those runs are included, so check the ranges before you trust a ratio.\n\n",
+        runs().count(),
         OTHERS_MAX * 100.0
     )
 }
 
-fn missing(outcomes: &[Outcome]) -> String {
+fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
     let mut text = String::new();
     for outcome in outcomes {
-        if let Some(trouble) = &outcome.trouble {
-            let measured =
-                if outcome.full_speed.is_empty() { "not measured" } else { "not measured to the end" };
-            _ = writeln!(text, "- {}: {measured}: {trouble}", outcome.name());
+        if let Some(error) = outcome.errors.last() {
+            let (name, case) = (outcome.system.name(), tables::title(settings, outcome));
+            let (measured, failed) = (outcome.runs.len(), outcome.errors.len());
+            _ = writeln!(text, "- {name} ({case}): {measured} measured, {failed} failed: {error}");
         }
     }
-    if text.is_empty() { text } else { format!("## What is missing\n\n{text}\n") }
+    if text.is_empty() { text } else { format!("## Failed runs\n\n{text}\n") }
 }
 
-fn settings_of(settings: &Settings, outcomes: &[Outcome]) -> String {
+fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
+    let Settings { producers, consumers, window, seconds, paced_seconds, .. } = settings;
+    let calls = settings.calls_in_flight();
     let mut text = format!(
-        "## How each is run\n\n\
-         Each server is started on an empty directory of the same file system for every run, {} messages at full speed \
-         ({} where every message is fsynced by itself) and {} at {} a second. The peers speak plain TCP on loopback; \
-         BBQ has no plaintext and pays for TLS 1.3. Client and server share the cores, so a client's cost counts.\n\n",
-        grouped_u64(settings.messages),
-        grouped_u64(settings.slow_messages),
-        grouped_u64(settings.rate_messages),
-        grouped(f64::from(settings.rate)),
+        "## How we measure\n\n\
+         - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
+         Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked.\n\
+         - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of at least 4 MiB at varying offsets.\n\
+         - **Batches** hold up to 1 MiB. **Single calls** publish one message per request, with {calls} in flight per \
+         producer. Clients may put several requests in one packet. Consumers still read and ack in batches.\n\
+         - **Runs** take about {seconds} s at full load and {paced_seconds} s at a fixed rate, after a warm-up. \
+         Systems take turns, on new data directories in each round. \
+         Short runs can miss later work, such as compaction, checkpoints and vacuum.\n\
+         - **Messages a second** count from the first publish to the last ack. \
+         **p50 and p99** are the time from sending a message to its arrival at a consumer.\n\
+         - **Server CPU** is the user and system time of all processes of all nodes. \
+         It counts from connecting the clients until the queue is empty. Kernel threads are not included.\n\
+         - **Clients** are `bbq bench` for BBQ and [benches/peers](../benches/peers) for the others, all in Rust. \
+         A slow client lowers its server's figures.\n"
     );
-    for outcome in outcomes {
-        if let Some(version) = &outcome.version {
-            _ = writeln!(text, "- {} {version}: {}", outcome.name(), how(outcome));
-        }
+    if outcomes.iter().any(|outcome| outcome.nodes == Nodes::Three) {
+        text += "- **Three nodes** each keep every message, and clients connect to the leader. The nodes share the cores \
+            and the disk, so the figures show what replication costs. BBQ always uses TLS between nodes; the others \
+            use plaintext here.\n";
     }
-    text + "\nAgain: `make bench-peers`, with other numbers by `make bench-peers PEERS='--rounds 4 --size 256'`; \
-        `--help` lists them.\n\n"
+    text + "\n`make bench-peers PEERS=--all` runs every system in every case. `PEERS=--help` lists the other flags.\n\n"
 }
 
-fn how(outcome: &Outcome) -> &'static str {
-    if outcome.nodes == Nodes::Three {
-        return how_together(outcome.system);
-    }
-    match outcome.system {
-        System::BbqHttp3 => "`bbq bench --spawn`, gRPC over QUIC, default settings, `synced`",
-        System::BbqHttp2 => "the same over HTTP/2 on TCP",
-        System::Redis => {
-            "`appendonly yes`, `appendfsync always`; XADD in pipelines of up to 64, XREADGROUP, XACK and XDEL pipelined"
+fn versions(settings: &Settings, outcomes: &[Outcome]) -> String {
+    let mut text = "## Versions and settings\n\n| | version | settings |\n|---|---|---|\n".to_owned();
+    for &system in System::value_variants() {
+        if outcomes.iter().any(|outcome| outcome.system == system && !outcome.runs.is_empty()) {
+            let version = system.version(settings).unwrap_or_else(|_| "unknown".to_owned());
+            _ = writeln!(text, "| {} | {version} | {} |", system.name(), how(system));
         }
+    }
+    text + "\n"
+}
+
+fn how(system: System) -> &'static str {
+    match system {
+        System::BbqPlain => {
+            "defaults and `plaintext.listen`; a SYNCED queue; one batch in flight per producer"
+        }
+        System::BbqHttp2 => "defaults; TLS 1.3 over TCP",
+        System::BbqHttp3 => "defaults; TLS 1.3 in QUIC",
+        System::Redis => {
+            "`appendonly yes`, `appendfsync always`, `save \"\"`; XADD in pipelines of up to 64; XREADGROUP, XACK and \
+             XDEL pipelined; `TCP_NODELAY`"
+        }
+        System::RedisTls => "as plaintext Redis, with `tls-port`; TLS 1.3, no client certificates",
         System::Rabbitmq => {
-            "one node, durable quorum queue, publisher confirms, prefetch, acks with `multiple`"
+            "durable quorum queue, asynchronous publisher confirms, prefetch, acks with `multiple`"
         }
         System::Postgres => {
             "`synchronous_commit on`, `shared_buffers 512MB`, `max_wal_size 4GB`; up to 256 rows a statement, \
              leased by DELETE ... FOR UPDATE SKIP LOCKED in a transaction, acked by its commit; polled every 2 ms"
         }
         System::NatsAlways => {
-            "work-queue stream on disk, `sync_interval: always`; asynchronous acked publishes, pull consumer, explicit acks"
+            "work-queue stream on disk, `sync_interval: always`; asynchronous acked publishes (not its batch API), \
+             pull consumer, explicit acks"
         }
-        System::Beanstalkd => "`-f 0`; puts pipelined, reserves and deletes in pipelines of up to 16",
+        System::Beanstalkd => "`-b`, `-f 0`; puts pipelined, reserves and deletes in pipelines of up to 16",
         System::NatsDefault => {
-            "the same with the server's default, an fsync every two minutes: a confirmed message may be lost with the power"
-        }
-    }
-}
-
-/// What a cluster has beside the settings of a server alone.
-fn how_together(system: System) -> &'static str {
-    match system {
-        System::Rabbitmq => "the same queue with three members; clients connect to the node that leads it",
-        System::NatsAlways | System::NatsDefault => {
-            "the same stream with `num_replicas` 3; clients connect to the node that leads it"
-        }
-        System::BbqHttp3 | System::BbqHttp2 | System::Redis | System::Postgres | System::Beanstalkd => {
-            "`bbq cluster invite` twice, then `bbq bench` with the profile of the first node"
+            "the default of NATS, an fsync every two minutes: a power cut can lose confirmed messages"
         }
     }
 }
 
 fn machine_of(machine: &Machine) -> String {
+    let Machine { processor, cores, memory_gib, kernel, file_system, .. } = machine;
     format!(
-        "## The machine\n\n{}, {} cores, {:.0} GiB, Linux {}, {}; an append of 4 KiB with its fdatasync takes {} ms \
-         (median of 200).\n\n",
-        machine.processor,
-        machine.cores,
-        machine.memory_gib,
-        machine.kernel,
-        machine.file_system,
+        "The machine: {processor}, {cores} cores, {memory_gib:.0} GiB, Linux {kernel}, {file_system}. \
+         Appending 4 KiB with an fdatasync takes {} ms (median).\n",
         ms(machine.fsync_us),
     )
 }
 
-fn every_run(outcomes: &[Outcome]) -> String {
-    let mut text = "## Every run\n\n\
-        The last column is the part of the processor time that neither the server nor its clients had: other \
-        programs and the kernel's own threads, at full speed / at the rate.\n\n\
-        | | msg/s confirmed | msg/s end to end | p50 / p99 at full speed | p50 / p99 at the rate | others |\n\
-        |---|---:|---:|---:|---:|---:|\n"
-        .to_owned();
-    for outcome in outcomes {
-        for (round, figures) in outcome.full_speed.iter().enumerate() {
-            let paced = outcome.paced.get(round).map_or_else(|| "-".to_owned(), pair);
-            let (published, acked) = (grouped(figures.published_per_s), grouped(figures.end_to_end_per_s));
-            let name = outcome.name();
-            let others = outcome.paced.get(round).map_or_else(|| "-".to_owned(), percent);
-            let others = format!("{} / {others}", percent(figures));
-            _ = writeln!(text, "| {name} | {published} | {acked} | {} | {paced} | {others} |", pair(figures));
-        }
-    }
-    text
-}
-
-fn percent(figures: &Figures) -> String {
-    format!("{:.0} %", figures.others * 100.0)
-}
-
-fn pair(figures: &Figures) -> String {
-    format!("{} / {} ms", ms(figures.p50_us), ms(figures.p99_us))
-}
-
-/// Microseconds as milliseconds, in three digits at the most.
+/// Microseconds as milliseconds.
 pub fn ms(us: f64) -> String {
-    let ms = us / 1000.0;
-    if ms >= 100.0 {
-        format!("{ms:.0}")
-    } else if ms >= 10.0 {
-        format!("{ms:.1}")
+    rounded(us / 1000.0)
+}
+
+/// A number to three digits, which is more than two runs agree on.
+pub fn rounded(number: f64) -> String {
+    if number >= 100.0 {
+        let unit = 10_f64.powf(number.log10().floor() - 2.0);
+        grouped((number / unit).round() * unit)
+    } else if number >= 10.0 {
+        format!("{number:.1}")
+    } else if number >= 0.1 {
+        format!("{number:.2}")
     } else {
-        format!("{ms:.2}")
+        format!("{number:.3}")
     }
 }
 
 /// A number with its thousands apart.
 pub fn grouped(number: f64) -> String {
-    group(&format!("{number:.0}"))
-}
-
-fn grouped_u64(number: u64) -> String {
-    group(&number.to_string())
-}
-
-fn group(digits: &str) -> String {
+    let digits = format!("{number:.0}");
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {
         if place > 0 && (digits.len() - place).is_multiple_of(3) {
@@ -216,20 +206,15 @@ mod tests {
     #[test]
     fn numbers_are_readable() {
         assert_eq!(grouped(38_412.4), "38,412");
+        assert_eq!(rounded(38_462.4), "38,500");
         assert_eq!(grouped(640.0), "640");
         assert_eq!(ms(1_234.0), "1.23");
         assert_eq!(ms(152_340.0), "152");
     }
 
-    /// A system that is missing is named with its reason, and has no figures.
     #[test]
-    fn missing_systems_are_named() {
-        let trouble = Some("redis-server is not installed".to_owned());
-        let (system, nodes) = (System::Redis, Nodes::One);
-        let outcomes = [Outcome { system, nodes, version: None, full_speed: vec![], paced: vec![], trouble }];
-        assert_eq!(
-            missing(&outcomes),
-            "## What is missing\n\n- Redis Streams: not measured: redis-server is not installed\n\n"
-        );
+    fn the_command_on_the_page_has_no_paths() {
+        let arguments = "--bbq /a --rounds 7 --out=/b".split(' ').map(str::to_owned);
+        assert_eq!(command(arguments), "make bench-peers PEERS='--rounds 7'");
     }
 }

@@ -1,8 +1,10 @@
 //! What all producers and consumers of one run share: its clock, and how much has arrived.
 //!
 //! A body starts with the microsecond of the run at which it was sent, eight bytes, big-endian.
+//! The rest is random bytes from a pool, so compression helps no system.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result};
 use hdrhistogram::Histogram;
@@ -13,6 +15,13 @@ use tokio_util::sync::CancellationToken;
 const LONGEST_US: u64 = 3_600_000_000;
 /// Three digits are more than any run repeats.
 const DIGITS: u8 = 3;
+const POOL_BYTES: usize = 4 << 20;
+
+static POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut pool = vec![0; POOL_BYTES];
+    fastrand::Rng::with_seed(1).fill(&mut pool);
+    pool
+});
 
 /// Times in microseconds. Longer ones count as an hour.
 pub type Times = Histogram<u64>;
@@ -28,6 +37,8 @@ pub struct Run {
     started: Instant,
     total: u64,
     size: usize,
+    pool: &'static [u8],
+    offset: AtomicUsize,
     received: AtomicU64,
     done: CancellationToken,
 }
@@ -36,7 +47,15 @@ impl Run {
     /// A run of `total` messages of `size` bytes.
     pub fn new(total: u64, size: usize) -> Self {
         let done = CancellationToken::new();
-        Self { started: Instant::now(), total, size, received: AtomicU64::new(0), done }
+        Self {
+            started: Instant::now(),
+            total,
+            size,
+            pool: &POOL,
+            offset: AtomicUsize::new(0),
+            received: AtomicU64::new(0),
+            done,
+        }
     }
 
     /// Microseconds since it began.
@@ -48,7 +67,9 @@ impl Run {
     pub fn body(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.size);
         body.extend_from_slice(&self.now_us().to_be_bytes());
-        body.resize(self.size, b'.');
+        // The odd step gives each pass through the pool other offsets.
+        let offset = self.offset.fetch_add(self.size | 1, Ordering::Relaxed) % (POOL_BYTES - self.size);
+        body.extend_from_slice(&self.pool[offset..offset + self.size - body.len()]);
         body
     }
 

@@ -1,30 +1,30 @@
 //! What is measured and how much of it: the flags and their defaults.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
 
+use crate::case::Case;
 use crate::system::System;
 
 /// The flags.
 #[derive(Clone, Debug, Parser)]
 #[command(about = "BBQ and other queues under the same workload, side by side", version)]
 pub struct Settings {
-    /// Messages of a run at full speed
-    #[arg(long, default_value_t = 200_000)]
-    pub messages: u64,
-    /// The same for systems that fsync every message by itself
-    #[arg(long, default_value_t = 5_000)]
-    pub slow_messages: u64,
-    /// Messages a second in all, in the runs that look at latency
+    /// About how long a run at full load takes
+    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
+    pub seconds: f64,
+    /// How long a paced run takes
+    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
+    pub paced_seconds: f64,
+    /// Messages a second in all, in paced runs
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
-    /// Messages of a run at that rate
-    #[arg(long, default_value_t = 10_000)]
-    pub rate_messages: u64,
-    /// Bytes of each body, at least 8
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(8..=1 << 20))]
-    pub size: u32,
+    /// Publish requests in flight for each producer, with single calls; at most --window
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    calls: u16,
     /// Producers, each with a connection of its own
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub producers: u32,
@@ -35,11 +35,17 @@ pub struct Settings {
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub window: u16,
     /// How often all systems are measured in turn
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=20))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=20))]
     pub rounds: u32,
     /// Only these systems
     #[arg(long, value_enum, value_delimiter = ',')]
     pub only: Vec<System>,
+    /// Only these cases
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub cases: Vec<Case>,
+    /// Run every system in every case; otherwise small, large and single are for BBQ and Redis on one node
+    #[arg(long)]
+    pub all: bool,
     /// How many nodes each system has, all on this machine
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["1", "3"])]
     pub nodes: Vec<Nodes>,
@@ -68,23 +74,6 @@ pub enum Nodes {
     Three,
 }
 
-/// One run: what the producers send and at which speed.
-#[derive(Clone, Copy, Debug)]
-pub struct Workload {
-    /// How many messages in all.
-    pub messages: u64,
-    /// Messages a second in all; as fast as it goes if none.
-    pub rate: Option<u32>,
-    /// Bytes of each body.
-    pub size: u32,
-    /// Producers, each with a connection of its own.
-    pub producers: u32,
-    /// Consumers, each with a connection of its own.
-    pub consumers: u32,
-    /// Unconfirmed messages of each producer, unacked ones of each consumer.
-    pub window: u16,
-}
-
 impl Nodes {
     /// The number.
     pub fn count(self) -> u16 {
@@ -101,19 +90,46 @@ impl Settings {
         self.dir.clone().unwrap_or_else(std::env::temp_dir)
     }
 
-    /// As fast as `system` goes.
-    pub fn full_speed(&self, system: System) -> Workload {
-        let messages = if system.fsyncs_each() { self.slow_messages } else { self.messages };
-        self.workload(messages, None)
+    /// Whether the flags ask for this row.
+    pub fn asks_for(&self, system: System, nodes: Nodes, case: Case) -> bool {
+        system.runs_with(nodes)
+            && self.nodes.contains(&nodes)
+            && (self.all || case.includes(system, nodes))
+            && (self.only.is_empty() || self.only.contains(&system))
+            && (self.cases.is_empty() || self.cases.contains(&case))
     }
 
-    /// At the rate of the latency runs.
-    pub fn paced(&self) -> Workload {
-        self.workload(self.rate_messages, Some(self.rate))
+    /// Single calls in flight for each producer.
+    pub fn calls_in_flight(&self) -> u16 {
+        self.calls.min(self.window)
     }
 
-    fn workload(&self, messages: u64, rate: Option<u32>) -> Workload {
-        let Self { size, producers, consumers, window, .. } = *self;
-        Workload { messages, rate, size, producers, consumers, window }
+    /// A run that takes longer has lost a message.
+    pub fn run_max(&self) -> Duration {
+        Duration::from_secs_f64(30.0 + 10.0 * self.seconds.max(self.paced_seconds))
     }
+}
+
+/// The command that repeats a run with `arguments`. It leaves out paths, which differ between machines.
+pub fn command(mut arguments: impl Iterator<Item = String>) -> String {
+    const PATHS: [&str; 4] = ["--dir", "--bbq", "--nats-server", "--out"];
+    let mut flags = Vec::new();
+    while let Some(argument) = arguments.next() {
+        if PATHS.contains(&argument.as_str()) {
+            arguments.next();
+        } else if !PATHS.iter().any(|path| argument.starts_with(path)) {
+            flags.push(argument);
+        }
+    }
+    if flags.is_empty() {
+        "make bench-peers".to_owned()
+    } else {
+        format!("make bench-peers PEERS='{}'", flags.join(" "))
+    }
+}
+
+fn seconds(text: &str) -> Result<f64> {
+    let seconds = text.parse()?;
+    ensure!((0.01..=3600.0).contains(&seconds), "give 0.01 to 3600 seconds");
+    Ok(seconds)
 }

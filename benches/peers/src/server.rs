@@ -1,0 +1,98 @@
+//! A running system of any kind, and one measured run against it.
+//!
+//! CPU time is read here for all systems alike: before the clients connect, and when the queue is empty again.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tokio::time::{sleep, timeout};
+
+use crate::bbq::{Bbq, Transport};
+use crate::beanstalkd::Beanstalkd;
+use crate::case::Workload;
+use crate::drive::drive;
+use crate::figures::{Figures, Timing};
+use crate::nats::{Nats, Sync};
+use crate::peer::Peer as _;
+use crate::postgres::Postgres;
+use crate::program;
+use crate::rabbitmq::RabbitMq;
+use crate::redis::{Encryption, Redis};
+use crate::settings::{Nodes, Settings};
+use crate::system::{System, program_home};
+use crate::usage::Usage;
+
+/// Time for the server to notice that the last run's consumers are gone.
+const PAUSE: Duration = Duration::from_millis(30);
+
+/// All nodes of a system.
+pub enum Server {
+    Bbq(Bbq),
+    Redis(Box<Redis>),
+    RabbitMq(RabbitMq),
+    Postgres(Postgres),
+    Beanstalkd(Beanstalkd),
+    Nats(Nats),
+}
+
+impl Server {
+    /// Starts `system` in the empty directory `path`.
+    pub async fn start(system: System, nodes: Nodes, settings: &Settings, path: &Path) -> Result<Self> {
+        let program = &system.program(settings)?;
+        let unacked_max = i64::from(settings.consumers) * i64::from(settings.window);
+        let bbq = |transport| Bbq::start(program, path, transport, nodes);
+        let redis = |encryption| Redis::start(program, path, encryption);
+        let nats = |sync| Nats::start(program, path, sync, nodes, unacked_max);
+        Ok(match system {
+            System::BbqPlain => Self::Bbq(bbq(Transport::Plaintext).await?),
+            System::BbqHttp2 => Self::Bbq(bbq(Transport::Http2).await?),
+            System::BbqHttp3 => Self::Bbq(bbq(Transport::Http3).await?),
+            System::Redis => Self::Redis(Box::new(redis(Encryption::Plaintext).await?)),
+            System::RedisTls => Self::Redis(Box::new(redis(Encryption::Tls).await?)),
+            System::Rabbitmq => {
+                let epmd = program::find("epmd", "/usr/lib/erlang/erts-*/bin", "erlang-base")?;
+                Self::RabbitMq(RabbitMq::start(&program_home(program)?, &epmd, path, nodes).await?)
+            }
+            System::Postgres => Self::Postgres(Postgres::start(program, path).await?),
+            System::Beanstalkd => Self::Beanstalkd(Beanstalkd::start(program, path).await?),
+            System::NatsAlways => Self::Nats(nats(Sync::Always).await?),
+            System::NatsDefault => Self::Nats(nats(Sync::Default).await?),
+        })
+    }
+
+    /// Runs `workload`, which leaves the queue empty. Fails after `limit`.
+    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    pub async fn measure(&self, workload: &Workload, limit: Duration) -> Result<Figures> {
+        sleep(PAUSE).await;
+        let before = Usage::now()?;
+        let ended = timeout(limit, self.run(workload)).await;
+        let timing = ended.with_context(|| format!("the run did not end in {} s", limit.as_secs()))??;
+        let after = Usage::now()?;
+        let server_cpu_us = after.servers_since(before) * 1e6 / workload.messages as f64;
+        Ok(Figures { timing, server_cpu_us, others: after.others_since(before) })
+    }
+
+    async fn run(&self, workload: &Workload) -> Result<Timing> {
+        match self {
+            Self::Bbq(bbq) => bbq.bench(workload).await,
+            Self::Redis(peer) => drive(peer.as_ref(), workload).await,
+            Self::RabbitMq(peer) => drive(peer, workload).await,
+            Self::Postgres(peer) => drive(peer, workload).await,
+            Self::Beanstalkd(peer) => drive(peer, workload).await,
+            Self::Nats(peer) => drive(peer, workload).await,
+        }
+    }
+
+    /// Ends all nodes and waits until they are gone.
+    pub async fn end(self) -> Result<()> {
+        match self {
+            Self::Bbq(bbq) => bbq.end().await,
+            Self::Redis(peer) => peer.end().await,
+            Self::RabbitMq(peer) => peer.end().await,
+            Self::Postgres(peer) => peer.end().await,
+            Self::Beanstalkd(peer) => peer.end().await,
+            Self::Nats(peer) => peer.end().await,
+        }
+    }
+}
