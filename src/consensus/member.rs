@@ -32,7 +32,6 @@ pub struct Member {
     agreed: Agreed,
     others: Others,
     forgot: Option<ConsensusError>,
-    /// What this node tells the others of itself.
     report: MemberReport,
     patience: Patience,
     steps: Steps,
@@ -127,7 +126,7 @@ impl Member {
             _ => {}
         }
         self.others.hear(message.from, letter.report);
-        // What it refuses is of a member that is none, or came too late.
+        // The library refuses letters of strangers, and letters that came too late.
         _ = self.raft.step(message);
         self.patience.draw(&mut self.raft.raft);
         let log = &self.raft.raft.raft_log;
@@ -230,7 +229,6 @@ impl Member {
         self.raft.raft.step(proposal)
     }
 
-    /// What the members agreed upon, as far as this node knows.
     #[must_use]
     pub fn charter(&self) -> &Charter {
         &self.agreed.charter
@@ -256,7 +254,6 @@ impl Member {
             MemberReport { is_full: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
     }
 
-    /// What a member tells of itself, if it was heard of.
     #[must_use]
     pub fn report(&self, node: u64) -> Option<MemberReport> {
         if node == self.node() { Some(self.report) } else { self.others.report(node) }
@@ -297,7 +294,7 @@ impl Member {
                 self.settle(replica)?;
             }
             self.steps.follow(replica)?;
-            // What is agreed upon and not on this disk yet may still change the charter, which has to be written first.
+            // A committed entry that is not on this disk yet may still change the charter, which has to be written first.
             replica.journal.commit(self.raft.raft.raft_log.applied);
             for saved in self.outgoing.release(replica.journal.durable()) {
                 self.raft.on_persist_ready(saved);
@@ -378,7 +375,7 @@ impl Member {
         self.raft.raft.raft_log.committed
     }
 
-    /// Which entry the log has at a place, if it has one and it can be read.
+    /// `None` if the journal has no entry there, or it can't be read.
     #[must_use]
     pub fn id_of(&self, index: u64) -> Option<LogId> {
         self.raft.store().id_of(index).ok()
@@ -390,7 +387,6 @@ impl Member {
         self.raft.raft.raft_log.last_index()
     }
 
-    /// Who leads, as far as this node knows.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         Some(self.raft.raft.leader_id).filter(|&leader| leader != 0)

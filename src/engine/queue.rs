@@ -1,4 +1,4 @@
-//! One queue: what was never leased, what is leased, what came back, what waits for its time, what is dead.
+//! One queue: its ready, leased, delayed and dead messages.
 //!
 //! Untracked messages are a few numbers for each lane, the frontier among them. Only messages that were leased and are not
 //! settled, or that wait for their time, have an entry.
@@ -19,8 +19,8 @@ pub use order::Turn;
 
 use super::outcome::Effects;
 use crate::types::{
-    Change, Content, DeliveryMode, Lane, LaneRecord, Ordering, Priority, QueueRecord, QueueSettings,
-    Sequence, Track, TrackState,
+    Change, Content, DeliveryMode, Lane, LaneRecord, Priority, QueueRecord, QueueSettings, Sequence, Track,
+    TrackState,
 };
 use deleted::Deleted;
 use keys::OrderingKeys;
@@ -49,7 +49,7 @@ pub struct Queue {
     deleted: Deleted,
 }
 
-/// Which set of its queue a tracked message is in.
+/// The sets in which a queue keeps its tracked messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrackedSet {
     Returned,
@@ -93,13 +93,11 @@ impl Queue {
         }
     }
 
-    /// What is kept of the queue besides its messages.
     #[must_use]
     pub fn record(&self) -> &QueueRecord {
         &self.record
     }
 
-    /// How it behaves.
     #[must_use]
     pub fn settings(&self) -> &QueueSettings {
         &self.record.settings
@@ -115,18 +113,17 @@ impl Queue {
         self.tracked.range(first..)
     }
 
-    /// One of them.
     #[must_use]
     pub fn track(&self, sequence: Sequence) -> Option<&Track> {
         self.tracked.get(&sequence)
     }
 
-    /// What is ready and was leased before, in the order of delivery. That of a priority goes before what is untracked of it.
+    /// Ready messages that were leased before, in the order of delivery. They go before the untracked ones of their priority.
     pub fn returned(&self) -> impl DoubleEndedIterator<Item = (Priority, Sequence)> {
         self.returned.iter().map(|&(Reverse(priority), _, sequence)| (priority, sequence))
     }
 
-    /// That of one priority.
+    /// The same for one priority.
     pub fn returned_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
         let of = Reverse(priority);
         let all = (of, 0, Sequence(0))..=(of, u8::MAX, Sequence(u64::MAX));
@@ -142,17 +139,17 @@ impl Queue {
             && self.tracked.get(&sequence).is_some_and(|track| track.suspect && track.counted() + 1 >= most)
     }
 
-    /// What waits for its time, by sequence within a priority.
+    /// Delayed messages, by sequence within a priority.
     pub fn delayed(&self) -> impl Iterator<Item = Sequence> {
         self.delayed.iter().map(|&(.., sequence)| sequence)
     }
 
-    /// What waits to be moved to the dead-letter queue, by sequence within a priority.
+    /// Messages that wait to be moved to the dead-letter queue, by sequence within a priority.
     pub fn dead(&self) -> impl Iterator<Item = Sequence> {
         self.dead.iter().map(|&(.., sequence)| sequence)
     }
 
-    /// In a FIFO queue, where all is of one priority, what is leased, by sequence from `first` on; elsewhere nothing.
+    /// The leased messages of a FIFO queue, by sequence from `first` on. Other queues have none here.
     pub(super) fn leased_from(&self, first: Sequence) -> impl Iterator<Item = Sequence> {
         self.leased.range((Reverse(Priority::default()), 0, first)..).map(|&(.., sequence)| sequence)
     }
@@ -173,13 +170,12 @@ impl Queue {
         if self.is_ordered() { Lane::default() } else { Lane::of(priority) }
     }
 
-    /// What is untracked of a priority.
+    /// Counts the untracked messages of a priority.
     #[must_use]
     pub fn lane(&self, priority: Priority) -> LaneRecord {
         self.record.lanes.of(priority)
     }
 
-    /// What the next message will be called.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
         self.record.next_sequence
@@ -241,8 +237,8 @@ impl Queue {
         self.record.expiring_before = self.record.expiring_before.max(sequence.next());
     }
 
-    /// What nobody holds of the first `most` messages that are tracked or blocked, from `from` up to, but not including, `until`,
-    /// in order; and the next one to look at.
+    /// Looks at up to `most` tracked or blocked messages in `from..until`.
+    /// Returns those that nobody holds, in order, and the next one to look at.
     pub(super) fn waiting(
         &self,
         from: Sequence,
@@ -383,39 +379,6 @@ impl Queue {
             TrackedSet::Dead => Some(&mut self.dead),
             TrackedSet::Leased => self.is_ordered().then_some(&mut self.leased),
         }
-    }
-
-    /// Whether it is one order for all messages.
-    #[must_use]
-    pub fn in_order(&self) -> bool {
-        match self.record.settings.ordering {
-            Ordering::Unordered | Ordering::ByKey => false,
-            Ordering::Fifo => true,
-        }
-    }
-
-    /// Whether a message may wait while those behind it go. Where there is an order, it would hold them up.
-    #[must_use]
-    pub fn takes_delays(&self) -> bool {
-        match self.record.settings.ordering {
-            Ordering::Unordered => true,
-            Ordering::Fifo | Ordering::ByKey => false,
-        }
-    }
-
-    /// Whether it is one order for the messages of each ordering key.
-    #[must_use]
-    pub fn by_key(&self) -> bool {
-        match self.record.settings.ordering {
-            Ordering::Unordered | Ordering::Fifo => false,
-            Ordering::ByKey => true,
-        }
-    }
-
-    /// Whether there is any order: then all messages are of one priority.
-    #[must_use]
-    pub fn is_ordered(&self) -> bool {
-        self.in_order() || self.by_key()
     }
 }
 

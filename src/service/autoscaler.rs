@@ -22,7 +22,7 @@ use wire::{
 };
 
 mod wire {
-    #![allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
+    #![allow(clippy::all, clippy::pedantic, reason = "generated code")]
     tonic::include_proto!("externalscaler");
 }
 

@@ -1,5 +1,5 @@
 //! The code generated from `proto/`.
-#![allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
+#![allow(clippy::all, clippy::pedantic, reason = "generated code")]
 
 tonic::include_proto!("bbq.v1");
 

@@ -12,7 +12,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use super::cluster::ClusterError;
 use super::tokens::TokenError;
 use crate::broker::BrokerError;
-use crate::types::{ReceiptFailure, SettingsError};
+use crate::types::{QueueName, ReceiptFailure, SettingsError};
 
 /// The domain of all reasons.
 pub const DOMAIN: &str = "bbq.v1";
@@ -27,25 +27,21 @@ const RETRY_LEADER: Duration = Duration::from_millis(20);
 pub struct Invalid {
     /// Its name on the wire, such as `messages[3].body`.
     pub field: String,
-    /// What is wrong, the bound, and the way out.
+    /// Names the mistake, the bound, and the way out.
     pub problem: String,
     /// Whether it is well formed but more than a limit allows.
     pub over_limit: bool,
 }
 
 impl Invalid {
-    /// A field that is wrong.
     pub(super) fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self { field: field.into(), problem: problem.into(), over_limit: false }
     }
 
-    /// A field that is more than a limit allows.
     pub(super) fn over_limit(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self { over_limit: true, ..Self::new(field, problem) }
     }
-}
 
-impl Invalid {
     /// The same as a part of something larger: `field` becomes `whole.field`.
     pub(super) fn within(self, whole: &str) -> Self {
         Self { field: format!("{whole}.{}", self.field), ..self }
@@ -79,168 +75,104 @@ impl From<Invalid> for Status {
 
 impl From<BrokerError> for Status {
     fn from(error: BrokerError) -> Self {
+        use Code::{
+            Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted,
+        };
         let message = error.to_string();
-        match error {
-            BrokerError::NoQueue(queue) => {
-                let details = info("QUEUE_NOT_FOUND", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::NotFound, message, details)
-            }
-            BrokerError::OtherSettings(queue, _) => {
-                let details = info("QUEUE_EXISTS", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::AlreadyExists, message, details)
-            }
-            BrokerError::NotEmpty(queue, field) => {
-                let details = info("QUEUE_NOT_EMPTY", [("queue", queue.as_str()), ("field", field.name())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
-            }
+        let about = |reason, queue: &QueueName| info(reason, [("queue", queue.as_str())]);
+        let bad_delay = |reason, queue: &QueueName| {
+            let mut details = info(reason, [("queue", queue.as_str()), ("field", "delay")]);
+            details.add_bad_request_violation("delay", message.as_str());
+            details
+        };
+        let (code, details) = match error {
+            BrokerError::NoQueue(queue) => (NotFound, about("QUEUE_NOT_FOUND", &queue)),
+            BrokerError::OtherSettings(queue, _) => (AlreadyExists, about("QUEUE_EXISTS", &queue)),
+            BrokerError::NotEmpty(queue, field) => (
+                FailedPrecondition,
+                info("QUEUE_NOT_EMPTY", [("queue", queue.as_str()), ("field", field.name())]),
+            ),
             BrokerError::DeadWait { queue, waits_for, .. } => {
-                let details = info(
-                    "DEAD_MESSAGES_WAIT",
-                    [("queue", queue.as_str()), ("dead_letter_queue", waits_for.as_str())],
-                );
-                Status::with_error_details(Code::FailedPrecondition, message, details)
+                let metadata = [("queue", queue.as_str()), ("dead_letter_queue", waits_for.as_str())];
+                (FailedPrecondition, info("DEAD_MESSAGES_WAIT", metadata))
             }
-            BrokerError::Cycle(_) => {
-                Status::with_error_details(Code::FailedPrecondition, message, info("DEAD_LETTER_CYCLE", []))
-            }
+            BrokerError::Cycle(_) => (FailedPrecondition, info("DEAD_LETTER_CYCLE", [])),
             BrokerError::InUse { queue, by } => {
-                let details = info("QUEUE_IN_USE", [("queue", queue.as_str()), ("by", by.as_str())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
+                (FailedPrecondition, info("QUEUE_IN_USE", [("queue", queue.as_str()), ("by", by.as_str())]))
             }
-            BrokerError::Settings(error) => Invalid::from(error).into(),
-            BrokerError::Behind => unavailable("STORE_BEHIND", message),
             BrokerError::DiskLow { free, needed } => {
                 let (free, needed) = (free.to_string(), needed.to_string());
-                let metadata = [("free_bytes", free.as_str()), ("needed_bytes", needed.as_str())];
-                Status::with_error_details(Code::ResourceExhausted, message, info("DISK_LOW", metadata))
+                (ResourceExhausted, info("DISK_LOW", [("free_bytes", &free), ("needed_bytes", &needed)]))
             }
             BrokerError::TooManyDeleted { queue, .. } => {
                 let metadata = [("queue", queue.as_str()), ("key", "broker.tracked_messages_max")];
-                let details = info("TOO_MANY_DELETED_MESSAGES", metadata);
-                Status::with_error_details(Code::ResourceExhausted, message, details)
+                (ResourceExhausted, info("TOO_MANY_DELETED_MESSAGES", metadata))
             }
-            BrokerError::OldNode => {
-                Status::with_error_details(Code::FailedPrecondition, message, info("OLD_NODE", []))
-            }
-            BrokerError::ClusterFull => {
-                Status::with_error_details(Code::ResourceExhausted, message, info("DISK_LOW", []))
-            }
+            BrokerError::OldNode => (FailedPrecondition, info("OLD_NODE", [])),
+            BrokerError::ClusterFull => (ResourceExhausted, info("DISK_LOW", [])),
             BrokerError::Quota(quota) => {
-                let details = info("QUOTA_EXCEEDED", [("namespace", quota.namespace.as_str())]);
-                Status::with_error_details(Code::ResourceExhausted, message, details)
+                (ResourceExhausted, info("QUOTA_EXCEEDED", [("namespace", quota.namespace.as_str())]))
             }
-            BrokerError::Full(queue, _) => {
-                let details = info("QUEUE_FULL", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::ResourceExhausted, message, details)
-            }
-            BrokerError::NoDeduplication(queue) => {
-                let details = info("DEDUPLICATION_OFF", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
-            }
-            BrokerError::NoPriorities(queue) => {
-                let details = info("PRIORITY_IN_FIFO", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
-            }
-            BrokerError::NoDelays(queue) => {
-                let mut details = info("DELAY_IN_ORDER", [("queue", queue.as_str()), ("field", "delay")]);
-                details.add_bad_request_violation("delay", message.as_str());
-                Status::with_error_details(Code::InvalidArgument, message, details)
-            }
-            BrokerError::LateDelay { queue, .. } => {
-                let mut details = info("DELAY_TOO_LONG", [("queue", queue.as_str()), ("field", "delay")]);
-                details.add_bad_request_violation("delay", message.as_str());
-                Status::with_error_details(Code::InvalidArgument, message, details)
-            }
+            BrokerError::Full(queue, _) => (ResourceExhausted, about("QUEUE_FULL", &queue)),
+            BrokerError::NoDeduplication(queue) => (FailedPrecondition, about("DEDUPLICATION_OFF", &queue)),
+            BrokerError::NoPriorities(queue) => (FailedPrecondition, about("PRIORITY_IN_FIFO", &queue)),
+            BrokerError::NoKeys(queue) => (FailedPrecondition, about("NOT_BY_KEY", &queue)),
+            BrokerError::NoDelays(queue) => (InvalidArgument, bad_delay("DELAY_IN_ORDER", &queue)),
+            BrokerError::LateDelay { queue, .. } => (InvalidArgument, bad_delay("DELAY_TOO_LONG", &queue)),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
-                let limit = limit.to_string();
-                let details = info(
-                    "TOO_MANY_DELAYED_MESSAGES",
-                    [
-                        ("queue", queue.as_str()),
-                        ("limit", limit.as_str()),
-                        ("key", "broker.delayed_messages_max"),
-                    ],
-                );
-                Status::with_error_details(Code::ResourceExhausted, message, details)
-            }
-            BrokerError::NoKeys(queue) => {
-                let details = info("NOT_BY_KEY", [("queue", queue.as_str())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
+                let (limit, key) = (limit.to_string(), "broker.delayed_messages_max");
+                let metadata = [("queue", queue.as_str()), ("limit", &limit), ("key", key)];
+                (ResourceExhausted, info("TOO_MANY_DELAYED_MESSAGES", metadata))
             }
             BrokerError::TooManyIds { queue, limit, .. } => {
-                let limit = limit.to_string();
-                let details = info(
-                    "TOO_MANY_DEDUPLICATION_IDS",
-                    [
-                        ("queue", queue.as_str()),
-                        ("limit", limit.as_str()),
-                        ("key", "broker.deduplication_ids_max"),
-                    ],
-                );
-                Status::with_error_details(Code::ResourceExhausted, message, details)
+                let (limit, key) = (limit.to_string(), "broker.deduplication_ids_max");
+                let metadata = [("queue", queue.as_str()), ("limit", &limit), ("key", key)];
+                (ResourceExhausted, info("TOO_MANY_DEDUPLICATION_IDS", metadata))
             }
             BrokerError::TooManyQueues { limit, .. } => {
-                let limit = limit.to_string();
-                let details = [("limit", limit.as_str()), ("key", "broker.queues_max")];
-                Status::with_error_details(Code::ResourceExhausted, message, info("TOO_MANY_QUEUES", details))
+                let metadata = [("limit", &*limit.to_string()), ("key", "broker.queues_max")];
+                (ResourceExhausted, info("TOO_MANY_QUEUES", metadata))
             }
             BrokerError::TooManyTopics { limit, .. } => {
-                let limit = limit.to_string();
-                let details = [("limit", limit.as_str()), ("key", "broker.bindings_max")];
-                Status::with_error_details(Code::ResourceExhausted, message, info("TOO_MANY_TOPICS", details))
+                let metadata = [("limit", &*limit.to_string()), ("key", "broker.bindings_max")];
+                (ResourceExhausted, info("TOO_MANY_TOPICS", metadata))
             }
-            BrokerError::NoTopic(topic) => {
-                let details = info("TOPIC_NOT_FOUND", [("topic", topic.as_str())]);
-                Status::with_error_details(Code::NotFound, message, details)
-            }
+            BrokerError::NoTopic(topic) => (NotFound, info("TOPIC_NOT_FOUND", [("topic", topic.as_str())])),
             BrokerError::NoBinding { topic, queue, .. } => {
-                let details =
-                    info("BINDING_NOT_FOUND", [("topic", topic.as_str()), ("queue", queue.as_str())]);
-                Status::with_error_details(Code::NotFound, message, details)
+                (NotFound, info("BINDING_NOT_FOUND", [("topic", topic.as_str()), ("queue", queue.as_str())]))
             }
             BrokerError::TooManyBindings { topic, .. } => {
-                let details = info("TOO_MANY_BINDINGS", [("topic", topic.as_str())]);
-                Status::with_error_details(Code::ResourceExhausted, message, details)
+                (ResourceExhausted, info("TOO_MANY_BINDINGS", [("topic", topic.as_str())]))
             }
             BrokerError::QueueBound { queue, topic, pattern, .. } => {
                 let bound =
                     [("queue", queue.as_str()), ("topic", topic.as_str()), ("pattern", pattern.as_str())];
-                Status::with_error_details(Code::FailedPrecondition, message, info("QUEUE_BOUND", bound))
+                (FailedPrecondition, info("QUEUE_BOUND", bound))
             }
-            BrokerError::Stale { queue, why, .. } => stale_receipt(queue.as_str(), "", why, &message),
             BrokerError::OtherTransaction(id) => {
-                let details = info("OTHER_TRANSACTION", [("transaction_id", id.as_str())]);
-                Status::with_error_details(Code::InvalidArgument, message, details)
+                (InvalidArgument, info("OTHER_TRANSACTION", [("transaction_id", id.as_str())]))
             }
-            BrokerError::LargeTransaction { .. } => Invalid::over_limit("publishes", message).into(),
+            BrokerError::SessionTaken => (Aborted, info("SESSION_TAKEN", [])),
+            BrokerError::OtherCall(_) => (InvalidArgument, info("OTHER_CALL", [])),
+            BrokerError::CallOver(_) => (FailedPrecondition, info("CALL_OVER", [])),
+            // A code that nobody takes for "nothing was stored".
+            BrokerError::CallForgotten(_) => (Code::Internal, info("CALL_FORGOTTEN", [])),
+            BrokerError::TooManyProducers { .. } => (ResourceExhausted, info("TOO_MANY_PRODUCERS", [])),
+            BrokerError::BackupRunning => (FailedPrecondition, info("BACKUP_RUNNING", [])),
+            BrokerError::Settings(error) => return Invalid::from(error).into(),
+            BrokerError::Stale { queue, why, .. } => return stale_receipt(queue.as_str(), "", why, &message),
+            BrokerError::LargeTransaction { .. } => return Invalid::over_limit("publishes", message).into(),
             BrokerError::RoutedMessages { .. }
             | BrokerError::RoutedBytes { .. }
-            | BrokerError::Comparisons(_) => Invalid::over_limit("messages", message).into(),
-            BrokerError::SessionTaken => {
-                Status::with_error_details(Code::Aborted, message, info("SESSION_TAKEN", []))
-            }
-            BrokerError::OtherCall(_) => {
-                Status::with_error_details(Code::InvalidArgument, message, info("OTHER_CALL", []))
-            }
-            BrokerError::CallOver(_) => {
-                Status::with_error_details(Code::FailedPrecondition, message, info("CALL_OVER", []))
-            }
-            // A code that nobody takes for "nothing was stored".
-            BrokerError::CallForgotten(_) => {
-                Status::with_error_details(Code::Internal, message, info("CALL_FORGOTTEN", []))
-            }
-            BrokerError::TooManyProducers { .. } => {
-                Status::with_error_details(Code::ResourceExhausted, message, info("TOO_MANY_PRODUCERS", []))
-            }
-            BrokerError::Draining => unavailable("DRAINING", message),
-            BrokerError::LeaderChanged => again("LEADER_CHANGED", message, RETRY_LEADER),
-            BrokerError::StoreFailed => unavailable("STORE_FAILED", message),
-            BrokerError::BackupRunning => {
-                Status::with_error_details(Code::FailedPrecondition, message, info("BACKUP_RUNNING", []))
-            }
-            BrokerError::Backup => unavailable("BACKUP_FAILED", message),
-            BrokerError::Read => unavailable("STORE_READ_FAILED", message),
-        }
+            | BrokerError::Comparisons(_) => return Invalid::over_limit("messages", message).into(),
+            BrokerError::Behind => return unavailable("STORE_BEHIND", message),
+            BrokerError::Draining => return unavailable("DRAINING", message),
+            BrokerError::LeaderChanged => return again("LEADER_CHANGED", message, RETRY_LEADER),
+            BrokerError::StoreFailed => return unavailable("STORE_FAILED", message),
+            BrokerError::Backup => return unavailable("BACKUP_FAILED", message),
+            BrokerError::Read => return unavailable("STORE_READ_FAILED", message),
+        };
+        Status::with_error_details(code, message, details)
     }
 }
 
@@ -361,7 +293,7 @@ pub fn is_oversize(code: Code, message: &str, limit: usize) -> bool {
         && message.ends_with(&format!("the limit is: {limit} bytes"))
 }
 
-/// What such a request is told instead.
+/// Replaces that refusal, and names the limit.
 #[must_use]
 pub fn oversize(limit: usize) -> Status {
     let message =
@@ -369,7 +301,6 @@ pub fn oversize(limit: usize) -> Status {
     Status::with_error_details(Code::ResourceExhausted, message, info("REQUEST_TOO_LARGE", []))
 }
 
-/// What a request with more parts than any may have is told.
 #[must_use]
 pub fn too_many_parts(limit: usize) -> Status {
     let message = format!("the request has more than {limit} parts; send it in several calls");

@@ -105,7 +105,6 @@ pub struct Store {
     checkpointer: Checkpointer,
     space: space::Space,
     current: Arc<Current>,
-    /// What opening gave back of the room that the state files took, if it did.
     compacted: Option<Compacted>,
     options: StoreOptions,
     active: Overlay,
@@ -130,12 +129,10 @@ pub enum Lookup {
     Cold,
 }
 
-/// Who has to wait until a checkpoint has freed memory. Settlements never wait.
+/// Names the calls that wait until a checkpoint has freed memory. Settlements never wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Nobody.
     None,
-    /// Publishers.
     Publishers,
     /// Publishers and grants.
     Grants,
@@ -181,7 +178,7 @@ impl Store {
     pub fn hot_from(&self, lane: LaneId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
         let frozen =
             self.frozen_overlay().into_iter().flat_map(move |overlay| overlay.messages_from(lane, from));
-        // Of what the frozen one still has, the active one may know that it is gone; but nothing at or past a frontier is.
+        // The active overlay may know that a frozen message is gone. That never holds at or past a frontier.
         frozen.chain(self.active.messages_from(lane, from))
     }
 
@@ -300,7 +297,7 @@ impl Store {
         }
     }
 
-    /// What was frozen is in the state files now.
+    /// The frozen overlay is in the state files now.
     fn thaw(&mut self, overlay: &Overlay) {
         for queue in &overlay.deleted {
             for lane in Lane::all() {
@@ -314,7 +311,6 @@ impl Store {
         }
     }
 
-    /// Who has to wait.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let bytes = self.overlay_bytes();
@@ -386,7 +382,7 @@ impl Store {
         self.active.bytes() + self.frozen_overlay().map_or(0, Overlay::bytes)
     }
 
-    /// What opening gave back of the room that the state files took, if it did.
+    /// The compaction at the start, if there was one.
     #[must_use]
     pub fn compacted(&self) -> Option<Compacted> {
         self.compacted

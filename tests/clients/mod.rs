@@ -2,7 +2,7 @@
 //!
 //! What a runner is asked, and what it may ask, is in `clients/conformance/scenarios.md`.
 
-#![allow(missing_docs, clippy::must_use_candidate, reason = "test code")]
+#![allow(clippy::must_use_candidate, reason = "test code")]
 
 mod all_languages;
 pub mod collector;

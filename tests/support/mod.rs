@@ -4,7 +4,7 @@
 //! [`LONG`] with all that it saw.
 
 #![allow(dead_code, unused_imports, reason = "each test uses a part")]
-#![allow(missing_docs, clippy::must_use_candidate, reason = "test code")]
+#![allow(clippy::must_use_candidate, reason = "test code")]
 
 pub mod authority;
 pub mod bulk;

@@ -1,31 +1,17 @@
-//! The control plane: queues, topics, tokens, and a look inside.
+//! The control plane: queues, topics, and a look inside.
 //!
 //! It decides nothing but the shape of the calls. Every one of them is cancel safe in that a dropped call can be made
 //! again, and safe to repeat unless it says otherwise.
 
-use std::time::Duration;
+mod page;
+mod tokens;
 
 use tonic::Streaming;
 
-use crate::{Client, Error, client::call, message::wire_duration, proto};
+use crate::{Client, Error, client::call, proto};
+use page::all;
 
-/// A page of a listing.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Page<T> {
-    /// What is on it.
-    pub items: Vec<T>,
-    /// What to ask the next page with; empty on the last.
-    pub next_page_token: String,
-}
-
-/// Which page of a listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PageRequest {
-    /// The most items; 0 for the server's default.
-    pub size: u32,
-    /// `next_page_token` of the page before; empty for the first.
-    pub token: String,
-}
+pub use page::{Page, PageRequest};
 
 /// Answers as they come.
 ///
@@ -34,9 +20,6 @@ pub struct Responses<T> {
     stream: Streaming<T>,
     is_heartbeat: fn(&T) -> bool,
 }
-
-/// The largest page that the server gives.
-const PAGE_MAX: u32 = 1_000;
 
 impl Client {
     /// Makes a queue. One that is there with the same settings is a success.
@@ -51,7 +34,7 @@ impl Client {
         self.try_create_queue(name, settings, false).await
     }
 
-    /// What [`Client::create_queue`] would answer now. It changes nothing.
+    /// Answers as [`Client::create_queue`] would now. It changes nothing.
     ///
     /// # Errors
     /// Those of [`Client::create_queue`].
@@ -74,7 +57,7 @@ impl Client {
         whole(call!(self, admin_service, create_queue, request).await?.queue)
     }
 
-    /// Which server this is, what it allows, and who asks.
+    /// The server's version and limits, and the caller's identity.
     ///
     /// # Errors
     /// Those of any call.
@@ -126,7 +109,7 @@ impl Client {
         self.try_update_queue(name, settings, mask, false).await
     }
 
-    /// What [`Client::update_queue`] would answer now. It changes nothing.
+    /// Answers as [`Client::update_queue`] would now. It changes nothing.
     ///
     /// # Errors
     /// Those of [`Client::update_queue`].
@@ -341,88 +324,6 @@ impl Client {
         })
     }
 
-    /// Makes a bearer token and returns it with its secret, which is shown this once. Not safe to repeat: it would make
-    /// another.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn create_token(
-        &self,
-        name: &str,
-        grants: Vec<proto::Grant>,
-        time_to_live: Option<Duration>,
-    ) -> Result<(proto::Token, String), Error> {
-        self.make_token("", name, grants, time_to_live).await
-    }
-
-    /// Makes a token without a secret, for clients whose certificate has this SPIFFE ID or DNS name.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn create_token_for(
-        &self,
-        certificate_name: &str,
-        name: &str,
-        grants: Vec<proto::Grant>,
-        time_to_live: Option<Duration>,
-    ) -> Result<proto::Token, Error> {
-        Ok(self.make_token(certificate_name, name, grants, time_to_live).await?.0)
-    }
-
-    /// Makes a token like this one, and gives its secret. The old one ends after `overlap`.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn rotate_token(&self, id: &str, overlap: Duration) -> Result<(proto::Token, String), Error> {
-        let request = proto::RotateTokenRequest { id: id.to_owned(), overlap: Some(wire_duration(overlap)) };
-        let response = call!(self, admin_service, rotate_token, request).await?;
-        Ok((whole(response.token)?, response.secret))
-    }
-
-    async fn make_token(
-        &self,
-        certificate_name: &str,
-        name: &str,
-        grants: Vec<proto::Grant>,
-        time_to_live: Option<Duration>,
-    ) -> Result<(proto::Token, String), Error> {
-        let request = proto::CreateTokenRequest {
-            certificate_name: certificate_name.to_owned(),
-            name: name.to_owned(),
-            grants,
-            time_to_live: time_to_live.map(wire_duration),
-        };
-        let response = call!(self, admin_service, create_token, request).await?;
-        Ok((whole(response.token)?, response.secret))
-    }
-
-    /// A page of tokens, without their secrets, by id.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn list_tokens(&self, page: PageRequest) -> Result<Page<proto::Token>, Error> {
-        let request = proto::ListTokensRequest { page_size: page.size, page_token: page.token };
-        let response = call!(self, admin_service, list_tokens, request).await?;
-        Ok(Page { items: response.tokens, next_page_token: response.next_page_token })
-    }
-
-    /// All tokens, without their secrets, by id.
-    ///
-    /// # Errors
-    /// Those of any call.
-    pub async fn all_tokens(&self) -> Result<Vec<proto::Token>, Error> {
-        all(|page| self.list_tokens(page)).await
-    }
-
-    /// Ends a token at once. Repeated after an answer was lost, it ends with [`Error::NotFound`].
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] without such a token, and those of any call.
-    pub async fn revoke_token(&self, id: &str) -> Result<(), Error> {
-        let request = proto::RevokeTokenRequest { id: id.to_owned() };
-        call!(self, admin_service, revoke_token, request).await.map(drop)
-    }
-
     /// A consistent copy of everything, piece by piece.
     ///
     /// # Errors
@@ -442,7 +343,7 @@ impl<T> Responses<T> {
     /// Cancel safe.
     ///
     /// # Errors
-    /// What ended the call early.
+    /// The error that ended the call early.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
         loop {
             match self.stream.message().await? {
@@ -456,23 +357,6 @@ impl<T> Responses<T> {
 impl<T> std::fmt::Debug for Responses<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Responses").finish_non_exhaustive()
-    }
-}
-
-/// All pages of a listing.
-async fn all<T, F>(list: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
-where
-    F: Future<Output = Result<Page<T>, Error>>,
-{
-    let mut items = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page = list(PageRequest { size: PAGE_MAX, token }).await?;
-        items.extend(page.items);
-        if page.next_page_token.is_empty() {
-            return Ok(items);
-        }
-        token = page.next_page_token;
     }
 }
 

@@ -19,6 +19,39 @@ pub enum Turn {
 }
 
 impl Queue {
+    /// Whether it is one order for all messages.
+    #[must_use]
+    pub fn in_order(&self) -> bool {
+        match self.record.settings.ordering {
+            Ordering::Unordered | Ordering::ByKey => false,
+            Ordering::Fifo => true,
+        }
+    }
+
+    /// Whether a message may wait while those behind it go. Where there is an order, it would hold them up.
+    #[must_use]
+    pub fn takes_delays(&self) -> bool {
+        match self.record.settings.ordering {
+            Ordering::Unordered => true,
+            Ordering::Fifo | Ordering::ByKey => false,
+        }
+    }
+
+    /// Whether it is one order for the messages of each ordering key.
+    #[must_use]
+    pub fn by_key(&self) -> bool {
+        match self.record.settings.ordering {
+            Ordering::Unordered | Ordering::Fifo => false,
+            Ordering::ByKey => true,
+        }
+    }
+
+    /// Whether there is any order: then all messages are of one priority.
+    #[must_use]
+    pub fn is_ordered(&self) -> bool {
+        self.in_order() || self.by_key()
+    }
+
     /// Who may get the next message.
     #[must_use]
     pub fn turn(&self) -> Turn {

@@ -1,13 +1,7 @@
 //! A server with a service that tells what happens to its calls, and clients that speak HTTP/3 by the byte.
 
 #![allow(dead_code, reason = "each test uses a part")]
-#![allow(
-    unused_imports,
-    missing_docs,
-    clippy::unwrap_used,
-    clippy::cast_possible_truncation,
-    reason = "test code"
-)]
+#![allow(unused_imports, clippy::unwrap_used, clippy::cast_possible_truncation, reason = "test code")]
 
 pub mod client;
 pub mod frames;
