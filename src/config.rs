@@ -48,7 +48,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// How long a stopping server waits for calls in flight, in milliseconds. Raising it delays every restart.
     pub drain_timeout_ms: u64,
-    /// Certificates.
+    /// The TLS certificates.
     pub tls: Tls,
     /// Tokens and proxies.
     pub auth: AuthSettings,
@@ -62,9 +62,9 @@ pub struct Config {
     pub web: WebSection,
     /// Bounds on what callers may ask for.
     pub limits: RequestLimits,
-    /// Logs.
+    /// The level and format of the logs.
     pub log: logs::LogSettings,
-    /// Traces.
+    /// The export of traces.
     pub tracing: traces::TraceSettings,
     /// The audit log.
     pub audit: audit::AuditSettings,
@@ -213,7 +213,7 @@ impl Default for WebSection {
 pub struct Fault {
     /// The key, sections joined by dots.
     pub key: &'static str,
-    /// What is wrong with its value, and what would be right.
+    /// The problem with its value, and how to fix it.
     pub reason: String,
 }
 

@@ -1,11 +1,10 @@
-//! What reads bytes that others wrote, each as a function that a fuzzer calls: it must not panic, hang or grow, and what it
-//! takes must be what it says.
+//! Fuzz targets: one function for each parser of untrusted bytes.
+//! A parser must not panic, hang or grow without bound. Input that it accepts must be valid.
 //!
-//! `make fuzz` runs them under libFuzzer, `tests/corpora.rs` over what was found so far.
+//! `make fuzz` runs them under libFuzzer. `tests/corpora.rs` runs them over the inputs found so far.
 
 use crate::{config, service, store, transport, types};
 
-/// What is fuzzed.
 pub type FuzzTarget = fn(&[u8]);
 
 /// All targets by name, which is also that of their corpus in `fuzz/corpus/`.

@@ -52,8 +52,8 @@ pub use first_start::PAGE;
 /// The broker's task, and its end.
 type Running = JoinHandle<anyhow::Result<()>>;
 
-/// How long the last checkpoint may take. It writes as much as a few seconds of publishing at most, so what takes longer
-/// hangs.
+/// How long the last checkpoint may take. It writes at most a few seconds' worth of publishes.
+/// A checkpoint that takes longer is hanging.
 const LAST_CHECKPOINT: Duration = Duration::from_secs(60);
 
 /// Where the server can be reached.
@@ -218,7 +218,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What answers calls while this node leads.
+/// Builds the stack that answers calls while this node leads.
 fn build(
     config: Config,
     queue_metrics: Arc<Mutex<Option<QueueMetrics>>>,

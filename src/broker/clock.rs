@@ -1,10 +1,10 @@
-//! The one clock. Everything else is told the time.
+//! The only clock. All other code is told the time.
 //!
-//! Always true: readings never go back, and follow the monotonic clock to within a tenth, however the wall clock
-//! jumps. A small difference from the wall clock is made up slowly. A large one is a correction of the wall clock: from then on
-//! the clock keeps an offset to it, so leases and times to live don't notice.
+//! Always true: readings never go back. They follow the monotonic clock to within a tenth, however the wall clock jumps.
+//! A small difference from the wall clock is made up slowly. A large one means that the wall clock was corrected.
+//! From then on the clock keeps an offset to it, so leases and times to live are not affected.
 //!
-//! What passes while no server runs counts, and only the wall clock knows it.
+//! Time that passes while no server runs counts too. Only the wall clock can measure it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub struct ClockView(Arc<Seen>);
 struct Seen {
     offset_ms: AtomicI64,
     begun: Instant,
-    /// What the engine's clock showed when it began, as if it had followed the monotonic clock since then.
+    /// The engine's time at `begun`, as if it had followed the monotonic clock since then.
     begun_us: AtomicU64,
 }
 
@@ -64,7 +64,6 @@ impl ClockView {
         Self(Arc::new(Seen { offset_ms, begun: Instant::now(), begun_us }))
     }
 
-    /// What the wall clock shows then.
     #[must_use]
     pub fn wall(&self, at: Timestamp) -> WallTime {
         self.offset().wall(at)

@@ -33,7 +33,6 @@ pub struct ConfiguredBounds {
     pub message_bytes: usize,
     /// Messages and receipts of a call.
     pub items: usize,
-    /// What a consumer may hold.
     pub in_flight_messages: u32,
     /// The same in bytes.
     pub in_flight_bytes: u64,
@@ -147,7 +146,7 @@ impl Listener {
             }
             Request::Show { queue, reply } => {
                 self.queue(&queue);
-                // Who asked may be gone.
+                // The caller may be gone.
                 let _ = reply.send(Ok(empty(queue)));
             }
             Request::Delete { queue, .. } | Request::Purge { queue, .. } | Request::Oldest { queue, .. } => {

@@ -1,8 +1,8 @@
-//! The way to the broker: a cheap clone for every call.
+//! The handle to the broker: a cheap clone for every call.
 //!
-//! What adds messages is in `publishing`, what manages queues and topics in `managing`.
+//! Methods that add messages are in `publishing`. Those that manage queues and topics are in `managing`.
 //!
-//! Every method waits until what it did is durable. Dropping a method's future never undoes what was done.
+//! Every method waits until its changes are durable. Dropping a method's future never undoes them.
 
 mod managing;
 mod publishing;
@@ -37,7 +37,6 @@ pub struct Handle {
     caller: CallerName,
 }
 
-/// What all handles of a broker share.
 pub(super) struct HandleState {
     pub(super) queue_metrics: QueueMetrics,
     pub(super) watch: Watch,
@@ -290,7 +289,7 @@ impl Handle {
         })
     }
 
-    /// What the first queues hold and have done, as of a few seconds ago.
+    /// The metrics of the first queues, as of a few seconds ago.
     #[must_use]
     pub fn queue_metrics(&self) -> QueueMetrics {
         self.shared.queue_metrics.clone()

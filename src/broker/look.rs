@@ -9,7 +9,6 @@ use crate::replica::Replica;
 pub struct ClusterView {
     /// Its members, and who votes.
     pub charter: Charter,
-    /// Who leads, if anybody does.
     pub leader: Option<u64>,
     /// The last entry.
     pub last: u64,
@@ -19,7 +18,7 @@ pub struct ClusterView {
     pub nodes: Vec<KnownNode>,
 }
 
-/// What this node knows of another one.
+/// This node's view of another node.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownNode {
     pub node: u64,
@@ -32,7 +31,6 @@ pub struct KnownNode {
 }
 
 impl ClusterView {
-    /// What is known of a node.
     #[must_use]
     pub fn known(&self, node: u64) -> Option<&KnownNode> {
         self.nodes.iter().find(|known| known.node == node)

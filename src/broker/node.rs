@@ -19,7 +19,7 @@ use crate::leader::settings::BrokerSettings;
 use crate::replica::{RecoveryError, Replica};
 use crate::store::{Opened, StoreEvent};
 
-/// Who answers callers.
+/// The node that answers callers.
 #[derive(Clone)]
 pub enum Office {
     /// Nobody, as far as this node knows.
@@ -30,7 +30,7 @@ pub enum Office {
     Here(Handle),
 }
 
-/// What a node was when it was told to end.
+/// A node's role when it was told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parting {
     /// It led, and everything is in a checkpoint.
@@ -51,9 +51,8 @@ pub struct NodeTask {
 pub struct NodeHandle {
     /// Tells it what to do.
     pub orders: mpsc::UnboundedSender<NodeOrder>,
-    /// Who answers callers now.
+    /// The node that answers callers now.
     pub office: watch::Receiver<Office>,
-    /// What the members of its cluster agreed upon.
     pub charter: watch::Receiver<Charter>,
     /// How far it is behind the leader.
     pub standing: watch::Receiver<Standing>,
@@ -124,7 +123,7 @@ impl NodeTask {
         loop {
             self.seat.go_on(&mut self.replica)?;
             if self.seat.is_stopping() {
-                // What is not agreed upon yet stays in the journal.
+                // Entries that are not agreed upon yet stay in the journal.
                 return Ok(Some(Parting::Followed(self.replica.last().index)));
             }
             if self.seat.place(&self.replica).is_some() {

@@ -1,6 +1,6 @@
-//! What each of the first queues holds and has done, as metrics.
+//! Metrics for each of the first queues: their contents and their activity.
 //!
-//! They are not among the recorded metrics, which never forget: a queue that is gone is gone from here.
+//! They are separate from the recorded metrics, which never forget. A deleted queue disappears from here.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -32,7 +32,7 @@ type ShownMetrics = Arc<[QueueRow]>;
 pub(super) struct QueueRow {
     stats: StatsRow,
     takes_dead_letters: bool,
-    /// Which part of its own limits is used, if it refuses messages beyond them.
+    /// The used fraction of the queue's own limits, if it refuses messages beyond them.
     used: Option<f64>,
     head: Option<Head>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Head {
 struct HeadTime {
     head: Head,
     published_at: Option<Timestamp>,
-    /// Who was read longest ago is read first.
+    /// The head that was read longest ago is read first.
     round: u64,
 }
 

@@ -36,7 +36,7 @@ pub struct Mail {
     pub letters: mpsc::Receiver<Letter>,
 }
 
-/// What a node is told to do, whether it leads or not.
+/// A command to a node, whether it leads or not.
 pub enum NodeOrder {
     /// Begins a cluster, of this node alone.
     Found(Participant, oneshot::Sender<Result<(), String>>),
@@ -53,7 +53,7 @@ pub enum NodeOrder {
     Stop,
 }
 
-/// What a node hears.
+/// An event that a node receives.
 pub(super) enum Heard {
     Store(Option<StoreEvent>),
     Letter(Letter),
@@ -75,7 +75,7 @@ pub(super) struct Seat {
     is_stopping: bool,
 }
 
-/// What the rest of the server sees of a member.
+/// The part of a node's cluster state that the rest of the server sees.
 pub(super) struct MemberView {
     pub(super) charter: watch::Sender<Charter>,
     pub(super) standing: watch::Sender<Standing>,
@@ -125,7 +125,7 @@ impl Seat {
         self.member = Some(member);
     }
 
-    /// What comes next. Cancel safe.
+    /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self) -> Heard {
         let Self { events, orders, mail, member, ticks, .. } = self;
         let is_member = member.is_some();
@@ -145,7 +145,7 @@ impl Seat {
         }
     }
 
-    /// What the store reported meanwhile.
+    /// The next store event, if one is waiting.
     pub(super) fn next_event(&mut self) -> Option<StoreEvent> {
         self.events.try_recv().ok()
     }

@@ -45,7 +45,7 @@ impl Drop for Handout {
 /// A stream of deliveries. What it holds when it is dropped is ready again at once.
 pub struct Subscription {
     feed: mpsc::UnboundedReceiver<Feed>,
-    /// What was handed out last: it is with the transport once the stream is polled again.
+    /// The load that was returned last. The transport has it once the stream is polled again.
     taken: Option<Load>,
     handout: Handout,
 }
@@ -70,7 +70,7 @@ impl Subscription {
         }
     }
 
-    /// What comes next, as much as fits into one answer.
+    /// Polls for the next event, with as much as fits into one response.
     pub fn poll_event(
         &mut self,
         cx: &mut Context<'_>,

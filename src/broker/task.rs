@@ -61,7 +61,6 @@ pub(super) enum BrokerEnd {
     Deposed { replica: Box<Replica>, seat: Box<Seat> },
 }
 
-/// What woke the broker.
 enum Wake {
     Heard(Heard),
     Notice(Option<Notice>),
@@ -318,7 +317,7 @@ impl Broker {
             let id = place.ok_or_else(|| Stopped::Store("an entry was filled that has no place".into()))?;
             self.seat.append(replica, id, entry, awaited)?;
         }
-        // What is told without an entry may be old, if others lead by now. An entry would not be committed then.
+        // A reply without an entry may be stale if another node leads by now. An entry needs no check: it would not be committed.
         let question = if changed || outgoing.is_empty() { 0 } else { self.seat.ask() };
         if question > 0 {
             // Or it would be sent with the next tick.

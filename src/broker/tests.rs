@@ -378,7 +378,7 @@ fn full(measure: Measure, held: u64, more: u64, limit: u64) -> Full {
     Full { measure, held, more, limit, overflow: Overflow::DropOldest }
 }
 
-/// What makes room may lie on disk only, where the sizes have to be read first; what comes behind waits its turn.
+/// The messages to drop may be on disk only, so their sizes are read first. Later publishes wait their turn.
 #[tokio::test]
 async fn the_oldest_messages_make_room_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Who should vote in a cluster, and who should lead it.
+//! Decides which nodes of a cluster should vote, and which should lead.
 
 use crate::consensus::{Member, Node, Role};
 use crate::leader::core::ClusterRoom;
@@ -6,7 +6,7 @@ use crate::leader::core::ClusterRoom;
 /// A learner may vote when it lacks no more entries than this.
 const LEARNER_LACKS_MAX: u64 = 1000;
 
-/// Who should lead next: it lives, has room, and lacks the fewest entries.
+/// The best next leader: it is alive, has disk space, and lacks the fewest entries.
 pub(super) fn best(member: &Member) -> Option<u64> {
     let others = member.charter().voters.iter().copied().filter(|&node| node != member.node());
     let known = others.filter_map(|node| {

@@ -24,7 +24,7 @@ pub struct Differs;
 
 #[derive(Debug, Args)]
 pub(super) struct Apply {
-    /// What there should be: TOML with [queues.NAME] and [topics.NAME]; - for standard input
+    /// The queues and topics that should exist: TOML with [queues.NAME] and [topics.NAME]; - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
     /// Show what differs and change nothing; exit code 3 if something does
@@ -60,7 +60,7 @@ impl Apply {
         with_client(global, async |client| {
             let mut output = Output::new(global);
             let mut differs = false;
-            // What is to come is looked at before anything is changed.
+            // Plan all steps before changing anything.
             let steps = plan(&client, declaration).await?;
             let count = steps.len();
             for (done, step) in steps.into_iter().enumerate() {
@@ -243,7 +243,7 @@ impl ApplyStep {
     }
 }
 
-/// What people get to see of one change: what has parts, part by part, without those that stay or are not there.
+/// Splits a change into one row per nested field, for display. Leaves out nested fields that are unchanged or empty.
 fn parts(field: &str, is: &Value, should: &Value) -> Vec<(String, Value, Value)> {
     let none = Map::new();
     let (before, after) = match (is, should) {

@@ -115,7 +115,7 @@ pub(super) fn grant(text: &str) -> Result<Grant, String> {
 
 /// A duration for the wire.
 pub(super) fn wire(duration: Duration) -> prost_types::Duration {
-    // What a person types as humantime reads it is far from the bound; beyond it the server refuses it anyway.
+    // Typed durations are far below this bound. The server refuses a longer one anyway.
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }
 

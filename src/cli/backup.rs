@@ -126,7 +126,7 @@ impl Restore {
 impl Drop for Partial {
     fn drop(&mut self) {
         if !self.kept {
-            // What can't be removed is overwritten by the next try.
+            // If removing fails, the next try overwrites the file.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -136,7 +136,7 @@ impl Drop for Partial {
 fn private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)?;
-    // What an earlier try left keeps the mode that it was made with.
+    // A file left by an earlier try still has its old mode.
     file.set_permissions(Permissions::from_mode(OWNER_ONLY))?;
     Ok(file)
 }

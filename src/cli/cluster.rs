@@ -243,7 +243,7 @@ fn spare(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     (alive.saturating_sub(all / 2 + 1), all, alive)
 }
 
-/// What the cluster survives, and what is missing.
+/// Says how many node failures the cluster survives, and what it lacks.
 fn survives(status: &proto::GetClusterResponse) -> String {
     let (spare, all, alive) = spare(status);
     let learners = status.nodes.len() - all;

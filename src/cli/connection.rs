@@ -16,7 +16,7 @@ use tracing_subscriber::filter::EnvFilter;
 use super::Global;
 use crate::config::trust::{self, FileOrigin};
 
-/// What the client tells that no command tells by itself. Settlements that failed each command reports.
+/// The log filter for the client. Failed settlements are not logged, because each command reports them itself.
 const LOGS: &str = "warn,bbq_client::settle=off";
 
 /// Connects as the profile says, does the work, and closes the connection.

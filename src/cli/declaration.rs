@@ -1,4 +1,4 @@
-//! What a file declares: queues with their settings, topics with their bindings.
+//! The file that `bbq apply` reads: queues with their settings, topics with their bindings.
 //!
 //! ```toml
 //! [queues.jobs]
@@ -8,8 +8,8 @@
 //! bindings = [{ queue = "jobs", pattern = "eu.#" }]
 //! ```
 //!
-//! The keys of a queue are the flags of `bbq queue create`, with `_` for `-`. An unknown key is an error that says what it may have
-//! meant. What a file does not name it leaves alone.
+//! The keys of a queue are the flags of `bbq queue create`, with `_` for `-`. An unknown key is an error that suggests a known one.
+//! Anything that the file does not name stays unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -22,7 +22,7 @@ use super::settings::SettingsArgs;
 use crate::config::read_toml;
 use crate::types::{QueueName, RoutingPattern, TopicName};
 
-/// What is declared, in an order in which it can be made.
+/// The declared queues and topics, in an order in which they can be created.
 #[derive(Debug)]
 pub(super) struct Declaration {
     pub(super) queues: Vec<DeclaredQueue>,
@@ -34,7 +34,7 @@ pub(super) struct Declaration {
 pub(super) struct DeclaredQueue {
     pub(super) name: String,
     pub(super) settings: proto::QueueSettings,
-    /// Which of them are named, as fields of the API.
+    /// The settings that the file names, as API field names.
     pub(super) fields: Vec<String>,
 }
 

@@ -17,7 +17,7 @@ use super::record::time;
 /// The exit code of a command that will never succeed with this message: that of `EX_DATAERR` in sysexits.h.
 pub(super) const GIVE_UP: i32 = 65;
 
-/// What a command finds, as the help of the flag tells it.
+/// The help text of `--exec`.
 pub(super) const EXEC_HELP: &str = "\
 Run a command for each message, with `sh -c`. Its exit code says what becomes of the message:
   0      it is done

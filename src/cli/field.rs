@@ -8,7 +8,7 @@ use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use super::argument;
 
-/// What stands in a file for a setting.
+/// A setting's value in a file.
 enum Scalar {
     Text(String),
     Whole(i128),
@@ -59,7 +59,6 @@ pub(super) fn factor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, 
     argument::factor(&scalar.text()).map(Some).map_err(|problem| scalar.refused(&problem))
 }
 
-/// What is on or off.
 pub(super) fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
     match Scalar::deserialize(from)? {
         Scalar::Flag(flag) => Ok(Some(flag)),

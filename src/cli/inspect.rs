@@ -93,7 +93,6 @@ impl Peek {
     }
 }
 
-/// What matches a state and attributes.
 pub(super) fn filter(state: Option<StateFlag>, attributes: Vec<(String, String)>) -> proto::MessageFilter {
     let state = match state {
         None => proto::MessageState::Unspecified,

@@ -30,7 +30,7 @@ pub(super) enum Message {
     BringForward(SelectionArgs),
 }
 
-/// Which messages.
+/// The messages to act on.
 #[derive(Debug, Args)]
 pub(super) struct SelectionArgs {
     /// The queue
@@ -46,7 +46,7 @@ pub(super) struct SelectionArgs {
     attributes: Vec<(String, String)>,
 }
 
-/// What is done to messages, a part of the queue at a time.
+/// The result of acting on one page of the queue's messages.
 struct MessageAction {
     messages: u64,
     next_page_token: String,

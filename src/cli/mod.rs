@@ -64,7 +64,7 @@ Examples:
   bbq publish jobs 'hello'
   bbq subscribe jobs --exec 'wc -c'           run a command for each message; exit code 0 settles it";
 
-/// What every client command takes.
+/// The options of every client command.
 #[derive(Clone, Debug, Args)]
 struct Global {
     /// Print one JSON object a line

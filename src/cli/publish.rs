@@ -44,7 +44,7 @@ pub(super) struct Publish {
     /// Publish to a topic: every queue that is bound to it gets what its binding matches
     #[arg(long)]
     topic: Option<String>,
-    /// What the topic's bindings match: words joined by dots
+    /// The key that the topic's bindings match: words joined by dots
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true, requires = "topic")]
     routing_key: String,
     /// One message each [default: all of standard input as one message]
@@ -61,7 +61,7 @@ pub(super) struct Publish {
     properties: Properties,
 }
 
-/// What goes with each body.
+/// The properties of every published message.
 #[derive(Debug, Args)]
 struct Properties {
     /// An attribute of each message; may be given more than once
@@ -234,7 +234,7 @@ impl Publish {
     }
 }
 
-/// What clap would say, had it seen it: with the usage of this command.
+/// Builds an error in clap's style, with the usage of `bbq publish`.
 fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
     let mut all = Cli::command();
     all.build();
@@ -257,7 +257,6 @@ async fn both(
     }
 }
 
-/// What was confirmed so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ConfirmedCount {
     published: u64,

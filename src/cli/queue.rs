@@ -30,7 +30,7 @@ const COLUMNS: [Column; 9] = [
     Number("SIZE"),
     Text("STATE"),
 ];
-/// What is shown of a queue before its other settings: who it is, what is in it.
+/// The fields shown before a queue's other settings: its identity and its counts.
 const FACTS: [&str; 12] = [
     "name",
     "description",

@@ -25,7 +25,7 @@ pub(super) struct Receive {
     /// How long each lease lasts, 1s to 12h [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
-    /// What `bbq leases` shows
+    /// The consumer name that `bbq leases` shows
     #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
     name: String,
     /// Settle the messages once they are printed

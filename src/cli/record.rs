@@ -85,7 +85,7 @@ pub(super) fn were(count: u64, one: &str) -> String {
     format!("{} {}", counted(count, one), if count == 1 { "was" } else { "were" })
 }
 
-/// What to say where a list is empty.
+/// The message for an empty list.
 pub(super) fn none_of(prefix: &str, one: &str) -> String {
     match prefix {
         "" => format!("no {}; `bbq {one} create NAME` makes one", plural(one)),
@@ -110,7 +110,7 @@ pub(super) fn state(message: &proto::PeekedMessage) -> String {
     word(message.state().as_str_name(), "MESSAGE_STATE_")
 }
 
-/// What a grant allows, as it is typed.
+/// Formats a grant the way the user types it.
 pub(super) fn grant(grant: &proto::Grant) -> String {
     let permission = word(grant.permission().as_str_name(), "PERMISSION_");
     if grant.queue_pattern.is_empty() { permission } else { format!("{permission}:{}", grant.queue_pattern) }

@@ -14,7 +14,7 @@ use super::output::Output;
 use super::record::{counted, object, were};
 use super::terminal::tell;
 
-/// Which attribute says where a dead letter comes from.
+/// The attribute that names the queue that a dead letter came from.
 const SOURCE: &str = "bbq-dead-letter-queue";
 /// How many of the messages that stay are looked at for the reason.
 const LOOKED_AT: u32 = 1000;
@@ -37,7 +37,7 @@ pub(super) struct Redrive {
     target: String,
 }
 
-/// What is still in the dead-letter queue.
+/// The messages still in the dead-letter queue.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Staying {
     ready: u64,
@@ -159,7 +159,7 @@ impl Staying {
     }
 }
 
-/// What was done before it failed.
+/// Says how many messages were moved before the failure.
 fn were_moved(moved: u64) -> String {
     format!("{} moved", were(moved, "message"))
 }

@@ -31,7 +31,7 @@ pub(super) struct Serve {
     /// The same with the ticket in a file
     #[arg(long, value_name = "FILE", env = "BBQ_JOIN_FILE", conflicts_with = "join")]
     join_file: Option<PathBuf>,
-    /// What to log: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default: info]
+    /// The log level: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default: info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
     /// The shape of the logs: auto, human or json [default: auto]
@@ -62,7 +62,7 @@ impl Serve {
         server::run(config, ticket, |addresses| _ = print(&greeting(addresses, &data_dir))).await
     }
 
-    /// What the flags say; those with a name of their own beat `--set`.
+    /// The overrides from the flags. A named flag such as `--listen` wins over `--set`.
     fn overrides(&self) -> Result<Vec<Override>, config::ConfigError> {
         let mut overrides = self.set.iter().map(|pair| Override::set(pair)).collect::<Result<Vec<_>, _>>()?;
         let named = [

@@ -23,7 +23,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     delivery: Option<DeliveryFlag>,
-    /// What a confirmed message survives: a power cut, or only a kill of the server
+    /// Whether a confirmed message survives a power cut, or only a kill of the server
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     durability: Option<DurabilityFlag>,
@@ -62,7 +62,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "BYTES", value_parser = bytes, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::bytes")]
     max_bytes: Option<u64>,
-    /// What a full queue does with a publish
+    /// How a full queue handles a publish
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     overflow: Option<OverflowFlag>,
@@ -78,7 +78,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[serde(deserialize_with = "field::flag")]
     paused: Option<bool>,
-    /// What the queue is for
+    /// The purpose of the queue
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
 }
@@ -164,7 +164,7 @@ impl From<SettingsArgs> for proto::QueueSettings {
             Some(initial) => !initial.is_zero(),
             None => settings.is_headless(),
         };
-        // What is not named stays unset, which to the server is the default.
+        // A setting that is not given stays unset, so the server uses its default.
         let retry_backoff = has_backoff.then(|| proto::RetryBackoff {
             initial: settings.retry_initial.map(wire),
             multiplier: settings.retry_multiplier.unwrap_or_default(),

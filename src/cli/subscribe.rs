@@ -66,7 +66,7 @@ pub(super) struct Subscribe {
     /// How long each lease lasts, 1s to 12h; extended as long as needed [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     lease_duration: Option<Duration>,
-    /// What `bbq leases` shows
+    /// The consumer name that `bbq leases` shows
     #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
     name: String,
 }
@@ -226,7 +226,7 @@ impl Subscribe {
         source.give_back(&settling);
         let failed = settling.finish().await;
         if let DeliverySource::Stream(subscription) = source {
-            // What is held and unsettled goes back too.
+            // This also gives back the held messages that are not settled.
             drop(held);
             subscription.close().await;
         }

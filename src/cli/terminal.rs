@@ -1,5 +1,5 @@
-//! What others wrote, on a terminal: a body, a name or an error can hold sequences that move the cursor, hide text or type for the user.
-//! They are shown, and not obeyed. What goes to a file or a pipe stays as it is.
+//! Escapes untrusted text for a terminal. Output to a file or a pipe stays unchanged.
+//! Control sequences in a body, a name or an error could move the cursor, hide text or type for the user.
 
 use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal as _};

@@ -38,7 +38,7 @@ pub(super) enum TokenCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct CreateTokenArgs {
-    /// What to call it
+    /// The name of the token
     name: String,
     /// publish, consume, manage or admin, and for some queues only `:NAME` or `:PREFIX*`; may be given more than once
     #[arg(long = "grant", value_name = "GRANT", value_parser = grant, required = true)]

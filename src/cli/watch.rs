@@ -58,7 +58,7 @@ pub(super) struct WatchArgs {
     count: Option<u64>,
 }
 
-/// Which queues are paused, as far as the caller may know.
+/// The paused queues, among those that the caller may see.
 #[derive(Default)]
 struct Paused {
     names: HashSet<String>,

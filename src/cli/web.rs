@@ -69,7 +69,7 @@ fn usual(url: &str) -> Option<String> {
 }
 
 async fn open(file: &Path, address: &str) -> io::Result<()> {
-    // One that is there may have been left open to others.
+    // An existing file may be readable by others.
     let _ = fs::remove_file(file);
     let mut html = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
     write!(html, "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={address}\">")?;

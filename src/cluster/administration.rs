@@ -21,7 +21,7 @@ const SETTLED: Duration = Duration::from_millis(700);
 /// How far the clock of a new node may be off.
 const CLOCK_MAX_MS: u64 = 60_000;
 
-/// What keeps two new nodes apart.
+/// Keeps two new nodes from getting the same number.
 #[derive(Default)]
 pub(super) struct Joins {
     /// The highest number that somebody was told to expect.

@@ -8,7 +8,7 @@ use super::Membership;
 use crate::consensus;
 use crate::store::{self, StoreOptions};
 
-/// What goes on alone.
+/// The node that goes on alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alone {
     /// The node's number.

@@ -84,7 +84,7 @@ impl Front {
     }
 }
 
-/// What clients are told of these addresses: nothing if there is only one.
+/// The header that tells clients these addresses. `None` if there is only one.
 pub(super) fn named(addresses: &[String]) -> Option<HeaderValue> {
     let addresses = &addresses[..addresses.len().min(NODES_MAX)];
     (addresses.len() > 1).then(|| HeaderValue::from_str(&addresses.join(",")).ok()).flatten()

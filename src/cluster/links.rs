@@ -27,7 +27,7 @@ const WARNING: Duration = Duration::from_secs(60);
 /// How long a node may take to say who it is.
 const HELLO_MAX: Duration = Duration::from_secs(5);
 
-/// What a node is told that was taken out of the cluster.
+/// The answer to a node that was removed from the cluster.
 pub(super) const REMOVED: &[u8] = b"removed";
 
 /// How each link begins.
@@ -50,7 +50,7 @@ type LinkKey = (u64, bool);
 /// All links of this node.
 pub struct Links {
     dialer: OnceLock<Dialer>,
-    /// Who this node is, once it is a member.
+    /// The cluster id and the number of this node, once it has joined.
     own: watch::Sender<(u64, u64)>,
     charter: watch::Sender<Charter>,
     lanes: Mutex<HashMap<LinkKey, mpsc::Sender<Letter>>>,
@@ -207,8 +207,8 @@ impl Links {
         Ok(frames)
     }
 
-    /// Asks the others whether this node is still a member. One that was removed while it was down hears of nobody, and may have nothing to
-    /// write.
+    /// Asks the other nodes whether this one still belongs to the cluster.
+    /// A node that was removed while it was down hears from nobody, and may have nothing to write.
     pub(super) async fn ask_for_membership(&self) {
         let own = self.own.borrow().1;
         let nodes = self.charter.borrow().nodes.clone();
@@ -257,7 +257,7 @@ impl Links {
     }
 }
 
-/// What a node sends by.
+/// Sends this node's letters over its links.
 pub(super) struct Sender(pub(super) Arc<Links>);
 
 impl Post for Sender {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const FILE: &str = "node.json";
 const VERSION: u32 = 1;
 
-/// Who this server is in its cluster.
+/// This server's identity in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {

@@ -1,6 +1,6 @@
-//! The cluster: how nodes find each other, how one joins, and where a call goes that this one can't answer.
+//! The cluster: how nodes find each other, how one joins, and where a call goes that this node can't answer.
 //!
-//! What the nodes agree upon is decided by [`consensus`](crate::consensus). A server that is alone has all of this too, and uses none of it.
+//! [`consensus`](crate::consensus) decides what the nodes agree upon. A single server has all of this too, and uses none of it.
 
 mod administration;
 mod alone;
@@ -59,7 +59,7 @@ pub type BuildStack = Box<dyn Fn(Handle, Arc<Cluster>) -> anyhow::Result<Stack> 
 /// Takes the addresses of all nodes.
 pub type Reach = Box<dyn Fn(&[String]) + Send + Sync>;
 
-/// What the rest of the server does for a cluster.
+/// Callbacks from the cluster into the rest of the server.
 pub struct Hooks {
     /// Called whenever this node begins to lead.
     pub build: BuildStack,
@@ -80,7 +80,7 @@ pub struct Cluster {
     callers: Arc<Authenticator>,
     hooks: Hooks,
     place: watch::Sender<CallRoute>,
-    /// What clients are told of where the nodes are.
+    /// The header that tells clients the addresses of the nodes.
     nodes: watch::Sender<Option<HeaderValue>>,
     /// The node that runs now.
     node: Mutex<Option<NodeHandle>>,
@@ -182,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// What the members agreed upon, as far as this node knows.
+    /// The charter, as far as this node knows it.
     #[must_use]
     pub fn charter(&self) -> Charter {
         let node = self.node();

@@ -42,7 +42,7 @@ impl Home {
     }
 }
 
-/// What a node does in its cluster. `tokens` are those of the first node, which begins with them.
+/// Builds this node's [`Participant`]. `tokens` are those of the first node, which begins with them.
 pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> Participant {
     let Membership { cluster, node, address, .. } = membership.clone();
     let charter = Charter::of(cluster, vec![consensus::Node { number: node, address }]);

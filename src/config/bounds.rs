@@ -13,7 +13,7 @@ const GIB: i64 = 1 << 30;
 const HOUR_MS: i64 = 3_600_000;
 /// More of anything that costs memory for each is a mistake.
 const MANY: i64 = 1_000_000;
-/// What a QUIC or HTTP/2 window can be.
+/// The largest QUIC or HTTP/2 window.
 const WINDOW: i64 = (2 << 30) - 1;
 
 const BOUNDS: &[Bound] = &[

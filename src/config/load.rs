@@ -42,7 +42,7 @@ pub enum ConfigError {
     Source {
         /// The file, variable or flag.
         origin: String,
-        /// What is wrong, and what would be right.
+        /// The problem, and how to fix it.
         reason: String,
     },
     #[error("{origin}: {} {}", fault.key, fault.reason)]
@@ -56,13 +56,13 @@ pub enum ConfigError {
 }
 
 impl Override {
-    /// What a flag of its own says: `value` is a text, whatever it looks like.
+    /// The override from a named flag. `value` is always a string, even if it looks like a number.
     #[must_use]
     pub fn flag(flag: &str, key: &str, value: &str) -> Self {
         Self { key: key.to_owned(), value: Value::from(value), origin: flag.to_owned() }
     }
 
-    /// What `--set KEY=VALUE` says. The value reads as in the environment: numbers, true, false, [lists], else text.
+    /// Parses `--set KEY=VALUE`. The value is read as in the environment: numbers, true, false, [lists], else text.
     pub fn set(pair: &str) -> Result<Self, ConfigError> {
         let (key, value) = pair.split_once('=').ok_or_else(|| ConfigError::Pair(pair.to_owned()))?;
         if key.is_empty() || key.split('.').any(str::is_empty) {
@@ -71,7 +71,7 @@ impl Override {
         Ok(Self { key: key.to_owned(), value: parsed(value), origin: format!("--set {key}") })
     }
 
-    /// What a variable says, if it is one that sets a key.
+    /// The override from an environment variable, if that variable sets a key.
     fn variable(keys: &ConfigKeys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
         match keys.of(&name) {
             Ok(key) => Ok(key.map(|key| Self { key, value: parsed(&value), origin: name })),

@@ -1,4 +1,4 @@
-//! Which files are believed: one that somebody else could have written may send a caller, with its token, to another server.
+//! Decides which files to trust. A file that another user can write could send a caller, with its token, to another server.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt as _;
@@ -32,7 +32,6 @@ pub enum Untrusted {
     Writable { path: PathBuf },
 }
 
-/// Who reads.
 #[derive(Clone, Copy, Debug)]
 struct ReadingUser {
     user: u32,
@@ -92,7 +91,7 @@ mod tests {
             }
         }
         assert_eq!(judged(0o600, FileOrigin::Named, 1, 1), Ok(()), "whoever names it trusts its owner");
-        // What is root's is believed by all; tests may run as root.
+        // Every user trusts files that root owns, and tests may run as root.
         if fs::metadata(&path).unwrap().uid() != 0 {
             assert!(judged(0o600, FileOrigin::Found, 1, 1).unwrap_err().contains("another user"));
         }

@@ -1,7 +1,7 @@
-//! Which `BBQ_` variables set a key.
+//! Maps `BBQ_` environment variables to configuration keys.
 //!
-//! Others have such names, too: Kubernetes sets `BBQ_PORT` where a service is called `bbq`. So a variable that sets nothing is an error
-//! only if it looks as if it should.
+//! Other programs use the prefix too: Kubernetes sets `BBQ_PORT` if a service is called `bbq`.
+//! So an unknown variable is an error only if it looks like a setting.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ pub(super) struct ConfigKeys(Vec<String>);
 impl ConfigKeys {
     pub(super) fn all() -> Self {
         let path = || Some(PathBuf::new());
-        // What is not set by default has no form in TOML.
+        // TOML leaves out keys that are unset by default, so give them a value.
         let tls =
             Tls { certificate: path(), key: path(), client_ca: path(), client_crl: path(), ..Tls::default() };
         let audit = audit::AuditSettings { file: path() };

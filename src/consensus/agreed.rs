@@ -84,7 +84,7 @@ pub(super) fn contradiction(raft: &Raft<Log>, letter: &Message) -> Option<Consen
         }
         MessageType::MsgAppend if letter.term >= raft.term => {
             let index = letter.index;
-            // What was agreed upon may not be in the journal yet, and something else may still be in its place there.
+            // An agreed entry may not be in the journal yet. Another entry may still be in its place there.
             let known = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
             let term = known.filter(|term| *term != letter.log_term)?;
             Some(ConsensusError::Contradicted { agreed: LogId { term, index }, last })

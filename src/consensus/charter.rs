@@ -15,7 +15,7 @@ const TOKENS: u8 = 3;
 /// The first byte of an entry with a new level.
 const LEVEL: u8 = 4;
 
-/// What the members agree upon besides the queues.
+/// The state that the nodes agree upon besides the queues.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Charter {
     /// Names the cluster.
@@ -61,7 +61,7 @@ pub struct Node {
     pub address: String,
 }
 
-/// What an entry says of the members besides their votes.
+/// The part of an entry that describes the nodes, apart from their votes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Nodes {
     #[prost(message, repeated, tag = "1")]
@@ -89,7 +89,6 @@ struct VoteChange {
     node: u64,
 }
 
-/// What a member is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It votes.
@@ -185,7 +184,7 @@ fn members(charter: &Charter, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
     votes.encode_to_vec()
 }
 
-/// What an entry changes of the members: for the library, and besides.
+/// Decodes an entry that changes the nodes: the change of votes for the Raft library, and the [`Nodes`] if it has them.
 pub(super) fn read_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<Nodes>)> {
     let votes = VoterChange::decode(data.clone()).map_err(io::Error::other)?;
     let mut change = ConfChangeV2::default();

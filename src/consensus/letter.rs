@@ -7,7 +7,7 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 use super::log;
 use crate::types::{LogId, Timestamp};
 
-/// What each member tells of itself.
+/// The status that each node reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberReport {
     /// The newest entries that its program can carry out, see [`LEVEL`](super::LEVEL).
@@ -27,7 +27,7 @@ pub struct Letter {
     time: Timestamp,
 }
 
-/// What is sent of it. The library's own reader of bytes has a flaw that others could use, so it never sees what comes from elsewhere.
+/// A letter as it is sent. The Raft library's own decoder has an exploitable flaw, so it never sees bytes from the network.
 #[derive(Clone, PartialEq, prost::Message)]
 struct WireLetter {
     #[prost(int32, tag = "1")]

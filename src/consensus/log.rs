@@ -20,7 +20,7 @@ const MEMORY_BYTES: usize = 64 << 20;
 /// Reads on where the last read ended: a node that catches up takes all entries, in small parts.
 struct Cursor {
     records: Records,
-    /// What was read already.
+    /// A record that was already read.
     next: Option<(LogId, Bytes)>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Log {
     before: LogId,
     recent: VecDeque<Entry>,
     bytes: usize,
-    /// What it was when the member began.
+    /// The state when this node started.
     state: HardState,
     pub(super) votes: ConfState,
 }

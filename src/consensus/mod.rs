@@ -32,12 +32,12 @@ pub use others::Standing;
 /// that only once [`Charter::level`] has come to it: until then a node of the cluster may still run an older program.
 pub const LEVEL: u32 = 3;
 
-/// Who takes part.
+/// A node that takes part in consensus.
 #[derive(Clone, Debug)]
 pub struct Participant {
     /// This node's number, from 1.
     pub node: u64,
-    /// Who belongs to the cluster, as long as the journal has no charter.
+    /// The charter to use as long as the journal has none.
     pub charter: Charter,
     /// Draws how long it waits for a leader. Nodes must not have the same.
     pub luck: u64,
@@ -59,9 +59,9 @@ pub enum ConsensusError {
         "the cluster has entries of level {agreed}, and this program knows those up to {known}; update this node"
     )]
     Outdated {
-        /// What all others know.
+        /// The level that all other nodes know.
         agreed: u32,
-        /// What this program knows.
+        /// The level that this program knows.
         known: u32,
     },
     /// Its state could not be built anew.
@@ -72,9 +72,9 @@ pub enum ConsensusError {
          (`bbq cluster remove`), and let it join anew with an empty data directory"
     )]
     Forgot {
-        /// What the leader heard from it.
+        /// The entry that this node confirmed to the leader.
         confirmed: u64,
-        /// What it has.
+        /// The last entry that this node has.
         last: u64,
     },
     /// The leader has another entry in a place where this node knows what was agreed upon.
@@ -84,7 +84,7 @@ pub enum ConsensusError {
          directory, let the copy go on alone (`bbq cluster alone DIR`), and start a server with it"
     )]
     Contradicted {
-        /// What this node has.
+        /// The agreed entry, as this node has it.
         agreed: LogId,
         /// The last entry that it has.
         last: u64,

@@ -1,4 +1,4 @@
-//! What a member knows of the others: who is heard of, what they tell of themselves, and how far it is behind the leader.
+//! A node's view of the others: which ones it hears from, their reports, and how far it is behind the leader.
 
 use std::collections::BTreeMap;
 

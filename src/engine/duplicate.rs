@@ -1,11 +1,10 @@
-//! What a queue remembers of deduplication ids, so that what is published twice is stored once.
+//! A queue remembers deduplication ids, so that a message that is published twice is stored once.
 //!
-//! Messages are remembered in the order of their
-//! sequences, which is the order of time, so the first to be forgotten is always the one in front.
+//! Ids are kept in sequence order, which is also time order. So the id in front is always forgotten first.
 //!
-//! An id whose time is over counts for nothing, forgotten or not. So when it is forgotten is a matter of memory only.
+//! An expired id has no effect, whether it is forgotten or not. Forgetting it only frees memory.
 //!
-//! Always true: an id that is known is in the order, at its latest message.
+//! Always true: every known id is in that order, at its latest message.
 
 use std::collections::HashMap;
 
@@ -15,7 +14,7 @@ use crate::types::{Content, DeduplicationId, Duration, Lane, QueueId, Sequence, 
 /// A transaction, and a producer, takes as long to forget as so many ids.
 const TRANSACTION_IDS: usize = 16;
 
-/// What a publish comes to once duplicates are left out.
+/// A publish with its duplicates left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sifted {
     /// How many messages are to be stored.
@@ -34,7 +33,7 @@ pub struct Sifted {
 }
 
 impl Queue {
-    /// What a publish at `now` comes to, message by message.
+    /// Finds the duplicates in a publish at `now`, message by message.
     pub(super) fn sift(&self, messages: &[Content], now: Timestamp) -> Sifted {
         let window = self.record().settings.deduplication_window;
         let next = self.next_sequence();

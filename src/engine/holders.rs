@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::types::{Epoch, Holder, HolderId, Lease, QueueId, Sequence, SessionId};
 
-/// Who has a lease.
 pub(super) fn holder_key(lease: &Lease) -> (Epoch, HolderId) {
     (lease.epoch, lease.holder.id())
 }
@@ -18,7 +17,7 @@ pub(super) fn holder_key(lease: &Lease) -> (Epoch, HolderId) {
 /// A holder, and the queue in which it holds something.
 type HolderKey = (Epoch, HolderId, QueueId);
 
-/// What each holder of a kind has.
+/// The leased messages of each holder of one kind.
 type LeasesByHolder = BTreeMap<HolderKey, BTreeSet<Sequence>>;
 
 /// A holder in the list of its queue: those of one session are neighbours.
@@ -95,7 +94,7 @@ impl Holders {
         stream.or_else(|| Some((first(&self.receives)?, Holder::Receive(holder))))
     }
 
-    /// What a holder has in a queue, in the order of the queue.
+    /// The messages that a holder has leased from a queue, in queue order.
     pub(super) fn held(
         &self,
         epoch: Epoch,
@@ -157,7 +156,7 @@ impl Holders {
         }
     }
 
-    /// What each holder has, but for deleted queues.
+    /// The leased messages of each holder, except those in deleted queues.
     pub(super) fn all(&self, is_there: impl Fn(QueueId) -> bool) -> BTreeMap<HolderKey, &BTreeSet<Sequence>> {
         let all = self.streams.iter().chain(&self.sessions).chain(&self.receives);
         all.filter(|((.., queue), _)| is_there(*queue)).map(|(&key, held)| (key, held)).collect()

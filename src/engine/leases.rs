@@ -16,7 +16,7 @@ use crate::types::{
     ReceiptFailure, Retry, Sequence, Timestamp, Track, TrackState,
 };
 
-/// What a claim says of a message that may be settled by it.
+/// The state of a claim that may still settle its message.
 pub(super) enum ClaimState {
     /// It holds the message.
     Leased,
@@ -170,7 +170,7 @@ impl Engine {
             last.iter().for_each(|&sequence| self.take_back(id, sequence, effects));
             return last.len() as u64;
         }
-        // What comes after the first of an order can't have been in anybody's hands yet.
+        // The consumer can't have begun work on any message after the first of an order.
         let mut begun = BTreeSet::new();
         let mut messages = 0;
         for sequence in held().take(most).collect::<Vec<_>>() {
@@ -254,7 +254,7 @@ impl Engine {
         Outcome::Claimed(failures)
     }
 
-    /// What a claim is worth at this moment.
+    /// Checks whether a claim may still settle its message.
     pub(super) fn stand(&self, id: QueueId, claim: Claim) -> Result<ClaimState, ReceiptFailure> {
         let queue = self.queues.get(&id).ok_or(ReceiptFailure::Gone)?;
         if claim.attempt.0 == 0 || claim.sequence.0 == 0 || claim.epoch > self.record.epoch {
@@ -329,7 +329,7 @@ impl Engine {
     }
 }
 
-/// What an action may act on.
+/// Tells an action whether its message still exists.
 enum Acting<'a> {
     /// The message is there.
     On(&'a mut Engine),

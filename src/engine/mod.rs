@@ -81,7 +81,7 @@ pub struct Engine {
     remains: Vec<Remains>,
 }
 
-/// What is left of a queue that was deleted. Dropping it takes as long as much was in flight, so do it where nobody waits.
+/// The memory of a deleted queue. Dropping it is slow if many messages were in flight, so drop it where nobody waits.
 pub type Remains = Box<dyn Any + Send + Sync>;
 
 impl Engine {
@@ -110,7 +110,7 @@ impl Engine {
         engine
     }
 
-    /// What is kept of the engine besides its queues.
+    /// The engine's stored state, apart from its queues.
     #[must_use]
     pub fn record(&self) -> EngineRecord {
         self.record
@@ -164,7 +164,7 @@ impl Engine {
         self.holders.stream_before(self.record.epoch, false).is_some()
     }
 
-    /// What is left of queues that were deleted since the last call.
+    /// Takes the memory of the queues that were deleted since the last call.
     pub fn take_remains(&mut self) -> Vec<Remains> {
         std::mem::take(&mut self.remains)
     }
@@ -174,7 +174,7 @@ impl Engine {
         self.queues.values()
     }
 
-    /// What a holder's leases are bound to and in which queue, if it holds any.
+    /// The queue and the kind of a holder, if it holds any leases.
     #[must_use]
     pub fn holding(&self, holder: HolderId) -> Option<(QueueId, Holder)> {
         self.holders.find(self.record.epoch, holder).filter(|(queue, _)| self.queues.contains_key(queue))
@@ -197,7 +197,7 @@ impl Engine {
         self.postponed
     }
 
-    /// What changed besides messages since the last call.
+    /// Takes the changes since the last call, except those to messages.
     pub fn take_dirty(&mut self) -> Dirty {
         let dirty = std::mem::take(&mut self.dirty);
         let queues = dirty.iter().filter_map(|id| self.queues.get(id));

@@ -1,11 +1,11 @@
-//! What applying a command gives back: an outcome for who asked, effects for everyone else.
+//! The results of applying a command: an outcome for the caller, and effects for everyone else.
 
 use crate::types::{
     Attempt, Binding, Change, Credit, Epoch, Few, Full, HolderId, Published, QueueId, QueueName, Receipt,
     ReceiptFailure, Sequence, SettingsField, StoredCopies, TopicName,
 };
 
-/// What a command did, for who asked for it.
+/// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The queue is not, or no longer, there. Nothing changed.
@@ -60,7 +60,7 @@ pub enum Outcome {
     Moved { messages: u64 },
 }
 
-/// What became of a queue that was to be made.
+/// The result of creating a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Created {
     /// It was made.
@@ -73,7 +73,7 @@ pub enum Created {
     Cycle(Vec<QueueName>),
 }
 
-/// What became of settings that were to change.
+/// The result of updating a queue's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Updated {
     /// They are as asked for.
@@ -84,7 +84,7 @@ pub enum Updated {
     Cycle(Vec<QueueName>),
 }
 
-/// What a consumer that came back has.
+/// The leases of a consumer that resumed its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resumed {
     /// How much it holds.
@@ -99,9 +99,9 @@ pub struct Resumed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
     pub sequence: Sequence,
-    /// Which lease of it this is.
+    /// The number of this lease of the message.
     pub attempt: Attempt,
-    /// Which attempt that counts.
+    /// The attempt's number among those that count towards `max_attempts`.
     pub counted: u32,
 }
 
@@ -134,10 +134,10 @@ pub struct Freed {
     pub size: u32,
 }
 
-/// What commands did besides their outcome.
+/// The side effects of commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// What the store must keep.
+    /// Changes that the store must keep.
     pub changes: Few<Change>,
     /// Leases that ended, in order.
     pub freed: Few<Freed>,
@@ -147,7 +147,7 @@ pub struct Effects {
     pub forgetful: Vec<QueueId>,
 }
 
-/// What a call comes to that is not carried out.
+/// The answer to a call that is not carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recalled {
     /// It was carried out before: what it stored.
@@ -175,7 +175,7 @@ pub enum Unpublished {
     Recalled(Recalled),
 }
 
-/// What became of a command about a topic.
+/// The result of a topic command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicOutcome {
     /// It is as it was to be: made, deleted, bound or unbound.

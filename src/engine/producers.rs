@@ -1,10 +1,10 @@
-//! What is remembered of producers, so that a publish that is repeated is stored once.
+//! The engine remembers producers' calls, so that a repeated publish is stored once.
 //!
 //! Always true:
 //! - a call is carried out only if it certainly was not before;
 //! - an owner that makes too many forgets the calls of its own oldest producers, never somebody else's;
-//! - what one command forgets is bounded;
-//! - what was refused leaves no trace.
+//! - one command forgets only a bounded amount;
+//! - a refused call leaves no trace.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -21,7 +21,7 @@ use crate::types::{
 const FORGET: usize = 64;
 /// Producers whose time is over that a new one forgets.
 const FORGET_PRODUCERS: usize = 2;
-/// What an owner may have whatever others do.
+/// The bytes that each owner is guaranteed, however much others use.
 const OWNER_LEAST: u64 = 64 << 10;
 /// How exactly it is known when a producer called last. So its place in the order changes once a second, not with each call.
 const TICK: Duration = Duration::seconds(1);
@@ -64,7 +64,7 @@ impl Producers {
         Self { owners: BTreeMap::new(), shares, dirty: BTreeSet::new() }
     }
 
-    /// What a call comes to if it is not to be carried out.
+    /// Returns the answer to a call that must not be carried out.
     pub(super) fn recall(&self, call: &ProducerCall) -> Option<Recalled> {
         let ProducerCall { producer: ProducerName { owner, id }, number, request, .. } = call;
         let owned = self.owners.get(owner)?;
@@ -245,7 +245,7 @@ fn bytes(producer: &Producer) -> u64 {
 /// Puts a call in its place. Mostly that is the last.
 fn insert(Producer { calls, .. }: &mut Producer, known: KnownCall) {
     if calls.capacity() > 64 && calls.len() < calls.capacity() / 4 {
-        // What was needed in a burst is not kept for ever.
+        // Give back memory after a burst.
         calls.shrink_to(2 * calls.len());
     }
     if calls.capacity() == 0 {

@@ -13,7 +13,7 @@ use crate::types::{
     Transaction,
 };
 
-/// What goes from each queue first.
+/// The messages that leave each queue before new ones come in.
 type FreedByQueue = BTreeMap<QueueId, Removals>;
 
 impl Publication {
@@ -26,7 +26,7 @@ impl Publication {
         self.copies.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_plain)
     }
 
-    /// What each queue gets, as if it were published to it alone.
+    /// The messages for each queue, as if they were published to it alone.
     fn shares(&self) -> Option<BTreeMap<QueueId, Vec<Content>>> {
         let mut shares: BTreeMap<QueueId, Vec<Content>> = BTreeMap::new();
         for copies in &self.copies {
@@ -38,7 +38,7 @@ impl Publication {
 }
 
 impl Engine {
-    /// What a call that is repeated, or can't be told from a repeated one, comes to.
+    /// Returns the answer to a call that is a repeat, or can't be told from one.
     #[must_use]
     pub fn recall(&self, id: &CallId, now: Timestamp) -> Option<Recalled> {
         match id {
@@ -61,7 +61,7 @@ impl Engine {
         None
     }
 
-    /// What acks take out of each queue.
+    /// The messages that these acks remove from each queue.
     #[must_use]
     pub fn freed(&self, acks: &[(QueueId, Vec<Claim>)]) -> BTreeMap<QueueId, Removals> {
         let mut freed = FreedByQueue::new();
@@ -81,10 +81,10 @@ impl Engine {
         freed
     }
 
-    /// What a publication at `now` comes to in each of its queues, once duplicates are left out.
+    /// Finds the duplicates of a publication at `now`, in each of its queues.
     ///
     /// # Errors
-    /// If a queue is not there, or what it is to get is not.
+    /// A queue does not exist, or the publication lacks messages that a queue should get.
     pub fn sift_all(
         &self,
         publication: &Publication,

@@ -10,7 +10,7 @@ use crate::types::{
     QueueRecord, Sequence, Timestamp, Track, TrackState,
 };
 
-/// What leaves a queue before something else comes in.
+/// Messages that leave a queue before new ones come in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removals {
     pub messages: u64,

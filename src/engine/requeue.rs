@@ -1,7 +1,7 @@
-//! What becomes of a message whose lease ends without an ack: ready, delayed, dead, or dropped.
+//! Decides the state of a message whose lease ends without an ack: ready, delayed, dead, or dropped.
 //!
-//! Always true: where there is an order, when a message goes back, so do all that were leased after it; what their consumer says of
-//! them from then on counts for nothing, because the one before comes again.
+//! Always true: within an order, a message that goes back takes along all that were leased after it.
+//! From then on their consumer can't settle them, because the earlier message is redelivered first.
 
 use std::sync::Arc;
 

@@ -21,7 +21,7 @@ pub(super) struct Routing {
     free: Vec<usize>,
 }
 
-/// What the words from the root to here lead to.
+/// A node in the tree of patterns, reached by the words on the path from the root.
 #[derive(Debug, Default)]
 struct PatternNode {
     literals: BTreeMap<String, usize>,

@@ -1,6 +1,6 @@
-//! Single messages that somebody chose: deleted, or brought forward.
+//! Deletes or brings forward single messages that a caller chose.
 //!
-//! One that nobody ever got has no entry of its own. It stays in its lane until the queue passes it.
+//! A message that was never delivered has no entry of its own. It stays in its lane until the queue passes it.
 
 use super::outcome::{Effects, LeaseEnd, Outcome};
 use super::{Engine, Queue};

@@ -1,4 +1,4 @@
-//! What the engine remembers of callers. `leader/dispatch/tests` has what it does with messages.
+//! Tests of how the engine remembers callers. The tests of its message handling are in `leader/dispatch/tests`.
 
 mod producers;
 mod transactions;

@@ -32,7 +32,7 @@ pub enum NoRoute {
 /// How many words of patterns and attributes one call may have compared: some 50 ms.
 pub const COMPARISONS_MAX: u64 = 400_000;
 
-/// What a call may still cost.
+/// The remaining routing budget of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteBudget {
     /// Messages that all queues together may get.
@@ -131,7 +131,7 @@ impl Topic {
         Ok(queues)
     }
 
-    /// Which queues get which messages, in runs as long as can be, if that is within the budget.
+    /// Assigns messages to queues in the longest possible runs. Fails if that exceeds the budget.
     fn route(
         &self,
         key: &RoutingKey,
@@ -317,10 +317,10 @@ impl Engine {
         self.topics.all.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
     }
 
-    /// Who gets which of some messages, given the attributes of each, if that is within the budget, which is less afterwards.
+    /// Assigns messages to queues, given the attributes of each message. Subtracts the cost from `budget`.
     ///
     /// # Errors
-    /// If there is no such topic, or it would cost more.
+    /// The topic does not exist, or the cost exceeds the budget.
     pub fn route(
         &self,
         topic: &TopicName,

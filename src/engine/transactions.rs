@@ -1,10 +1,10 @@
-//! What is remembered of transactions, so that whoever got no answer may ask again.
+//! The engine remembers transactions, so that a caller that got no answer may ask again.
 //!
 //! Always true:
 //! - an owner that makes too many forgets its own oldest, never somebody else's;
 //! - the latest of each owner is remembered, however much the others hold;
-//! - no two that are remembered have one name;
-//! - what one command forgets is bounded.
+//! - remembered transactions have distinct names;
+//! - one command forgets only a bounded amount.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -49,7 +49,7 @@ impl Transactions {
         }
     }
 
-    /// What a transaction of that name comes to, if one is remembered.
+    /// Returns the answer for a repeated transaction, if one of that name is remembered.
     pub(super) fn recall(&self, id: &TransactionId, now: Timestamp) -> Option<Recalled> {
         let known = self.order.get(self.names.get(&id.name)?).filter(|known| known.counts(now))?;
         let same = known.id.request == id.request;
@@ -103,7 +103,7 @@ impl Transactions {
             }
         }
         self.dirty.insert(number);
-        // What was needed in a burst is not kept for ever.
+        // Give back memory after a burst.
         if self.names.capacity() > 1024 && self.names.len() < self.names.capacity() / 4 {
             self.names.shrink_to(self.names.len() * 2);
         }

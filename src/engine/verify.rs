@@ -1,6 +1,6 @@
-//! What must always be true of an engine, checked in full. Tests call it after every command.
+//! Checks all invariants of an engine. Tests call it after every command.
 //!
-//! Each index is made anew from the leases and compared with the one that was kept up to date.
+//! It rebuilds each index from the leases and compares it with the one that was kept up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,19 +14,17 @@ const WORK_MAX: usize = 2048;
 #[derive(Clone, Copy)]
 #[repr(usize)]
 pub(crate) enum Stage {
-    /// What has come to its time.
+    /// Work whose time has come.
     Due = WORK_MAX / 2,
-    /// What callers want.
     Calls = WORK_MAX,
     DeadLetters = WORK_MAX + WORK_MAX / 2,
     Deliveries = 2 * WORK_MAX,
 }
 
-/// What each stage may do in any case, however much was done before it. So nobody waits until others have had everything.
+/// The work that each stage may always do, however much earlier stages did. So no stage starves.
 const STAGE_MIN: usize = WORK_MAX / 4;
 
-/// How much the commands that come in parts may do together. The last of them may be as large as any, such as a `Expire` of 4096
-/// messages.
+/// The limit on the total work of commands that come in parts. The last one may have any size, such as an `Expire` of 4096 messages.
 const PARTS_MAX: usize = 8 * WORK_MAX;
 
 /// Messages that one part of long work gives back or purges, at most: one or two milliseconds.
@@ -36,15 +34,15 @@ pub(crate) const PART: u32 = 512;
 pub(crate) struct Batch {
     pub(crate) now: Timestamp,
     entry: EntryBuilder,
-    /// What its commands did, in changes to messages.
+    /// The work that its commands did, counted in changes to messages.
     work: usize,
     /// The same for those commands that come in parts.
     in_parts: usize,
     /// How much work it may have done at the end of this stage.
     work_max: usize,
-    /// What leaves when the entry is durable.
+    /// Sent once the entry is durable.
     pub(crate) outgoing: Vec<Outgoing>,
-    /// What leaves when the entry is written.
+    /// Sent once the entry is written.
     pub(crate) early: Vec<Outgoing>,
     /// The broker starts them without waiting for the journal.
     pub(crate) reads: Vec<DiskRead>,

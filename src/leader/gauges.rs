@@ -1,4 +1,4 @@
-//! What the broker shows of itself as metrics.
+//! The broker's metrics.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(crate) fn clear() {
     limits([0; 6], &BrokerSettings::default());
 }
 
-/// Which part is used of each limit on what all queues hold together.
+/// Reports the used fraction of each limit that applies to all queues together.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
 fn limits([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], settings: &BrokerSettings) {
     let limits = [

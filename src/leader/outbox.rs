@@ -1,4 +1,4 @@
-//! What waits for the journal: replies and deliveries, with the index that must be durable before they leave.
+//! Replies and deliveries that wait for the journal, each with the index that must be durable before it is sent.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -54,7 +54,7 @@ impl Outgoing {
 /// A peek whose bodies are still to be read from disk, by a reader of its own.
 pub(crate) struct PeekJob {
     pub(crate) reply: Reply<Page<Peeked, Sequence>>,
-    /// What is known to be wanted, by sequence; may be more than that.
+    /// The matches found so far, by sequence. There may be more than the page needs.
     pub(crate) found: Vec<PeekHit>,
     /// Untracked messages of lanes, from where to where, that are on disk.
     pub(crate) cold: Vec<(LaneId, Sequence, Sequence)>,
@@ -62,7 +62,7 @@ pub(crate) struct PeekJob {
     pub(crate) deleted: BTreeSet<Sequence>,
     /// How many are wanted.
     pub(crate) count: usize,
-    /// What is tracked was looked at up to here.
+    /// The search of tracked messages went up to here.
     pub(crate) horizon: Sequence,
     pub(crate) queue: QueueId,
     /// How much all of it may be.
@@ -102,7 +102,7 @@ struct InOrder {
 }
 
 impl Outbox {
-    /// What waits until an entry is durable, and what only until it is written.
+    /// `durable` waits until the entry is durable. `written` waits only until it is written.
     pub(crate) fn add(&mut self, at: Mark, durable: Vec<Outgoing>, written: Vec<Outgoing>) {
         self.durable.add(at, durable);
         self.written.add(at, written);

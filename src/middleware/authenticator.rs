@@ -33,7 +33,7 @@ pub enum Recognised {
 }
 
 impl Authenticator {
-    /// Who makes a call with these headers and this verified certificate.
+    /// Identifies the caller from the headers or from the verified client certificate.
     pub fn caller(
         &self,
         headers: &HeaderMap,
@@ -47,7 +47,7 @@ impl Authenticator {
         known.map(Recognised::As).ok_or_else(|| Refusal::UnknownCertificate(names.clone()))
     }
 
-    /// Who bears this secret or JWT.
+    /// Identifies the caller from a secret or a JWT.
     pub fn bearer(&self, token: &str) -> Result<Recognised, Refusal> {
         let now = (self.clock)();
         // No secret has a dot.

@@ -1,4 +1,4 @@
-//! Who calls, and what they may do.
+//! The caller's identity and permissions.
 //!
 //! Pure: it decides from grants alone. A grant with MANAGE covers PUBLISH and CONSUME on its queues; a grant with ADMIN
 //! covers everything everywhere, whatever its pattern.
@@ -13,7 +13,7 @@ use super::refusal::Refusal;
 use crate::types::Owner;
 pub use crate::types::Permission;
 
-/// Which queues a grant is for.
+/// The queues that a grant applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum QueuePattern {
@@ -48,9 +48,7 @@ pub enum PatternError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// What is allowed.
     pub permission: Permission,
-    /// On which queues.
     pub queues: QueuePattern,
 }
 
@@ -59,9 +57,8 @@ pub struct Grant {
 pub struct Identity {
     /// The token's id; not secret.
     pub token_id: String,
-    /// What its maker called it.
+    /// The name that its creator gave it.
     pub name: String,
-    /// What it allows.
     pub grants: Vec<Grant>,
     /// Whom its calls count for: all tokens of this name.
     pub owner: Owner,

@@ -1,5 +1,5 @@
-//! What every call leaves behind in the metrics: how many, how they ended, how long they took, how many are open. Whoever records traces
-//! is told of each call, too.
+//! Call metrics: how many calls there were, how they ended, how long they took, how many are open.
+//! The layer also reports each call to tracing.
 //!
 //! | metric | labels |
 //! |---|---|
@@ -137,7 +137,7 @@ struct OpenCall {
 impl OpenCall {
     fn new(series: &Arc<Series>, ended: Vec<OnEnd>) -> Self {
         series.live().0.increment(1.0);
-        // Who drops a call before its end has cancelled it.
+        // A call that is dropped before its end counts as cancelled.
         Self { series: Arc::clone(series), begun: Instant::now(), outcome: CallOutcome::CANCELLED, ended }
     }
 }

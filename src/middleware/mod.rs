@@ -1,4 +1,4 @@
-//! What every call passes through before it reaches a service: tower layers, one a file.
+//! The tower layers that every call passes through before it reaches a service, one per file.
 //!
 //! A layer knows nothing of queues, of RPCs, or of the transport below it. It refuses by answering: every refusal is
 //! made in [`refusal`], so nothing outside has to map an error. What a layer holds for a call (a permit, a gauge, a

@@ -15,13 +15,13 @@ impl CallOutcome {
     /// How many outcomes there are.
     pub const COUNT: usize = 17;
 
-    /// What headers or trailers say; nothing if they hold no status.
+    /// Reads the outcome from headers or trailers. `None` if they hold no status.
     #[must_use]
     pub fn of_headers(headers: &HeaderMap) -> Option<Self> {
         headers.get(Status::GRPC_STATUS).map(|code| Self(Code::from_bytes(code.as_bytes())))
     }
 
-    /// What a body failed with.
+    /// The outcome of a body that failed.
     #[must_use]
     pub fn of_error(error: &Status) -> Self {
         Self(error.code())

@@ -1,4 +1,4 @@
-//! Who is on the other end of the connection, and the span that everything logged during a call belongs to.
+//! The other end of the connection, and the span for everything logged during a call.
 //!
 //! The transport keeps what it knows of a connection in a type of its own; a closure given to [`layer`] translates it, so
 //! that neither has to know the other. The span covers the body too. It has the level `debug`, because its fields are
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// What a stream logs long after its headers must still say whose it is.
+    /// A stream may log long after its headers. Those lines must still name the caller.
     #[tokio::test]
     async fn what_a_body_logs_names_the_peer() {
         let lines = Lines::default();

@@ -27,12 +27,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub enum Refusal {
     /// `grpc-timeout` is not a timeout.
     BadTimeout {
-        /// What was sent, cut to 32 characters.
+        /// The header's value, cut to 32 characters.
         value: String,
     },
     /// The caller's deadline has passed.
     DeadlineExceeded {
-        /// What `grpc-timeout` allowed.
+        /// The time that `grpc-timeout` allowed.
         timeout: Duration,
     },
     /// The caller has its share of what all callers use.
@@ -96,11 +96,11 @@ pub enum Refusal {
 pub struct SharedLimit {
     /// The reason of a refusal.
     pub reason: &'static str,
-    /// What there is a number of.
+    /// The limited resource, in the plural, such as "connections".
     pub things: &'static str,
     /// The setting that bounds it.
     pub setting: &'static str,
-    /// What a caller can do about it.
+    /// Tells the caller how to avoid the refusal.
     pub advice: &'static str,
 }
 
@@ -288,7 +288,6 @@ impl Refusal {
         details
     }
 
-    /// What the caller is told.
     pub(super) fn status(&self) -> Status {
         Status::with_error_details(self.code(), self.message(), self.details())
     }

@@ -1,4 +1,4 @@
-//! What the tests of several layers need: calls, and services that answer them in a known way.
+//! Shared by the tests of several layers: calls, and services that answer them in a known way.
 
 use std::convert::Infallible;
 use std::pin::Pin;

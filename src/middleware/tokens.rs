@@ -37,9 +37,8 @@ pub const GRANTS_MAX: usize = 100;
 pub struct Token {
     /// Names the token; not secret.
     pub id: String,
-    /// What its maker called it.
+    /// The name that its creator gave it.
     pub name: String,
-    /// What it allows.
     pub grants: Vec<Grant>,
     /// When it was made, in whole milliseconds.
     pub created_at: SystemTime,
@@ -53,7 +52,7 @@ pub struct Token {
     pub replaced_by: Option<String>,
 }
 
-/// What the bearer sends. It is shown once and never printed by `{:?}`.
+/// The secret that a caller sends. It is shown once and never printed by `{:?}`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -110,10 +109,10 @@ impl TokenTable {
         _ = self.share.set(share);
     }
 
-    /// What the file says.
+    /// The table, serialized as in the token file.
     ///
     /// # Errors
-    /// If it has no form.
+    /// If serializing fails.
     pub fn contents(&self) -> io::Result<Vec<u8>> {
         file::contents(&self.snapshot())
     }
@@ -137,14 +136,14 @@ impl TokenTable {
             .map_err(|error| TokenFileError::Read { path: self.path.clone(), error })
     }
 
-    /// Who bears this secret at this time.
+    /// Finds the identity for a secret, if its token is valid at `now`.
     #[must_use]
     pub fn authenticate(&self, secret: &str, now: SystemTime) -> Option<Arc<Identity>> {
         let entry = Arc::clone(self.read().by_id.get(secret::id_of(secret)?)?);
         (entry.hash.as_ref()?.is_of(secret) && entry.is_valid(now)).then(|| entry.used(now))
     }
 
-    /// Who shows a verified certificate with these names. The narrowest pattern counts, and of its tokens the newest.
+    /// Finds the identity for a verified certificate's names. The narrowest pattern wins, and among its tokens the newest.
     #[must_use]
     pub fn recognise(&self, names: &CertificateNames, now: SystemTime) -> Option<Arc<Identity>> {
         let tokens = self.read();

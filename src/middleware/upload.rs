@@ -97,7 +97,7 @@ fn owner(request: &Request<Body>) -> Owner {
     bearer.or_else(|| extensions.get::<Peer>().map(|peer| &peer.owner)).cloned().unwrap_or(Owner::UnixSocket)
 }
 
-/// What has come of a request. Clones are the same one.
+/// Counts the bytes received of a request. Clones share the count.
 #[derive(Clone, Debug)]
 pub struct Received(Arc<Mutex<Share<Owner>>>);
 

@@ -25,7 +25,7 @@ pub enum RecoveryError {
     /// The journal could not be read.
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// What is left of it could not be read.
+    /// The rest of the journal could not be read.
     #[error("cannot read the journal again: {0}")]
     Journal(io::Error),
     /// The file for state hashes could not be written.
@@ -35,12 +35,9 @@ pub enum RecoveryError {
 
 /// The state of all queues, in memory and on disk.
 pub struct Replica {
-    /// What the queues hold.
     pub engine: Engine,
     // Dropped before the store, whose checkpoints wait for it.
-    /// What happened.
     pub journal: Journal,
-    /// What is on disk of the queues.
     pub store: Store,
     hashes: Option<Hashes>,
     /// When the last entry happened.
@@ -138,8 +135,8 @@ impl Replica {
         self.append(id, filled, Awaited::Durable)
     }
 
-    /// What came behind `last` never happened, though it was carried out. So the state is built anew, from the latest checkpoint and the
-    /// journal, as a start does it. Nothing may be carried out until [`Replica::is_back`].
+    /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest checkpoint and the journal,
+    /// as at a start. Nothing may be applied until [`Replica::is_back`].
     pub fn cut(&mut self, last: LogId) {
         self.back = None;
         self.journal.cut(last);

@@ -1,4 +1,4 @@
-//! What the audit log is told of each call: the middleware knows who called and how it ended, the service what it was about.
+//! Reports each call to the audit log. The middleware supplies the caller and the outcome, the service supplies the subject.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,7 +14,7 @@ use crate::middleware::peer::Peer;
 use crate::service::About;
 use crate::telemetry::audit::{AuditEntry, AuditLog};
 
-/// What becomes known of a call on its way. Among the extensions of each request while there is an audit log.
+/// Collects a call's caller and subject. It is in the extensions of each request if the audit log is on.
 #[derive(Clone, Default)]
 pub(super) struct Trail {
     by: Arc<OnceLock<Arc<Identity>>>,

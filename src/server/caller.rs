@@ -1,4 +1,4 @@
-//! Who calls, from what the middleware learned to what the service asks.
+//! Converts the middleware's view of the caller into the service's.
 
 use std::sync::Arc;
 

@@ -9,7 +9,6 @@ use crate::middleware::tokens::{TokenFileError, TokenTable};
 use crate::store::check::{Finding, Report};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
-/// What to do about a profile that can't be read.
 const PROFILE_ADVICE: &str = "correct it, or put a copy of it back";
 
 /// Adds what is wrong in a data directory with the files that are not the store's. Changes nothing. Blocks.

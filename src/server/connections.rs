@@ -29,7 +29,7 @@ pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::TooFew
     Ok(H2Settings { connections_max: wanted.min(each), ..config.http2.clone() })
 }
 
-/// What the listeners tell of connections and streams.
+/// Records the listeners' connections and streams as gauges.
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
     metrics::describe_gauge!("bbq_connections", "Connections that stand, by transport");
     metrics::describe_gauge!("bbq_streams", "Calls under way, by transport");

@@ -1,4 +1,4 @@
-//! What the first start makes: certificates, the admin token, and the profile with which the commands find the server.
+//! The first start creates certificates, the admin token, and the profile with which the commands find the server.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

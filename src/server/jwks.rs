@@ -71,7 +71,7 @@ pub(super) async fn follow(
     }
 }
 
-/// Blocks.
+/// Blocks the thread while it reads or downloads the keys.
 fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
     let mut source = settings.keys.clone();
     let jwks = if settings.has_key_file() {

@@ -1,4 +1,4 @@
-//! What the middleware knows of each method: its path, and the permission without which no call can succeed.
+//! The middleware's table of methods: each one's path, and the permission that every call to it needs.
 
 use crate::middleware::identity::Permission;
 use crate::middleware::permission::Need;

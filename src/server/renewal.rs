@@ -16,7 +16,7 @@ use crate::transport::tls::{self, ServerIdentity};
 const PAUSE: Duration = Duration::from_secs(2);
 const RENEWAL_PAUSE: Duration = Duration::from_secs(3600);
 
-/// What changes whenever a file is written, or another one takes its place.
+/// File metadata that changes whenever the file is written or replaced.
 type Stamp = Option<(u64, i64, i64, u64)>;
 
 pub(super) fn stamps(tls: &Tls) -> Vec<Stamp> {

@@ -2,10 +2,9 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What a signal says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SignalMeaning {
-    /// Finish.
+    /// Shut down.
     End,
     /// Read the certificate again.
     Reload,

@@ -25,7 +25,7 @@ use crate::service::{ClusterServer, Services, hand_over, proto, status};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Spans;
 
-/// What may be asked without a token in the headers: whether the server is well, and what it offers.
+/// The services that need no token in the headers: health, reflection and the autoscaler.
 const OPEN: [&str; 4] = [
     // It has its token in the request.
     "/externalscaler.ExternalScaler/",
@@ -34,7 +34,7 @@ const OPEN: [&str; 4] = [
     "/grpc.reflection.v1alpha.ServerReflection/",
 ];
 
-/// What health and reflection are asked with is a name.
+/// Health and reflection requests hold only a name, so a small limit is enough.
 const OPEN_REQUEST_BYTES: usize = 4 << 10;
 
 /// Where admins find out what takes the room of others, and end it.
@@ -74,7 +74,7 @@ pub(super) fn build(
         .layer(shed::layer(limits.calls, CALLS_LEAST).admin_lane(ADMIN, limits.admin_calls))
         // Over all that reads requests.
         .layer(upload::layer(limits.upload_bytes, Duration::from_millis(limits.upload_idle_ms)))
-        // What a Receive took is its caller's once its answer has left through all of the above.
+        // The caller of a Receive owns its messages only once the answer has passed all layers above.
         .map_response(hand_over)
         // The identity in the service's own words.
         .map_request(caller::name)
@@ -84,7 +84,7 @@ pub(super) fn build(
     Ok(BoxCloneSyncService::new(stack.map_err(|never: Infallible| never)))
 }
 
-/// Who is told of each call: traces, and the audit log.
+/// The observers of each call: traces, and the audit log.
 pub(super) fn follow(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<Follow> {
     let traced = |spans: Spans| -> Follow {
         Arc::new(move |method, request| {

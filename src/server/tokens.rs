@@ -24,7 +24,7 @@ pub(super) struct ServedTokens {
     life_max: Option<StdDuration>,
 }
 
-/// What a bearer may do.
+/// The permissions of a token's bearer.
 pub(super) struct Bearer(pub(super) Arc<Identity>);
 
 impl Authority for Bearer {

@@ -1,4 +1,4 @@
-//! Who calls, and what they may do. The server fills this in from what its middleware learned.
+//! The caller and its permissions. The server fills them in from the middleware's results.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,7 @@ fn is_secret(name: &str) -> bool {
     name.starts_with("bbq_") && name.len() >= 60 && name.as_bytes()[SECRET_START] == b'_'
 }
 
-/// What a call is about, if somebody wants to know.
+/// The subject of a call, for the audit log. Empty if nothing records it.
 #[derive(Clone, Debug, Default)]
 pub struct About(Option<Arc<Noted>>);
 
@@ -67,10 +67,9 @@ impl About {
     }
 }
 
-/// Who calls. Found in the extensions of every request.
+/// Every request has one in its extensions.
 #[derive(Clone)]
 pub struct Caller {
-    /// What it may do.
     pub authority: Arc<dyn Authority>,
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.

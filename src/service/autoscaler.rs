@@ -28,17 +28,16 @@ mod wire {
 
 /// Messages that a worker is for, unless the trigger says otherwise.
 const MESSAGES_PER_WORKER: u32 = 10;
-/// What the trigger's metadata may hold of ours.
+/// The request field that holds the trigger's metadata.
 const FIELD: &str = "scalerMetadata";
 /// How often a stream looks whether something has changed.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What these calls are asked with is small.
+/// Autoscaler requests are small.
 const REQUEST_BYTES: usize = 64 << 10;
 
 const MESSAGES: &str = "messages";
 const AGE: &str = "oldest-message-seconds";
 
-/// What a trigger asks for.
 struct Trigger {
     queue: QueueName,
     messages_per_worker: u32,

@@ -1,4 +1,4 @@
-//! What comes over the wire, checked. What passes is valid for every layer below.
+//! Validates requests from the wire. A value that passes is valid for every layer below.
 
 use std::collections::HashMap;
 use std::time::Duration as StdDuration;
@@ -72,7 +72,7 @@ pub(super) fn messages(
     count("messages", messages.len(), limits.batch_items)?;
     let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
     let mut rest = messages;
-    // What came in is a slice of the whole request, which one message of many would keep. So neighbours get memory of their own.
+    // Each message is a slice of the request, and would keep all of it in memory. So copy neighbours into smaller buffers.
     while let [first, others @ ..] = rest {
         let mut bytes = first.len();
         let has_room = |next: &&Bytes| {
@@ -124,7 +124,7 @@ fn message(place: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<Chec
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(Invalid::over_limit(format!("messages[{place}].body"), problem));
     }
-    // What is stored is what came in, with fields that are repeated or unknown.
+    // The message is stored as it came in, including repeated and unknown fields.
     let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + REST_BYTES_MAX);
     if size > limit {
         let problem = format!("all of it is {size} bytes, the limit is {limit}; send each field once");
@@ -135,7 +135,6 @@ fn message(place: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<Chec
     Ok(checked)
 }
 
-/// What the server has to know of a message.
 fn envelope(place: usize, checked: &Checked) -> Result<Envelope, Invalid> {
     let Checked { ordering_key, priority, delay, time_to_live, deduplication_id, .. } = checked;
     if ordering_key.is_empty()

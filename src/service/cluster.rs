@@ -23,7 +23,6 @@ pub enum ClusterError {
     Unavailable(String),
 }
 
-/// What comes of a request.
 pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
 
 /// The cluster that this server belongs to, or could.

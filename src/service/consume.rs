@@ -45,7 +45,7 @@ pub struct Deliveries {
     clock: ClockView,
     /// Rings when its connection has lasted long enough.
     end: Option<Pin<Box<Sleep>>>,
-    /// What the consumer still had of its earlier stream, and can't keep.
+    /// The deliveries from the consumer's earlier stream that it can't keep.
     lost: Vec<ReceiptFailure>,
     node_gone: Arc<AtomicBool>,
     authority: Arc<dyn Authority>,

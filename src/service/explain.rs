@@ -6,7 +6,6 @@ use super::{Services, proto};
 use crate::broker::{Asked, ClockView, Obstacle};
 use crate::types::{Duration, Holder, Lease, QueueName, Sequence, Timestamp};
 
-/// What is said: the kind of obstacle, a sentence, and what to do.
 struct Said {
     obstacle: proto::Obstacle,
     explanation: String,
@@ -52,7 +51,7 @@ impl From<Said> for proto::ExplainDeliveryResponse {
     }
 }
 
-/// What the sentence is about.
+/// The queue or message that an explanation is about.
 struct Subject<'a> {
     queue: &'a QueueName,
     message: Option<Sequence>,

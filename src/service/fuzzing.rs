@@ -130,7 +130,7 @@ pub fn requests(bytes: &[u8]) {
         (0, 0) if call == "AdminService/GetServer" => {
             assert!(matches!(code, Code::Ok | Code::Internal), "{code:?}");
         }
-        // What is no request tonic calls internal.
+        // tonic answers INTERNAL if the bytes do not decode as a request.
         (0, 0) => assert!(
             matches!(
                 code,
@@ -149,7 +149,7 @@ pub fn requests(bytes: &[u8]) {
     }
 }
 
-/// What a call that was taken holds besides what the broker gets to hear.
+/// Checks the fields of an accepted request that never reach the broker.
 fn taken(call: &str, request: &[u8]) {
     let seconds = |duration: &prost_types::Duration| {
         i128::from(duration.seconds) * 1_000_000_000 + i128::from(duration.nanos)

@@ -74,7 +74,7 @@ impl Services {
         Self { broker, limits: Arc::new(limits), tokens, reads: Pool::new(Shares::new(READS_MAX)) }
     }
 
-    /// Who calls, and the services that ask the broker for it.
+    /// Returns the caller, and services that use the broker in the caller's name.
     fn enter<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
         let caller = Caller::of(request)?;
         let broker = self.broker.by(caller.authority.name());

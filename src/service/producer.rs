@@ -12,7 +12,7 @@ use crate::types::{OPEN_CALLS_MAX, ProducerCall, ProducerName};
 /// The longest id of a producer.
 const PRODUCER_ID_MAX: usize = 64;
 
-/// Which call of its producer a publish is; none if it has no producer. What it asks for is hashed once its messages are read.
+/// The producer and call number of a publish. `None` if it has no producer. The request is hashed later, once its messages are read.
 pub(super) fn call(caller: &Caller, request: &PublishRequest) -> Result<Option<ProducerCall>, Invalid> {
     let &PublishRequest { call: number, first_open_call: first_open, .. } = request;
     let id = request.producer_id.as_str();

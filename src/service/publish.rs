@@ -72,8 +72,8 @@ pub(super) fn part(
     Ok(Part { target, messages, attributes })
 }
 
-/// A hasher that knows where a publish goes. What it makes of all of it is kept on disk: another one would refuse what is repeated after an
-/// update.
+/// A hasher that already holds the publish's target. The final hash is stored on disk.
+/// Changing the hash would make the server refuse a publish that is repeated after an upgrade.
 fn hasher(request: &PublishRequest) -> Xxh3 {
     let mut hasher = Xxh3::new();
     digest_target(&mut hasher, request);
@@ -93,7 +93,7 @@ pub(super) fn digest_target(hasher: &mut Xxh3, request: &PublishRequest) {
     }
 }
 
-/// What became of `count` messages.
+/// Builds the response for `count` published messages.
 pub(super) fn response(caller: &Caller, result: PartResult, count: usize) -> PublishResponse {
     let results = match result {
         PartResult::Queue(published) => {

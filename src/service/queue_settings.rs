@@ -75,7 +75,7 @@ pub(super) fn each(name: &QueueName, wire: &proto::QueueSettings) -> Result<Queu
     if *window > DEDUPLICATION_MAX {
         return refuse(SettingsField::DeduplicationWindow, format!("it is {window}; it must be at most 24h"));
     }
-    // What is moved between them is moved at once or not at all.
+    // A message moves between the two queues atomically, so they must share a namespace.
     if let Some(dead) = dead_letter_queue
         && dead.namespace() != name.namespace()
     {

@@ -138,7 +138,7 @@ impl RedriveRun {
         Ok(page.next)
     }
 
-    /// What is ready of the next part.
+    /// The ready messages of the next page.
     async fn page(&mut self) -> Result<Page<Peeked, Sequence>, Status> {
         let Some(chosen) = &mut self.chosen else {
             let window = Window { from: self.from, count: STEP };

@@ -1,4 +1,4 @@
-//! What is to become of messages that can't be handled: backoff, delays, dead letters.
+//! Parses the options for messages that can't be handled: backoff, delays, dead letters.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::types::{Duration, RETRY_DELAY_MAX, Retry, RetryBackoff};
 /// The longest reason that a consumer may give.
 const REASON_MAX: usize = 1 << 10;
 
-/// What a nack asks for.
+/// Checks a nack request and converts it to a settlement.
 pub(super) fn nack(request: &proto::NackRequest) -> Result<Settlement, Invalid> {
     if request.reason.len() > REASON_MAX {
         let problem = format!("it is {} bytes, the limit is {REASON_MAX}", request.reason.len());

@@ -13,7 +13,6 @@ use crate::types::{Attributes, QueueName, Sequence};
 /// How many empty parts of a queue one call goes through.
 const PARTS_MAX: usize = 10;
 
-/// Which messages are wanted.
 #[derive(Debug)]
 pub(super) struct Filter {
     state: Option<MessageState>,
@@ -44,7 +43,7 @@ impl Filter {
     }
 }
 
-/// What a call names messages by.
+/// The fields of a request that select messages.
 pub(super) struct Selection {
     pub(super) sequences: Vec<u64>,
     pub(super) filter: Option<proto::MessageFilter>,

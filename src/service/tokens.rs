@@ -9,17 +9,15 @@ use crate::types::{CertificatePattern, Duration, Permission, WallTime};
 /// One permission on some queues: a name, or a prefix followed by `*`; empty for all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenGrant {
-    /// What is allowed.
     pub permission: Permission,
-    /// On which queues.
+    /// The pattern of the queues that the grant applies to.
     pub queues: String,
 }
 
-/// What a caller may do.
+/// The permissions of a caller.
 pub trait Authority: Send + Sync {
     /// Whether the caller may do this to this queue; `None` for what concerns no single queue.
     fn allows(&self, permission: Permission, queue: Option<&str>) -> bool;
-    /// What its token allows.
     fn grants(&self) -> Vec<TokenGrant>;
     /// How the caller is called, for error messages.
     fn name(&self) -> &str;
@@ -32,9 +30,8 @@ pub trait Authority: Send + Sync {
 pub struct TokenRecord {
     /// Names the token; not secret.
     pub id: String,
-    /// What its maker called it.
+    /// The name that its creator gave it.
     pub name: String,
-    /// What it allows.
     pub grants: Vec<TokenGrant>,
     /// When it was made.
     pub created_at: WallTime,
@@ -50,7 +47,7 @@ pub struct TokenRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
     pub token: TokenRecord,
-    /// What its bearer sends. Kept nowhere.
+    /// The secret that a caller sends. The server never stores it.
     pub secret: String,
 }
 
@@ -64,9 +61,8 @@ pub enum TokenError {
     LastAdmin(String),
     #[error("grant {place}: {problem}")]
     Pattern {
-        /// Which grant, from 0.
+        /// The index of the grant, from 0.
         place: usize,
-        /// What is wrong with its pattern.
         problem: String,
     },
     #[error("{field}: {problem}")]
@@ -100,7 +96,7 @@ pub trait Tokens: Send + Sync {
     /// # Errors
     /// If there is no such token, it has no secret or a successor, or the change can't be stored.
     fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError>;
-    /// What the bearer of this secret may do; none if it is unknown, expired or revoked.
+    /// The permissions for this secret. `None` if it is unknown, expired or revoked.
     fn bearer<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Authority>>>;
     /// All tokens, by id.
     fn list(&self) -> Vec<TokenRecord>;

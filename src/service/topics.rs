@@ -104,7 +104,7 @@ pub(super) fn topic_name(field: &str, name: &str) -> Result<TopicName, Invalid> 
     name.parse().map_err(|error: crate::types::NameError| Invalid::new(field, error.to_string()))
 }
 
-/// What a message is routed by.
+/// Parses a routing key.
 pub(super) fn key(field: &str, key: &str) -> Result<RoutingKey, Invalid> {
     key.parse().map_err(|error: crate::types::RoutingError| Invalid::new(field, error.to_string()))
 }

@@ -19,7 +19,7 @@ impl Caller {
         }
     }
 
-    /// What to say instead, if the error names what the caller may not see.
+    /// A replacement message, if the error names something that the caller may not see.
     fn without_names(&self, error: &BrokerError) -> Option<String> {
         let hidden = |queue: &QueueName| !self.sees(queue);
         Some(match error {

@@ -44,7 +44,7 @@ impl Services {
     }
 }
 
-/// What `validate_only` asks for.
+/// The run mode for `validate_only`. A dry run is noted for the audit log.
 pub(super) fn run(caller: &Caller, validate_only: bool) -> RunMode {
     if validate_only {
         caller.about.add("validate_only");
@@ -64,7 +64,7 @@ impl Caller {
     }
 }
 
-/// What is to be changed. Only what the mask names is looked at.
+/// Builds the patch. Settings that the mask does not name are ignored.
 fn patch(
     name: &QueueName,
     new: &proto::QueueSettings,

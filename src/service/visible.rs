@@ -1,4 +1,4 @@
-//! Which names a caller may see, as ranges of names: a listing goes through these, and not through all there are.
+//! The names that a caller may see, as ranges. A listing scans only these ranges, not all names.
 //!
 //! Always true: the ranges are in the order of the names, and none is within another.
 
@@ -23,7 +23,7 @@ impl Names {
         }
     }
 
-    /// What they begin with.
+    /// The prefix that these names share.
     pub(super) fn beginning(&self) -> &str {
         match self {
             Self::One(text) | Self::Beginning(text) => text,

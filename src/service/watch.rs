@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::seconds(1);
 /// The most queues of a report: some 100 KiB.
 const QUEUES_MAX: usize = 1000;
 
-/// Which queues are watched.
+/// The queues being watched.
 enum Scope {
     One(QueueName),
     /// All of these.
@@ -45,7 +45,7 @@ struct Watcher {
     before: Option<Before>,
 }
 
-/// What is remembered of the report before.
+/// The state kept from the previous report.
 struct Before {
     at: Timestamp,
     activities: HashMap<QueueId, Activity>,
@@ -90,7 +90,7 @@ impl Watcher {
         let mut after = None;
         if let Some(due) = self.due {
             self.watch.until(due).await?;
-            // What another watcher got a moment ago is new enough.
+            // Figures that another watcher got a moment ago are recent enough.
             let now = self.services.broker.clock().now();
             after = Some(Timestamp(now.0.saturating_sub(self.interval.0 / 10)));
         }

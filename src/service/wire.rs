@@ -146,7 +146,7 @@ pub(super) fn token(record: TokenRecord) -> proto::Token {
     }
 }
 
-/// What the next call goes on with.
+/// The page token for the next call.
 pub(super) fn token_of(next: Option<Sequence>) -> String {
     next.map(|sequence| sequence.to_string()).unwrap_or_default()
 }

@@ -126,7 +126,7 @@ pub(super) fn checked(content: &[u8], first: Sequence) -> Vec<u8> {
     value
 }
 
-/// What follows the checksum of a value, if it is what was written.
+/// Verifies the checksum of a value and returns the bytes after it.
 pub(super) fn verified(value: &[u8], first: Sequence) -> Result<&[u8], Malformed> {
     let mut input = Input::new(value);
     let checksum = input.u64()?;
@@ -137,7 +137,7 @@ pub(super) fn verified(value: &[u8], first: Sequence) -> Result<&[u8], Malformed
     Ok(content)
 }
 
-/// What a chunk's header says, read without looking at its messages.
+/// The facts in a chunk's header, read without decoding its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) last: Sequence,
@@ -188,7 +188,7 @@ pub(super) struct Slot {
     pub(super) place: ContentPlace,
 }
 
-/// What is in a chunk.
+/// A decoded chunk.
 #[derive(Clone, Debug)]
 pub(super) struct Decoded {
     /// In order.
@@ -198,7 +198,7 @@ pub(super) struct Decoded {
 }
 
 impl Decoded {
-    /// What the places of the slots are places in. `value` is what was decoded.
+    /// The bytes that the slots point into. `value` is the value that was decoded.
     pub(super) fn text<'a>(&'a self, value: &'a [u8]) -> &'a [u8] {
         self.unpacked.as_deref().unwrap_or(value)
     }

@@ -44,7 +44,7 @@ const LIVE_BYTES_MAX_RUNNING: u64 = 64 << 20;
 const ROWS_MAX: u64 = 200_000;
 const ROWS_MAX_RUNNING: u64 = 50_000;
 
-/// What a row takes in a copy besides its bytes, at least.
+/// The minimum overhead of a row in a copy, in bytes.
 const ROW_COST: u64 = 100;
 
 /// Large rows take sled up to so many times their bytes while a copy is filled. Where that isn't free, the copy fails halfway, and what
@@ -71,7 +71,7 @@ pub(super) struct Useless {
 struct Copied {
     directory: Arc<Directory>,
     next: PathBuf,
-    /// What those in use take on disk.
+    /// The size on disk of the state files in use.
     before: u64,
     /// Set before step 2: from then on they may be all that there is.
     taken: bool,
@@ -125,7 +125,7 @@ fn copied(
 ) -> Result<Option<Copied>, OpenError> {
     let Some(directory) = state.directory() else { return Ok(None) };
     let before = room(state)?;
-    // What can't be told counts for nothing.
+    // Unknown free space counts as zero.
     let free = directory.free().unwrap_or(0);
     let segments = 2 * directory.sled_segment_bytes;
     // Nothing else may give room back to a disk that is nearly full, so the copy may have that of the spare file.
@@ -178,7 +178,7 @@ pub(super) fn is_low(free: u64, options: &StoreOptions) -> bool {
     free < options.reserve_bytes.saturating_mul(2)
 }
 
-/// What the state files take on disk.
+/// The size of the state files on disk.
 fn room(state: &State) -> Result<u64, OpenError> {
     let db = state.path().join("db");
     Ok(fs::metadata(&db).context("look at", &db)?.blocks() * 512)

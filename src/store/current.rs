@@ -20,7 +20,7 @@ const WAIT: Duration = Duration::from_millis(10);
 pub(super) struct Current {
     /// Why there are none, once they could not be opened again: then the store has failed.
     state: RwLock<Result<Arc<State>, String>>,
-    /// Who reads and writes them.
+    /// The threads that read and write the state files.
     pub(super) threads: Arc<dyn Threads>,
     /// The directory stays ours while they are exchanged, and if that fails.
     _directory: Option<Arc<Directory>>,

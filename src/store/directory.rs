@@ -113,7 +113,7 @@ pub(super) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
     let found = directory.is_dir();
     if !found {
         create(disk, parent)?;
-        // What is in it is its owner's alone: messages, keys, tokens.
+        // Only the owner may read the directory: it holds messages, keys and tokens.
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).create(directory).context("create directory", directory)?;
     }

@@ -10,7 +10,7 @@ static DISPOSER: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
     let freeing =
         thread::Builder::new().name("bbq-dispose".into()).spawn(move || large.iter().for_each(drop));
     if let Err(error) = freeing {
-        // What is sent to nobody is dropped by its sender.
+        // Without the thread, sending fails and the sender drops the value itself.
         tracing::debug!(%error, "no thread to free memory on");
     }
     sender

@@ -55,7 +55,7 @@ impl EntryBuilder {
         Self { now: Timestamp::default(), buffer }
     }
 
-    /// What others need to fill the same.
+    /// The bytes that other nodes need to build the same entry.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         self.buffer.get(RECORD_HEADER_BYTES..).unwrap_or_default()

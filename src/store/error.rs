@@ -1,4 +1,4 @@
-//! What can go wrong: while opening, and while reading. Each message names the file and the way out.
+//! Errors from opening and reading the store. Each message names the file and the way out.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ pub enum OpenError {
     )]
     Locked {
         directory: PathBuf,
-        /// What that process wrote into the lock file; `unknown` if nothing.
+        /// The process id in the lock file, or `unknown` if there is none.
         pid: String,
     },
     #[error(
@@ -27,9 +27,8 @@ pub enum OpenError {
     /// It is to be looked at, and is none.
     #[error("{} {problem}; name the data directory of a server that does not run", .path.display())]
     NoData {
-        /// What was named.
         path: PathBuf,
-        /// What it is instead.
+        /// The reason why it is not a data directory.
         problem: &'static str,
     },
     #[error(
@@ -57,7 +56,7 @@ pub enum OpenError {
     },
     #[error("could not {action} {}: {error}{}", .path.display(), advice(&.error.to_string()).unwrap_or_default())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// On what.
         path: PathBuf,
@@ -98,12 +97,12 @@ impl From<sled::Error> for ReadError {
     }
 }
 
-/// What to do about a full disk.
+/// The advice for a full disk.
 const DISK_FULL: &str = ". The disk is full; nothing is damaged, and nothing that was confirmed is lost. Delete or move other files \
     on it, or move the data directory to a larger one, and start again";
 const STATE_DAMAGED: &str = ". Restore a backup, or a copy of the directory from before the damage";
 
-/// What to do about a failure, if it was said that the disk is full. sled tells it in words only, and panics with them.
+/// Returns advice if the error text says that the disk is full. sled reports this only as text, also in its panics.
 fn advice(said: &str) -> Option<&'static str> {
     // As an error shows itself, and as it is shown by `{:?}`.
     let full = ["No space left on device", "os error 28)", "code: 28,", "Disk quota exceeded", "StorageFull"];
@@ -114,7 +113,7 @@ fn state_advice(reason: &str) -> &'static str {
     if reason.contains(DISK_FULL) { "" } else { advice(reason).unwrap_or(STATE_DAMAGED) }
 }
 
-/// What was said of a failure, and what to do about it if that is known.
+/// Appends advice to an error text, if there is any for it.
 pub(super) fn with_advice(said: String) -> String {
     match advice(&said) {
         Some(advice) if !said.contains(advice) => said + advice,

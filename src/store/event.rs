@@ -1,4 +1,4 @@
-//! What the store's threads report.
+//! Events from the store's threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::types::LogId;
 
 use super::snapshot::Recovered;
 
-/// What somebody waits for who handed over an entry. Each report wakes the owner, so only what is awaited is reported.
+/// The reports that the sender of an entry waits for. Each report wakes the owner, so only awaited ones are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Awaited {
     /// That it is written, and then that it is on disk.
@@ -43,7 +43,7 @@ pub enum StoreEvent {
     WentBack(Arc<Recovered>),
     /// Writing failed. It is never tried again: nothing more becomes durable. Reported once by each thread at most.
     Failed {
-        /// What was tried, on which file, and why it failed.
+        /// The operation that failed, its file, and the cause.
         what: String,
     },
     /// A checkpoint is on disk, and the journal before it was removed.
@@ -69,16 +69,16 @@ pub enum StoreEvent {
     Looked(DiskCheck),
 }
 
-/// What a compaction came to.
+/// The result of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// What the state files took on disk before it.
+    /// The size of the state files on disk before the compaction.
     pub before: u64,
-    /// And after.
+    /// Their size after the compaction.
     pub after: u64,
 }
 
-/// What a look at the disk saw.
+/// The result of checking the disk's free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskCheck {
     /// Bytes that are free.

@@ -1,6 +1,6 @@
-//! What is on disk: journal, entries, keys, values of every tree, and backup files.
+//! Fuzz targets for the formats on disk: journal, entries, keys, values of every tree, and backup files.
 //!
-//! Where a checksum keeps strangers out, it is made right first: damage that has the right checksum must do no harm either.
+//! Checksums that would reject the input are repaired first. Damage with a correct checksum must do no harm either.
 
 use bytes::Bytes;
 

@@ -16,7 +16,7 @@ const ROOM_SHARE: u64 = 8;
 pub(super) struct Growth {
     bytes: u64,
     messages: u64,
-    /// What the checkpoint that runs is about to cover.
+    /// The journal bytes that the running checkpoint will cover.
     frozen: u64,
 }
 

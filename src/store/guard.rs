@@ -1,5 +1,5 @@
-//! What reads the state files, kept from taking the process with it: sled panics at some kinds of damage, and that becomes an
-//! error like any other, without a trace on standard error.
+//! Catches panics while the state files are read, because sled panics at some kinds of damage.
+//! The panic becomes an ordinary error and prints nothing to standard error.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};

@@ -1,4 +1,4 @@
-//! Who holds a lease, in bytes: in entries and in records.
+//! The encoding of a lease's holder, in entries and in records.
 
 use crate::types::{Consumer, Holder, HolderId, SessionId};
 
@@ -10,7 +10,7 @@ pub(super) fn put_holder(out: &mut Vec<u8>, holder: Holder) {
     put_varint(out, holder.id().0);
 }
 
-/// What stands for its kind.
+/// The byte that encodes the holder's kind.
 pub(super) fn kind(holder: Holder) -> u8 {
     match holder {
         Holder::Stream(_) => 1,

@@ -24,7 +24,7 @@ pub(crate) use watched::{Operation, Watched};
 /// Something that runs beside the store's owner, to its end.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What became of a job that may block: done, or why not.
+/// Resolves when a blocking job is done, or with the reason why it failed.
 pub type Ran = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 /// A host of somebody else's, to open a store on.
@@ -38,7 +38,6 @@ pub struct Host {
     pub bodies: PathBuf,
     /// Where the state's rows go.
     pub rows: Arc<dyn Rows>,
-    /// Who runs the store's tasks.
     pub threads: Arc<dyn Threads>,
 }
 
@@ -130,7 +129,7 @@ pub trait Rows: Debug + Send + Sync {
     fn spool(&self) -> io::Result<Box<dyn Spool>>;
 }
 
-/// Who runs what the store does beside its owner.
+/// Runs the store's background tasks and blocking jobs.
 pub trait Threads: Debug + Send + Sync {
     /// Runs a task. If it has a thread of its own, whoever drops the store waits for that.
     ///

@@ -16,7 +16,7 @@ use super::state::{State, chunk_key, located};
 use super::sweep::sweeps;
 use super::{OpenError, ReadError, Snapshot, StoreOptions, chunk, recovery};
 
-/// What a data directory holds.
+/// The contents of a data directory.
 #[derive(Debug)]
 pub struct Inspection {
     /// The state of the latest checkpoint: queues, leases, the entry it holds.
@@ -82,10 +82,11 @@ pub fn pack(messages: &[StoredMessage]) -> Vec<u8> {
     chunk.finish()
 }
 
-/// How many messages a chunk holds, read as a delivery reads it: with its checksum, and decompressed. `first` is the first of them.
+/// Counts the messages of a chunk whose first sequence is `first`.
+/// It reads the chunk as a delivery does: it verifies the checksum and decompresses.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The chunk is malformed. The text says how.
 pub fn unpack(value: &[u8], first: Sequence) -> Result<usize, String> {
     chunk::decode(value, first).map(|decoded| decoded.slots.len()).map_err(|malformed| malformed.to_string())
 }

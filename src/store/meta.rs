@@ -17,7 +17,7 @@ use super::{fields, settings};
 
 const VERSION: u8 = 1;
 const QUEUE_VERSION: u8 = 2;
-/// What stands in a priority's place before what is known of times to live.
+/// Stands in place of a priority, and marks the field about times to live.
 const EXPIRING: u8 = 255;
 
 /// Key of the only row of `meta`.

@@ -29,7 +29,7 @@ pub struct Opened {
     pub snapshot: Snapshot,
     /// The entries after it. Apply all of them, and hand their changes to `Store::apply`, before the first new entry.
     pub replay: Replay,
-    /// What the store's threads report, from now on.
+    /// Events from the store's threads, from now on.
     pub events: UnboundedReceiver<StoreEvent>,
 }
 

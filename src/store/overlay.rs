@@ -13,23 +13,23 @@ use crate::types::{
 use super::codec::length;
 use super::disposal::dispose;
 
-/// What a message costs besides its bytes, and a track altogether: measured roughly, on the safe side.
+/// The memory overhead of a message, and the whole size of a track. Both are rough measurements, on the safe side.
 const MESSAGE_COST: u64 = 64;
 const TRACK_COST: u64 = 200;
-/// What a remembered id costs.
+/// The memory size of a remembered id.
 const ID_COST: u64 = 100;
 const RUN_MAX: usize = 512;
 /// More messages than this are freed on a thread of their own.
 const DISPOSED_MIN: usize = 50_000;
 
-/// What happened to a message that is in this overlay or in an older layer.
+/// A change to a message that is in this overlay or in an older layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Delta {
     Tracked(Track),
     Settled,
 }
 
-/// What an overlay says about a message.
+/// The result of looking up a message in an overlay.
 pub(super) enum Found {
     Here(StoredMessage),
     Gone,
@@ -61,7 +61,7 @@ pub(super) struct Span {
     pub(super) until: Sequence,
 }
 
-/// What happened in one lane.
+/// The changes to one lane.
 #[derive(Debug, Default)]
 pub(super) struct LaneOverlay {
     runs: BTreeMap<Sequence, MessageRun>,
@@ -232,7 +232,7 @@ impl LaneOverlay {
 
     /// Takes out what is untracked of a span: the memory that it took, and how many messages of it were known to be deleted.
     fn purge(&mut self, span: Span) -> (u64, u64) {
-        // Of what is untracked, only what was deleted is known one by one.
+        // An untracked message has a delta only if it was deleted.
         let mut deleted = self.deltas.split_off(&span.from);
         self.deltas.append(&mut deleted.split_off(&span.until));
         let count = length(deleted.len());
@@ -269,7 +269,7 @@ impl LaneOverlay {
         if let Some(message) = self.message(sequence) {
             return Found::Here(message);
         }
-        // What was stored here and is not here any more is gone.
+        // A message that was stored in this overlay and is now missing is gone.
         let stored = self.stored_first.is_some_and(|first| sequence >= first);
         let purged = self.purged.iter().any(|span| (span.from..span.until).contains(&sequence));
         if stored || purged { Found::Gone } else { Found::Unknown }
@@ -304,7 +304,7 @@ impl MessageRun {
         self.messages.iter().filter_map(|slot| slot.content.as_ref()).map(cost).sum()
     }
 
-    /// What comes behind its last message.
+    /// The sequence after the run's last message.
     fn end(&self, first: Sequence) -> Sequence {
         self.messages.last().map_or(first, |slot| first.plus(u64::from(slot.offset)).next())
     }

@@ -2,9 +2,9 @@
 //!
 //! | key                                        | value                                        |
 //! |--------------------------------------------|----------------------------------------------|
-//! | owner as a text, id: two u64, page: u16    | up to 16 KiB of what is kept of the producer |
+//! | owner as a text, id: two u64, page: u16    | up to 16 KiB of the producer's record        |
 //!
-//! What is kept is: version: u8 = 1, when it called last: u64, its first open call, the first call that was not forgotten, and the
+//! The record is: version: u8 = 1, when it called last: u64, its first open call, the first call that was not forgotten, and the
 //! calls that are known: a count, and for each its number, the request's hash: u64, and what it stored (see `stored.rs`).
 //!
 //! In an entry a call is: owner as a text, id: two u64, its number, the first open call, the request's hash: u64.
@@ -27,7 +27,7 @@ const PAGE_BYTES: usize = 16 << 10;
 
 /// A row's key, and its value unless it is removed.
 type ProducerRow = (Vec<u8>, Option<Vec<u8>>);
-/// What a row holds.
+/// One decoded row: the producer, the page number and the page's bytes.
 pub(super) type ProducerPage = (ProducerName, u16, Vec<u8>);
 
 fn put_name(out: &mut Vec<u8>, ProducerName { owner, id }: &ProducerName) {
@@ -76,7 +76,7 @@ fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
     Ok(Producer { at, first_open, forgotten_before, calls })
 }
 
-/// What a checkpoint writes and removes, where producers have changed.
+/// The rows that a checkpoint writes or removes for changed producers.
 pub(super) fn rows(
     state: &State,
     changed: &BTreeMap<ProducerName, Option<Producer>>,

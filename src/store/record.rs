@@ -114,7 +114,7 @@ impl RecordPiece {
     }
 }
 
-/// What stands for a state.
+/// The byte that encodes a state.
 fn number(state: &TrackState) -> u8 {
     match state {
         TrackState::Ready => 0,

@@ -121,7 +121,7 @@ fn remove(
     Ok(count)
 }
 
-/// What the tree holds.
+/// The contents of the `ids` tree.
 #[derive(Default)]
 pub(super) struct LoadedIds {
     /// The ids that the latest checkpoint holds, by queue and sequence.

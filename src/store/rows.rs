@@ -145,7 +145,7 @@ pub(super) enum TransactionalTree<'a> {
     Hosted(&'static str, &'a Staged),
 }
 
-/// What a transaction on another host has changed so far.
+/// The changes so far of a transaction on another host.
 pub(super) struct Staged {
     rows: Arc<dyn Rows>,
     changes: RefCell<Vec<RowChange>>,
@@ -193,7 +193,6 @@ impl Staged {
     }
 }
 
-/// What a write within a transaction returns.
 pub(super) type Write<T = ()> = Result<T, ConflictableTransactionError<()>>;
 
 /// Writes to several trees at once: all of it or nothing. The trees are those of one host.

@@ -58,7 +58,7 @@ fn checked(file: &Path, bytes: &[u8], trailer: usize) -> Result<(), OpenError> {
     if crc32fast::hash(content) != u32::from_le_bytes(*crc) {
         return Err(damaged("its checksum does not match"));
     }
-    // What is between the two is a length, which the checksum does not cover.
+    // Between the content and the checksum is a length, which the checksum does not cover.
     let between = &rest[content.len()..];
     if trailer == 12 && between != length(content.len()).to_le_bytes() {
         return Err(damaged("the length in it does not match"));

@@ -31,10 +31,9 @@ pub struct Snapshot {
     pub remembered: Vec<RememberedId>,
 }
 
-/// What the latest checkpoint holds, and what follows from it for the store.
+/// The state of the latest checkpoint, and the facts that the store derives from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// What it holds.
     pub snapshot: Snapshot,
     /// For each lane that has messages in the state files, where these end.
     pub(super) cold: BTreeMap<LaneId, Sequence>,

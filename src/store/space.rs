@@ -35,7 +35,7 @@ pub enum DiskRoom {
     },
 }
 
-/// What the owner of the store knows of the disk.
+/// The disk's free space, as the store's owner knows it.
 #[derive(Debug)]
 pub(super) struct Space {
     keeper: Keeper,
@@ -117,7 +117,7 @@ impl Space {
         if self.last.free < self.reserve.saturating_mul(2) { self.reserve / 8 } else { u64::MAX }
     }
 
-    /// What must be free for more to come in.
+    /// The free bytes needed to accept more data.
     fn needed(&self) -> u64 {
         let spare = if self.last.spare_is_missing { self.reserve } else { 0 };
         let more = if self.is_low { self.reserve / 4 } else { 0 };

@@ -40,14 +40,14 @@ pub(super) struct State {
     pub(super) producers: Tree,
     pub(super) ids: Tree,
     pub(super) bodies: BodyFiles,
-    /// Who reads and writes them.
+    /// The threads that read and write the state files.
     pub(super) threads: Arc<dyn Threads>,
     path: PathBuf,
     /// Last, so that the lock outlives the trees.
     base: Base,
 }
 
-/// What holds the trees.
+/// The storage behind the trees.
 #[derive(Debug)]
 enum Base {
     Sled(Database),
@@ -349,7 +349,7 @@ impl State {
     }
 }
 
-/// What a chunk's header says.
+/// Reads a chunk's header from its row.
 pub(super) fn located(key: ChunkKey, row: &[u8]) -> Result<Located, ReadError> {
     let pointer = Pointer::decode(&key.encode(), row);
     let value = pointer.as_ref().map_or(row, |pointer| &pointer.head);

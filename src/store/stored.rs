@@ -1,6 +1,7 @@
-//! What a publication stored, as rows have it: a count of copies, and for each its queue, the place of its first message, how many,
-//! the number of the first that was stored, and the duplicates: a count, and for each its place and the number of what is there.
-//! All of these are varints.
+//! The encoding of a publication's stored copies in a row. All numbers are varints.
+//!
+//! First comes a count of copies. Each has its queue, its first message's index, its message count,
+//! the first stored sequence, and a count of duplicates. Each duplicate has its index and the existing message's sequence.
 
 use crate::types::{Copies, Published, QueueId, Sequence, StoredCopies};
 

@@ -13,7 +13,7 @@ use crate::types::{LaneId, QueueId, Sequence};
 
 const END: Sequence = Sequence(u64::MAX);
 
-/// What is to be removed.
+/// A range of a lane to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sweep {
     lane: LaneId,

@@ -44,7 +44,7 @@ pub struct AuditEntry<'a> {
     /// The caller's address.
     pub peer: &'a str,
     pub call: &'a str,
-    /// What it was about: a queue, a topic, a token or a node.
+    /// The queue, topic, token or node that the action was about.
     pub object: Option<&'a str>,
     /// More about it.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -19,7 +19,7 @@ use tracing_subscriber::{EnvFilter, fmt};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSettings {
-    /// What to log: a level, or directives such as `info,bbq::store=debug`. `debug` and `trace` log every call.
+    /// The log level, or directives such as `info,bbq::store=debug`. `debug` and `trace` log every call.
     pub level: String,
     /// In which shape.
     pub format: Format,

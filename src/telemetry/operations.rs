@@ -111,11 +111,11 @@ pub struct ListenError {
     pub error: io::Error,
 }
 
-/// What `/metrics` shows.
+/// The sources of `/metrics`.
 #[derive(Clone)]
 pub struct Exported {
     pub recorded: PrometheusHandle,
-    /// What follows it, in the same format: things that come and go, which a recorder would keep for ever.
+    /// More metrics to append, in the same format. They come and go, and a recorder would keep them for ever.
     pub more: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -148,7 +148,6 @@ impl Operations {
     }
 }
 
-/// What is answered.
 pub fn router(readiness: Readiness, metrics: Exported) -> Router {
     Router::new()
         .route("/healthz", get(async || "ok\n"))

@@ -54,7 +54,7 @@ impl Default for TraceSettings {
 }
 
 impl TraceSettings {
-    /// What is wrong with the address.
+    /// Checks that `otlp_endpoint` is empty or an HTTP or HTTPS address.
     pub fn check(&self) -> Result<(), String> {
         let endpoint = &self.otlp_endpoint;
         let is_address = |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https"));
@@ -110,7 +110,7 @@ pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, Expo
     Ok(Some((Spans { buffer, dropped }, Exporter { end, task })))
 }
 
-/// What `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` say of this process.
+/// Describes this process, from `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`.
 fn resource() -> Resource {
     let detected = Resource::builder().build();
     let name = detected.get(&"service.name".into()).map(|name| name.to_string());

@@ -47,7 +47,6 @@ pub enum BindError {
         protocol: &'static str,
         /// The address asked for.
         address: SocketAddr,
-        /// What the operating system said.
         source: io::Error,
     },
     /// No port number was free on both UDP and TCP.
@@ -66,7 +65,6 @@ pub enum BindError {
     Unix {
         /// The path asked for.
         path: std::path::PathBuf,
-        /// What the operating system said.
         source: io::Error,
     },
     #[error("QUIC cannot use this TLS configuration: {0}")]

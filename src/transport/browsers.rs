@@ -38,10 +38,10 @@ use super::peer::{PeerInfo, Transport};
 use super::places::{ConnectionPlace, ConnectionPlaces};
 use super::tls::ServerIdentity;
 
-/// What is read ahead of a request. Its headers must fit.
+/// The size of the read buffer. A request's headers must fit.
 const READ_AHEAD: usize = 64 * 1024;
 
-/// What every connection is served with.
+/// The state that all browser connections share.
 struct BrowserContext<S> {
     service: S,
     tls: Option<(TlsAcceptor, ServerIdentity)>,

@@ -1,4 +1,4 @@
-//! What makes a request a gRPC call, on either transport.
+//! Checks that a request is a gRPC call, on either transport.
 //!
 //! It refuses by answering, never by an error, and never looks at a path.
 

@@ -233,7 +233,7 @@ enum Beginning {
     Plain(preface::Begun<TcpStream>),
 }
 
-/// Who is let in over TLS.
+/// The TLS configurations for clients and for nodes.
 #[derive(Clone)]
 struct Acceptor {
     clients: Arc<rustls::ServerConfig>,
@@ -319,7 +319,7 @@ where
         drain: Drain,
         observer: Arc<dyn TransportObserver>,
     ) -> Self {
-        // What is no connection yet must not keep out what is.
+        // Unfinished handshakes must not crowd out established connections.
         let handshakes_max = settings.handshakes_max.min(settings.connections_max.div_ceil(2));
         let handshakes = ConnectionPlaces::new(handshakes_max, "http2.handshakes_max");
         let places = ConnectionPlaces::new(settings.connections_max, "http2.connections_max");

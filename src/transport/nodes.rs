@@ -29,11 +29,11 @@ pub(super) const CALLS: &[u8] = b"bbq-call/1";
 
 /// Every certificate has it, whatever the node's address is.
 const NAME: &str = "localhost";
-/// What was sent and not confirmed for so long ends a connection.
+/// A connection ends if sent data stays unacknowledged for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The largest frame: an entry with one call may be as large as that.
 const FRAME_BYTES_MAX: usize = 1 << 30;
-/// What a stream of answers, and all of them together, may have under way.
+/// The flow control windows in bytes: for one stream, and for the whole connection.
 const WINDOWS: (u32, u32) = (4 << 20, 64 << 20);
 
 /// A connection that carries frames.

@@ -1,4 +1,4 @@
-//! Who made a call that a proxy or another node passes on.
+//! The original caller of a call that a proxy or another node forwards.
 //!
 //! Headers say so, and anybody can send headers. So `x-forwarded-client-cert` counts only from the proxies that the configuration
 //! names, and `bbq-origin` only from nodes.

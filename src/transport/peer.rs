@@ -1,4 +1,4 @@
-//! Who is calling: the address, the transport and the client certificate of a connection.
+//! The address, the transport and the client certificate of a connection.
 //!
 //! It never decides who may do what. A [`PeerInfo`] is in the extensions of every request; so is tonic's
 //! `TcpConnectInfo` where there is an address, so that `Request::remote_addr` works.

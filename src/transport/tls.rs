@@ -51,14 +51,13 @@ pub enum IdentityError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the operating system said.
         source: std::io::Error,
     },
     /// The file is not PEM, or its base64 is damaged.
     #[error("{path}: not a PEM file ({reason}); it must hold `-----BEGIN ...-----` sections")]
     NotPem {
         path: PathBuf,
-        /// What the parser said.
+        /// The parser's error message.
         reason: String,
     },
     #[error("{path}: holds no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
@@ -70,7 +69,7 @@ pub enum IdentityError {
     #[error("{path}: {reason}")]
     Unusable {
         path: PathBuf,
-        /// What the parser said.
+        /// The parser's error message.
         reason: String,
     },
     #[error("{key}: is not the key of the first certificate in {certificate}")]
@@ -95,7 +94,7 @@ pub enum IdentityError {
     #[error("{reason}; {GENERATED_ADVICE}")]
     Damaged {
         path: PathBuf,
-        /// What is wrong with it. Names the file.
+        /// The problem, including the file's name.
         reason: String,
     },
     #[error("a certificate cannot be made: {0}")]

@@ -61,7 +61,7 @@ impl Change {
     }
 }
 
-/// What is kept of the engine besides its queues.
+/// The engine's stored state, apart from its queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EngineRecord {
     /// The id that the next queue gets.

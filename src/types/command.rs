@@ -10,14 +10,12 @@ use super::{
     Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TopicName,
 };
 
-/// Who takes messages, and on which terms.
+/// A consumer's offer to take messages, with the terms of its leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// What the leases are bound to.
     pub holder: Holder,
     /// How long they last.
     pub duration: Duration,
-    /// Who takes them.
     pub consumer: Arc<Consumer>,
 }
 
@@ -27,7 +25,7 @@ pub struct Pick {
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
-    /// Who gets it: a place among the grant's offers. None if it is blocked, because its key has to wait.
+    /// The receiver, as an index into the grant's offers. None if the message is blocked, because its key has to wait.
     pub offer: Option<u32>,
     /// Its priority, which the engine does not keep either.
     pub priority: Priority,
@@ -55,7 +53,7 @@ pub enum Charged {
     Only(Arc<[Sequence]>),
 }
 
-/// Which messages a move takes.
+/// Selects the messages that a move takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moving {
     /// Those that wait to be dead-lettered.
@@ -80,14 +78,13 @@ pub struct Moved {
     pub to: Option<MovedContent>,
 }
 
-/// What a move stores.
+/// A message that a move stores, with its target queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MovedContent {
     pub queue: QueueId,
     pub content: Content,
 }
 
-/// What is done to topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopicCommand {
     /// It is made.
@@ -180,7 +177,7 @@ pub enum Command {
         queue: QueueId,
         /// To whom.
         offers: Vec<Offer>,
-        /// Which messages, in the order of delivery.
+        /// The messages, in delivery order.
         picks: Vec<Pick>,
     },
     /// Messages are done.
@@ -205,7 +202,6 @@ pub enum Command {
     Release {
         queue: QueueId,
         holder: HolderId,
-        /// Which attempts count.
         charged: Charged,
         /// The most messages.
         limit: u32,
@@ -231,7 +227,6 @@ pub enum Command {
     /// Messages go from one queue to others, each settled there and stored here at once.
     Move {
         queue: QueueId,
-        /// Which of them.
         which: Moving,
         /// Which, in the order of the queue, and where to.
         messages: Vec<Moved>,

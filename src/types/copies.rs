@@ -17,7 +17,7 @@ pub struct Copies {
     pub count: u32,
 }
 
-/// What a queue's share of a publication was numbered.
+/// The sequences given to one queue's share of a publication.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Published {
     /// The number of the first that was stored; the others that were follow.

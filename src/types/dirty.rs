@@ -1,4 +1,4 @@
-//! What changed of the state besides messages. The store writes it with the next checkpoint.
+//! State changes other than those to messages. The store writes them with the next checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use super::{
     Binding, BindingKey, Producer, ProducerName, QueueId, QueueRecord, Timestamp, TopicName, Transaction,
 };
 
-/// What changed besides messages since the latest checkpoint began; `None` where something is no more. Queues that are gone
-/// are not among it: [`super::Change::Deleted`] names them.
+/// Changes since the latest checkpoint began, except those to messages. `None` marks a removal.
+/// Deleted queues are not listed here: [`super::Change::Deleted`] names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dirty {
     /// Queues that were made or changed.

@@ -20,7 +20,7 @@ pub struct DeduplicationId(pub [u64; 2]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OrderingKey(pub [u64; 2]);
 
-/// What its producer wants to happen to a message.
+/// The producer's instructions to the server for one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Envelope {
     /// The same id within the queue's window is stored once.

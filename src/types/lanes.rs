@@ -1,8 +1,8 @@
-//! What is kept of each lane of a queue besides its messages.
+//! The stored state of each lane of a queue, apart from its messages.
 
 use super::{Priority, Sequence};
 
-/// What is untracked in a lane: neither leased nor dropped nor delayed.
+/// Counts a lane's untracked messages: those that are not leased, dropped or delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LaneRecord {
     /// The first that is untracked is this one or a later one; those of the lane before it are settled unless a `Track` says

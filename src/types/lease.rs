@@ -1,4 +1,4 @@
-//! What is known of a message that was leased at least once and is not settled.
+//! The state of a message that was leased at least once and is not settled.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ pub struct Credit {
     pub bytes: u64,
 }
 
-/// Who took a message. Shared by all messages that one call took.
+/// The consumer that took a message. All messages that one call took share it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Consumer {
     /// The name it gave itself; may be empty.
@@ -23,7 +23,7 @@ pub struct Consumer {
     pub session: Option<SessionId>,
 }
 
-/// What a lease is bound to.
+/// The stream or call that a lease is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
     /// A Subscribe stream: the lease ends with the stream, or at its deadline.
@@ -45,7 +45,6 @@ impl Holder {
 /// One message in one consumer's hands.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
-    /// What it is bound to.
     pub holder: Holder,
     /// The epoch that granted it.
     pub epoch: Epoch,
@@ -55,7 +54,6 @@ pub struct Lease {
     pub deadline: Timestamp,
     /// How long it was granted for; shown, and the default of an extension.
     pub duration: Duration,
-    /// Who holds it.
     pub consumer: Arc<Consumer>,
 }
 

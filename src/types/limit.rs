@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What happens to a publish beyond a limit.
+/// The policy for a publish that would exceed a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Overflow {
     /// It is refused.
@@ -19,11 +19,10 @@ pub struct Limits {
     pub messages: u64,
     /// The most bytes, likewise.
     pub bytes: u64,
-    /// What happens to a publish beyond them.
     pub overflow: Overflow,
 }
 
-/// What a limit counts.
+/// The unit that a limit counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
     /// `max_messages`.
@@ -35,7 +34,6 @@ pub enum Measure {
 /// The limit that something would have passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full {
-    /// What it counts.
     pub measure: Measure,
     /// How much there is.
     pub held: u64,
@@ -43,11 +41,10 @@ pub struct Full {
     pub more: u64,
     /// How much there may be.
     pub limit: u64,
-    /// What happens to a publish beyond it.
     pub overflow: Overflow,
 }
 
-/// What is wrong, and what helps.
+/// Says which limit was reached, and what helps.
 impl fmt::Display for Full {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { measure, held, more, limit, overflow } = *self;
@@ -104,7 +101,7 @@ impl Excess {
         self == Self::default()
     }
 
-    /// What is left of it when a message of `size` bytes goes.
+    /// The excess that remains after a message of `size` bytes is removed.
     #[must_use]
     pub fn less(self, size: u32) -> Self {
         Self { messages: self.messages.saturating_sub(1), bytes: self.bytes.saturating_sub(u64::from(size)) }

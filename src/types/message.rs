@@ -15,7 +15,6 @@ pub struct StoredMessage {
     pub sequence: Sequence,
     /// The time of the entry that stored it.
     pub published_at: Timestamp,
-    /// What was published.
     pub content: Content,
 }
 
@@ -29,7 +28,7 @@ impl Content {
         Self(bytes.into())
     }
 
-    /// What is to be known of it; nothing of most messages.
+    /// The message's envelope. Most messages have none.
     #[must_use]
     pub fn envelope(&self) -> Option<Envelope> {
         Envelope::of(&self.0).map(|(envelope, _)| envelope)

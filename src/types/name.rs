@@ -48,7 +48,7 @@ impl QueueName {
         &self.0
     }
 
-    /// What stands before the `/`, or nothing: the default namespace.
+    /// The part before the `/`. It is empty for the default namespace.
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.0.split_once('/').map_or("", |(namespace, _)| namespace)

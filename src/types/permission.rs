@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a token lets its bearer do.
+/// An action that a token allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Permission {
-    /// Publish.
+    /// The Publish call.
     Publish,
     /// Subscribe, Receive, Ack, Nack, Extend.
     Consume,

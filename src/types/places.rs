@@ -40,7 +40,7 @@ enum Firmness<K> {
 #[derive(Debug)]
 struct PlaceTable<K, G> {
     limit: u64,
-    /// What each owner may keep whatever others do.
+    /// The number of places that each owner is guaranteed, however many others use.
     least: u64,
     loose: Guests<K, G>,
     kept: Guests<K, G>,
@@ -122,7 +122,7 @@ impl<K: Eq + Hash, G> Guests<K, G> {
         Some(guest)
     }
 
-    /// Who has the most; `newcomer` if others have no more.
+    /// The owner with the most guests. `newcomer` wins a tie.
     fn largest(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, G>)> {
         self.by_owner.iter().max_by_key(|(owner, guests)| (guests.len(), *owner == newcomer))
     }
@@ -206,7 +206,7 @@ impl<K: Eq + Hash, G> Drop for Place<K, G> {
             Firmness::Kept(owner) => table.kept.remove(owner, self.number),
         };
         drop(table);
-        // What a guest is may be anything, so it goes outside of the lock.
+        // Dropping a guest may run any code, so do it outside the lock.
         drop(guest);
     }
 }

@@ -11,7 +11,7 @@ use super::Shares;
 #[derive(Clone, Debug)]
 pub struct Pool<K>(Arc<Mutex<Shares<K>>>);
 
-/// What an owner holds of a pool.
+/// An owner's share of a pool.
 #[derive(Debug)]
 pub struct Share<K: Eq + Hash> {
     pool: Pool<K>,
@@ -41,7 +41,7 @@ impl<K: Eq + Hash> Pool<K> {
 }
 
 impl<K: Eq + Hash + Clone> Pool<K> {
-    /// What an owner that comes holds at first: nothing.
+    /// Creates an empty share for an owner.
     #[must_use]
     pub fn share(&self, owner: K) -> Share<K> {
         Share { pool: self.clone(), owner, amount: 0 }
@@ -84,7 +84,6 @@ impl<K: Eq + Hash + Clone> Share<K> {
 }
 
 impl<K: Eq + Hash> Share<K> {
-    /// Who holds it.
     #[must_use]
     pub fn owner(&self) -> &K {
         &self.owner

@@ -13,7 +13,8 @@ pub const OPEN_CALLS_MAX: u64 = 10_000;
 /// The most memory for all producers and their calls. A token's name may have as much of it as is left free: alone, half of it,
 /// which is enough for 200,000 producers that made one call each.
 pub const PRODUCERS_BYTES_MAX: u64 = 128 << 20;
-/// What a producer takes without its calls, and a call without what it stored: their places in the tables that find them.
+/// The memory overhead of a producer and of a call: their entries in the lookup tables.
+/// It excludes the producer's calls, and the copies that a call stored.
 pub const PRODUCER_BYTES: u64 = 180;
 const CALL_BYTES: u64 = 72;
 
@@ -21,7 +22,6 @@ const CALL_BYTES: u64 = 72;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerId(pub [u64; 2]);
 
-/// What a producer is called.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerName {
     /// The name of its token: the token itself may be replaced.
@@ -48,7 +48,6 @@ pub struct KnownCall {
     pub number: u64,
     /// The hash of all that it asked for.
     pub request: u64,
-    /// What came of it.
     pub stored: StoredCopies,
 }
 

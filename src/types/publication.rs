@@ -2,7 +2,7 @@
 
 use super::{Claim, Content, Copies, Few, ProducerCall, QueueId, TransactionId};
 
-/// What makes a publication the same as an earlier one. Its maker may repeat it, and gets the first outcome again.
+/// Identifies a repeated publication. The caller may repeat it, and gets the first outcome again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallId {
     /// Its producer has numbered it.
@@ -14,12 +14,12 @@ pub enum CallId {
 /// The only way by which messages come in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publication {
-    /// What to remember it by, if its maker may repeat it.
+    /// Set if the caller may repeat the publication. The engine remembers it under this id.
     pub id: Option<CallId>,
-    /// What is done, by queue.
+    /// The messages to ack, by queue.
     pub acks: Vec<(QueueId, Vec<Claim>)>,
     pub messages: Vec<Content>,
-    /// Who gets which. The queues were chosen when the command was made: `apply` knows no attributes.
+    /// The messages that each queue gets. The queues were chosen when the command was made, because `apply` knows no attributes.
     pub copies: Few<Copies>,
 }
 
@@ -35,7 +35,7 @@ impl Publication {
         Self { messages, copies, ..Self::default() }
     }
 
-    /// Who gets which messages, and how many bytes these are; none if they are not there.
+    /// Each queue's copies with their size in bytes. The size is `None` if the publication lacks those messages.
     pub fn sized(&self) -> impl Iterator<Item = (Copies, Option<u64>)> {
         let mut last = None;
         self.copies.iter().map(move |&copies| {

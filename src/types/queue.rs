@@ -1,4 +1,4 @@
-//! What is kept of a queue besides its messages.
+//! The stored state of a queue, apart from its messages.
 
 use super::{Lanes, QueueId, QueueName, QueueSettings, Sequence, Timestamp};
 
@@ -10,9 +10,8 @@ pub struct QueueRecord {
     /// How it behaves.
     pub settings: QueueSettings,
     pub created_at: Timestamp,
-    /// What is untracked, lane by lane.
+    /// The untracked messages, counted by lane.
     pub lanes: Lanes,
-    /// What the next message will be called.
     pub next_sequence: Sequence,
     /// Deduplication ids of messages before this one are forgotten.
     pub remembered_from: Sequence,

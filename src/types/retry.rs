@@ -14,7 +14,7 @@ pub const NACKED: &str = "nack";
 /// Why a message is dead-lettered that nobody got in time.
 pub const EXPIRED: &str = "time_to_live";
 
-/// What a consumer wants for a message that it gives back.
+/// A consumer's choice for a message that it nacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retry {
     /// Another attempt, after the queue's backoff.

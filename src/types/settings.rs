@@ -5,7 +5,7 @@
 
 use super::{Duration, Limits, Overflow, QueueName, RetryBackoff, Timestamp};
 
-/// Which order a queue promises.
+/// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Ordering {
     /// No promise; in practice close to the order of publishing.
@@ -28,7 +28,7 @@ pub enum DeliveryMode {
     AtMostOnce,
 }
 
-/// What a confirmed publish has survived.
+/// The failures that a confirmed publish survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Durability {
     /// Confirmed after fsync: survives a power cut.
@@ -52,11 +52,11 @@ pub const DESCRIPTION_MAX: usize = 256;
 macro_rules! each_setting {
     ($then:ident) => {
         $then! {
-            /// Which order the queue promises.
+            /// The delivery order that the queue promises.
             1 ordering Ordering: Ordering = Ordering::Unordered, fixed;
             /// How often a message may be delivered.
             2 delivery Delivery: DeliveryMode = DeliveryMode::AtLeastOnce, fixed;
-            /// What a confirmed publish has survived.
+            /// The failures that a confirmed publish survives.
             3 durability Durability: Durability = Durability::Synced;
             /// How long a lease lasts unless the consumer says otherwise: `LEASE_MIN` to `LEASE_MAX`.
             4 lease_duration LeaseDuration: Duration = Duration::seconds(30);
@@ -72,7 +72,7 @@ macro_rules! each_setting {
             9 max_messages MaxMessages: u64 = 0;
             /// The most bytes, likewise.
             10 max_bytes MaxBytes: u64 = 0;
-            /// What happens to a publish beyond these two.
+            /// The policy for a publish that would exceed `max_messages` or `max_bytes`.
             11 overflow Overflow: Overflow = Overflow::Reject;
             /// How long the queue remembers deduplication ids, up to `DEDUPLICATION_MAX`; zero for not at all.
             12 deduplication_window DeduplicationWindow: Duration = Duration(0);
@@ -80,7 +80,7 @@ macro_rules! each_setting {
             13 single_active_consumer SingleActiveConsumer: bool = false;
             /// Publishes go in, nothing goes out.
             14 paused Paused: bool = false;
-            /// What the queue is for, in its owner's words; up to `DESCRIPTION_MAX` bytes.
+            /// The queue's purpose, in its owner's words. Up to `DESCRIPTION_MAX` bytes.
             15 description Description: String = String::new();
         }
     };
@@ -150,7 +150,7 @@ pub enum SettingsError {
     /// A setting is about attempts, and there is one only.
     #[error("an AT_MOST_ONCE queue hands each message out once; leave {} unset", .0.name())]
     AtMostOnce(SettingsField),
-    /// What happens beyond a limit is set, but no limit.
+    /// `overflow` is set, but no limit is.
     #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave it unset")]
     NoLimit,
 }

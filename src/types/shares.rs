@@ -11,7 +11,7 @@ use std::hash::Hash;
 #[derive(Clone, Debug)]
 pub struct Shares<K> {
     limit: u64,
-    /// What each owner may hold whatever others do.
+    /// The amount that each owner is guaranteed, however much others hold.
     least: u64,
     held: u64,
     /// Only owners that hold something.
@@ -59,7 +59,7 @@ impl<K: Eq + Hash> Shares<K> {
         self.owners.get(owner).copied().unwrap_or(0)
     }
 
-    /// Who holds something, and how much.
+    /// The owners that hold something, each with its amount.
     pub fn owners(&self) -> impl Iterator<Item = (&K, u64)> {
         self.owners.iter().map(|(owner, &held)| (owner, held))
     }

@@ -1,12 +1,12 @@
-//! What a publication stored, packed: a thousand neighbours take no more than one.
+//! The packed record of a publication's stored copies. A thousand neighbouring copies take no more space than one.
 
 use super::runs::Runs;
 use super::{Copies, Published, QueueId, Sequence};
 
-/// Who got which messages of a publication, and what became of each of the copies.
+/// Records which queues got which messages of a publication, and whether each copy was stored or a duplicate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredCopies {
-    /// Who got which messages, and the number of the first that was stored.
+    /// Each queue with its range of messages and the first stored sequence.
     copies: Runs<4>,
     /// For each duplicate: its place among the copies, its place there, and the number of what is there.
     duplicates: Runs<3>,

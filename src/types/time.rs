@@ -42,7 +42,7 @@ impl Timestamp {
 }
 
 impl ClockOffset {
-    /// What the wall clock shows at a time of the engine's.
+    /// Converts an engine time to wall-clock time.
     #[must_use]
     pub fn wall(self, at: Timestamp) -> WallTime {
         WallTime(at.0.saturating_add_signed(self.0))

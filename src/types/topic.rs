@@ -23,11 +23,11 @@ pub const BINDINGS_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName(QueueName);
 
-/// What a message that is published to a topic is routed by.
+/// The key by which a topic routes a published message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RoutingKey(String);
 
-/// What a binding matches routing keys with.
+/// The pattern that a binding matches routing keys against.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoutingPattern(Arc<str>);
 
@@ -58,11 +58,10 @@ pub enum RoutingError {
     PartOfWord { word: String },
 }
 
-/// Which of a topic's messages a queue takes: those whose key matches the pattern and that have all the attributes.
+/// Selects the topic's messages that a queue gets. Their key must match the pattern, and they must have all the attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Binding {
     pub queue: QueueId,
-    /// What the routing key must match.
     pub pattern: RoutingPattern,
     /// Attributes that must be equal.
     pub attributes: Attributes,
@@ -78,7 +77,7 @@ impl TopicName {
         self.0.as_str()
     }
 
-    /// What stands before the `/`, or nothing: the default namespace.
+    /// The part before the `/`. It is empty for the default namespace.
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.0.namespace()

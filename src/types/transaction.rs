@@ -12,24 +12,23 @@ pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
 /// The most entries (runs of copies, and duplicates) of what one transaction did, if it is to be remembered: a row of the
 /// store holds as many.
 pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;
-/// What a transaction takes besides its names and what it did: its places in the tables that find it.
+/// The memory overhead of a transaction: its entries in the lookup tables. It excludes its names and its stored copies.
 const TRANSACTION_BYTES: u64 = 360;
 
-/// What a transaction is called. Two of the same name are one.
+/// Two transactions with the same name are the same transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionName {
     /// Where it happens.
     pub namespace: String,
     /// The name of its maker's token: the token itself may be replaced.
     pub owner: String,
-    /// What its maker called it.
+    /// The id that the caller chose.
     pub id: String,
 }
 
-/// What makes a transaction the same as an earlier one.
+/// Identifies a repeated transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionId {
-    /// What it is called.
     pub name: Arc<TransactionName>,
     /// A hash of all that it asks for: another request under the same id is a mistake.
     pub request: [u64; 2],
@@ -38,7 +37,6 @@ pub struct TransactionId {
 /// A transaction that is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Transaction {
-    /// What it is called, and what it asked for.
     pub id: TransactionId,
     /// When it happened.
     pub at: Timestamp,
@@ -46,7 +44,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// What there is to remember: who got which of its messages, and what became of each of the copies.
+    /// Records which queues got which messages, and whether each copy was stored or a duplicate.
     #[must_use]
     pub fn new(id: TransactionId, at: Timestamp, copies: &[Copies], published: &[Published]) -> Self {
         Self { id, at, stored: StoredCopies::new(copies, published) }

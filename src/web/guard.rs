@@ -1,7 +1,7 @@
-//! Which requests of browsers are let in: those that name this server, from its own page.
+//! Admits only browser requests that name this server and come from its own page.
 //!
-//! Another site can let its name point to this machine, and then its page may read what is answered here. On loopback the name that a
-//! browser asked for tells that apart. Elsewhere the certificate does.
+//! Another site can point its name to this machine (DNS rebinding). Its page could then read the answers.
+//! On loopback, the host name that the browser asked for reveals this. Elsewhere the certificate does.
 
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;

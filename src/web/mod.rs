@@ -1,4 +1,4 @@
-//! What browsers get: the page, and every call of the API as JSON, in the Connect protocol.
+//! Serves browsers: the page, and every call of the API as JSON, in the Connect protocol.
 //!
 //! It translates calls and hands them on. It never knows who may call, or what a call does.
 //!

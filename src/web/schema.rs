@@ -11,10 +11,10 @@ use tonic::Status;
 use crate::service::proto;
 use crate::service::status::Invalid;
 
-/// What gRPC puts in front of a message: whether it is compressed, and its length.
+/// The size of gRPC's message prefix: the compression flag and the length.
 pub(super) const HEAD: usize = 5;
 
-/// What can be called, and what errors carry.
+/// The descriptors of the services and of the error details.
 pub(super) struct Schema {
     services: [DescriptorPool; 2],
     details: DescriptorPool,

@@ -24,7 +24,7 @@ const SMALL_MAX: usize = 16 << 10;
 /// Large requests are translated one at a time, on another thread.
 static TURN: Semaphore = Semaphore::const_new(1);
 
-/// What was wrong with a request, once that is known. Another node only hears that its upload broke off.
+/// The request's error, once it is known. Another node only sees that the upload broke off.
 pub(super) type Wrong = Arc<OnceLock<Status>>;
 
 /// How the JSON comes.

@@ -60,7 +60,7 @@ pub struct Client {
     consumer_name: Arc<str>,
     pub(crate) settlers: Settlers,
     pub(crate) producer: Producer,
-    /// What publishers took and is not answered.
+    /// The messages that publishers accepted and the server has not answered yet.
     pub(crate) messages: TaskTracker,
 }
 
@@ -146,18 +146,18 @@ impl Client {
         self.wire.url()
     }
 
-    /// What the connection speaks; none while there is no connection.
+    /// The protocol of the connection. `None` while there is no connection.
     #[must_use]
     pub fn protocol(&self) -> Option<Protocol> {
         self.wire.protocol()
     }
 
-    /// Waits for what publishers took, for 10 s at most, and for settlements on their way, for 1 s; then closes the client
-    /// and waits, for a second at most, until the server knows. A process that exits without it may lose what is
-    /// on its way, and leave its leases to the server's idle timeout.
+    /// Closes the client. It first waits up to 10 s for publishers' messages, and up to 1 s for pending settlements.
+    /// After closing, it waits up to 1 s until the server knows.
+    /// A process that exits without it may lose pending messages and settlements. Its leases may then last until the server's idle timeout.
     ///
-    /// From then on all calls and subscriptions of the client and its clones end with [`Error::Closed`], those under way too.
-    /// What became of a message its [`Confirmation`](crate::Confirmation) tells.
+    /// Afterwards all calls and subscriptions of the client and its clones end with [`Error::Closed`], including those under way.
+    /// Each message's [`Confirmation`](crate::Confirmation) tells whether it was published.
     ///
     /// Cancel safe: dropped early, it may have closed nothing.
     pub async fn close(&self) {

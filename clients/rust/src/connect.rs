@@ -128,7 +128,7 @@ impl Wire {
         self.link().await.map(drop)
     }
 
-    /// What the connection speaks; none if there is none.
+    /// The protocol of the connection. `None` if there is no connection.
     pub(crate) fn protocol(&self) -> Option<Protocol> {
         match &*self.slot() {
             Slot::Linked((link, _)) if link.is_alive() => Some(link.protocol()),
@@ -166,7 +166,7 @@ impl Wire {
         self.shared.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the future comes to; none if this is closed first.
+    /// Awaits the future. `None` if the client is closed first.
     pub(crate) async fn until_closed<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             // First, so that what it breaks is never told as a lost connection.

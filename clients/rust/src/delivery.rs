@@ -337,7 +337,7 @@ impl Delivery {
         self.message
     }
 
-    /// What settles the message when the delivery is gone.
+    /// The claim can settle the message after the delivery is gone.
     pub(crate) fn claim(&self) -> &Arc<Claim> {
         &self.claim
     }

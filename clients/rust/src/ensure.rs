@@ -51,11 +51,11 @@ macro_rules! settings {
 }
 
 settings! {
-    /// Which order the queue promises; none by default. Only an empty queue can change it.
+    /// The order that the queue promises; none by default. Only an empty queue can change it.
     ordering(ordering: Ordering) = ordering.into();
     /// How often a message may be delivered; until it is acked by default.
     delivery(mode: DeliveryMode) = mode.into();
-    /// What a confirmed publish has survived; a power cut by default.
+    /// The durability of a confirmed publish. By default it survives a power cut.
     durability(durability: Durability) = durability.into();
     /// How long a lease lasts: 1 s to 12 h, 30 s by default.
     lease_duration(lease: Duration) = Some(wire_duration(lease));
@@ -69,7 +69,7 @@ settings! {
     max_messages(messages: u64) = messages;
     /// The most bytes the queue may hold; 0, the default, for no limit.
     max_bytes(bytes: u64) = bytes;
-    /// What happens to a publish beyond a limit; it fails by default.
+    /// How a full queue handles a publish. By default the publish fails.
     overflow(overflow: Overflow) = overflow.into();
     /// For how long deduplication ids are remembered, at most 24 h; zero, the default, for not at all.
     deduplication_window(window: Duration) = Some(wire_duration(window));
@@ -77,7 +77,7 @@ settings! {
     single_active_consumer(single: bool) = single;
     /// Publishes go in, nothing goes out.
     paused(paused: bool) = paused;
-    /// What the queue is for, in your words: up to 256 bytes.
+    /// The purpose of the queue, in your words: up to 256 bytes.
     description(text: impl Into<String>) = text.into();
 }
 

@@ -6,7 +6,7 @@ use std::{borrow::Cow, error::Error as StdError, fmt, time::Duration};
 
 use crate::Nack;
 
-/// What a handler may fail with; any error becomes one by itself.
+/// The error of a handler. Any error converts into it.
 pub type HandlerError = Box<dyn StdError + Send + Sync>;
 
 /// Fails a handler for good: the message is dead-lettered at once, with this as the reason.
@@ -43,7 +43,7 @@ pub struct RetryAfter {
     verdict: Verdict,
 }
 
-/// What becomes of the message. It is the source of the errors above, because some wrappers show only the source of what they wrap.
+/// The outcome for the message. It is the source of the errors above, because some wrappers expose only the source of the wrapped error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     DeadLetter,

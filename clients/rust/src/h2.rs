@@ -22,9 +22,9 @@ use crate::{
     tcp,
 };
 
-/// What one stream may have unread.
+/// The most unread bytes on one stream.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
-/// What all streams may have unread.
+/// The most unread bytes on all streams together.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 
 /// Each frame takes a write of its own, so a batch should need few. HTTP/2's default is 16 KiB.
@@ -101,8 +101,8 @@ fn settings(endpoint: Endpoint, silence_max: Duration) -> Endpoint {
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        // What the server had sent on a stream before it saw that it was cancelled is no fault of its own; by default
-        // the 1024th such frame closes the connection, with all its subscriptions.
+        // The server may still send frames on a stream before it sees the cancel. That is not its fault.
+        // By default the 1024th such frame closes the connection, with all its subscriptions.
         .http2_max_concurrent_reset_streams(RESET_STREAMS)
         .http2_max_local_error_reset_streams(None)
 }

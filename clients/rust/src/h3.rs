@@ -33,11 +33,11 @@ use crate::{
     target::{Target, bracketed},
 };
 
-/// What one stream may have unread: enough for a full `SubscribeResponse` on its way.
+/// The most unread bytes on one stream: enough for a full `SubscribeResponse` on its way.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
-/// What all streams may have unread.
+/// The most unread bytes on all streams together.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
-/// What the kernel keeps in either direction. With less, a client that is busy for a moment loses packets.
+/// The kernel's buffer size in each direction. With less, a client that is busy for a moment loses packets.
 const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
 
 /// The largest headers and trailers of a response.
@@ -158,7 +158,7 @@ impl Link {
         Ok(response.map(|()| Body::new(StreamBody::new(body))))
     }
 
-    /// What a stream's failure means to the caller.
+    /// Converts a stream's failure into the caller's error.
     fn error(&self, failure: Failure) -> Error {
         if let Failure::Reset(code) = failure {
             return terminated(code);
@@ -172,7 +172,7 @@ impl Link {
     }
 }
 
-/// What a reset says about the call.
+/// Converts a stream's reset code into the call's error.
 fn terminated(code: Code) -> Error {
     match code {
         Code::H3_REQUEST_REJECTED => {

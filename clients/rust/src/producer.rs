@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// The server keeps so many calls of one producer apart.
 const OPEN_MAX: u64 = 10_000;
 
-/// What a client and its clones number their calls by.
+/// Numbers the publish calls of a client and its clones.
 #[derive(Clone)]
 pub(crate) struct Producer {
     id: Arc<str>,

@@ -43,12 +43,12 @@ pub struct Profile {
     /// The key of `client_certificate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_key: Option<Pem>,
-    /// Which HTTP to speak.
+    /// The HTTP version to use.
     #[serde(default)]
     pub transport: Transport,
 }
 
-/// Which HTTP to speak.
+/// The HTTP version to use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {

@@ -11,7 +11,7 @@ use crate::{
     spans,
 };
 
-/// What became of one published message.
+/// The result of publishing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
     /// The message's number in its queue.

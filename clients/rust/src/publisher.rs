@@ -26,7 +26,7 @@ use crate::{
     spans::{self, Span},
 };
 
-/// What a publisher may do at once.
+/// The limits of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublisherOptions {
     /// The most messages of one call: 1 to 10,000. More saves calls and lets an error of the server hit more of them.
@@ -54,7 +54,7 @@ pub struct Publisher {
     on_their_way: TaskTracker,
 }
 
-/// What becomes of one message; resolves once it is confirmed. The message is published whether or not this is awaited.
+/// The result of publishing one message. It resolves once the message is confirmed. The message is published even if nobody awaits this.
 ///
 /// Awaiting is cancel safe.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ struct Entry {
     done: oneshot::Sender<Result<Published, Error>>,
     /// Room in the window, given back with the confirmation.
     _permit: OwnedSemaphorePermit,
-    /// What closing the client waits for.
+    /// Closing the client waits until this is dropped.
     _on_its_way: TaskTrackerToken,
 }
 
@@ -173,7 +173,7 @@ impl std::fmt::Debug for Publisher {
     }
 }
 
-/// What a message of so many bytes takes in its request: its tag and its length besides.
+/// The size of a message in its request, including its tag and length prefix.
 fn framed(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }

@@ -19,7 +19,6 @@ const STEADY: Duration = Duration::from_secs(10);
 type Responses = tonic::Streaming<proto::SubscribeResponse>;
 pub(crate) type Opened = Result<Responses, Error>;
 
-/// What a subscription gets.
 pub(crate) enum Item {
     Delivery(Delivery),
     End(Error),

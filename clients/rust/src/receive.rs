@@ -20,7 +20,7 @@ const REASON_MAX: usize = 1024;
 pub struct FailedReceipt {
     /// The receipt as it was sent.
     pub receipt: String,
-    /// Why.
+    /// The reason for the failure.
     pub why: ReceiptFailure,
 }
 

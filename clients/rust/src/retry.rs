@@ -15,7 +15,7 @@ use crate::{Error, Refusal};
 /// The calls that the API marks as safe to repeat, as their methods are called here.
 const REPEATABLE: &[&str] = &include!(concat!(env!("OUT_DIR"), "/repeatable.rs"));
 
-/// Which failures allow a call to be made again.
+/// The rule for repeating a call after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
     /// Doing it twice is doing it once.
@@ -32,7 +32,7 @@ impl Repeat {
     /// A transaction with an id is known for an hour.
     pub(crate) const TRANSACTION: Self = Self::Known(Duration::from_secs(55 * 60));
 
-    /// What the API says about a method.
+    /// The rule that the API gives for a method.
     pub(crate) fn of(method: &str) -> Self {
         if REPEATABLE.contains(&method) { Self::Anytime } else { Self::Unprocessed }
     }
@@ -114,7 +114,7 @@ impl Taken {
     }
 }
 
-/// What an error is after a try that may have had its effect: that nothing was done now says nothing of then.
+/// Adjusts an error that follows a try with an unknown outcome. The error must no longer claim that the server did nothing.
 pub(crate) fn after_doubt(mut error: Error) -> Error {
     if let Error::Connect { .. } = error {
         return Error::unavailable(error.to_string());

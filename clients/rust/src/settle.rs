@@ -33,7 +33,7 @@ type Calls = (String, Duration);
 #[derive(Clone, Default)]
 pub(crate) struct Settlers {
     tasks: Arc<Mutex<HashMap<Calls, mpsc::WeakUnboundedSender<Order>>>>,
-    /// What was ordered and is not answered.
+    /// The settlements that the server has not answered yet.
     pub(crate) on_their_way: TaskTracker,
 }
 
@@ -48,7 +48,6 @@ pub(crate) struct Settler {
     on_their_way: TaskTracker,
 }
 
-/// What becomes of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Ack,
@@ -73,7 +72,7 @@ struct Entry {
     /// Keeps the lease until the answer is there.
     claim: Arc<Claim>,
     span: Span,
-    /// What closing the client waits for.
+    /// Closing the client waits until this is dropped.
     _on_its_way: TaskTrackerToken,
     done: Option<oneshot::Sender<Result<(), Error>>>,
 }

@@ -16,15 +16,15 @@ use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
 use crate::{Delivery, Error, Published, proto};
 
-/// What a message may have, by the server's limits.
+/// The server's limits on the attributes of a message.
 const ATTRIBUTES_MAX: usize = 64;
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
-/// What one operation does, and how it ends. It ends when it is dropped, too.
+/// The trace span of one operation. Dropping it also ends it.
 #[derive(Debug)]
 pub(crate) struct Span(Context);
 
-/// Which message a delivery brings, and the context that it was sent with.
+/// A delivered message's number, and the trace context that it was published with.
 #[derive(Debug)]
 pub(crate) struct Sent {
     sequence: u64,
@@ -49,7 +49,7 @@ impl Span {
         work()
     }
 
-    /// What was received.
+    /// Records the number of deliveries, and links to the trace of each.
     pub(crate) fn has(&self, deliveries: &[Delivery]) {
         self.0.span().set_attribute(count(deliveries.len()));
         for delivery in deliveries {
@@ -130,7 +130,7 @@ pub(crate) fn settle(how: &str, queue: &str, sent: &Sent) -> Span {
     about(SpanKind::Client, ["settle", how, queue], sent)
 }
 
-/// What goes on in the context of a message, and no other: a call that messages share belongs to the trace of the first.
+/// Uses the message's trace context and no other. A call that several messages share belongs to the first one's trace.
 pub(crate) fn of(message: &proto::Message) -> Span {
     Span(context_of(&message.attributes))
 }
@@ -214,7 +214,7 @@ struct Headers<'a>(&'a mut MetadataMap);
 
 impl Injector for Headers<'_> {
     fn set(&mut self, key: &str, value: String) {
-        // What is no header has no place there.
+        // Skip an entry that is not a valid header.
         if let (Ok(key), Ok(value)) = (MetadataKey::<Ascii>::from_bytes(key.as_bytes()), value.parse()) {
             self.0.insert(key, value);
         }

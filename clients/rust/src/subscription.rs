@@ -26,7 +26,7 @@ use crate::{
     spans,
 };
 
-/// What the server takes for 0.
+/// The server's default when `max_in_flight` is 0.
 const IN_FLIGHT_DEFAULT: u32 = 100;
 /// The most the server takes.
 const IN_FLIGHT_MAX: u32 = 10_000;
@@ -99,7 +99,7 @@ impl SubscribeBuilder {
         self
     }
 
-    /// What `bbq leases` shows; at most 128 bytes.
+    /// Sets the consumer name that `bbq leases` shows; at most 128 bytes.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.request.consumer_name = name.into();
         self
@@ -134,7 +134,7 @@ impl SubscribeBuilder {
         subscription(reader, None)
     }
 
-    /// What reads the stream, and what makes a subscription of that once it may begin.
+    /// Returns a function that starts the subscription, and the stream's reader to pass to it.
     fn prepare(self) -> (impl FnOnce(Reader, Option<Opened>) -> Subscription, Reader) {
         let credit = match self.request.max_in_flight {
             0 => IN_FLIGHT_DEFAULT,

@@ -21,15 +21,14 @@ const SILENCE_OF_ONE: Duration = Duration::from_millis(1_500);
 pub(crate) struct Target {
     /// As it stands in the profile, for messages.
     pub(crate) url: String,
-    /// What it means.
+    /// The parsed URL.
     pub(crate) place: Place,
-    /// Which HTTP to speak there.
     pub(crate) transport: Transport,
     /// How long the other end may be silent before it counts as dead. Where others take over, that may be soon.
     pub(crate) silence_max: Duration,
 }
 
-/// What a URL means.
+/// A parsed URL.
 #[derive(Clone)]
 pub(crate) enum Place {
     /// TLS over UDP and TCP.
@@ -43,7 +42,7 @@ pub(crate) enum Place {
     },
     /// HTTP/2 without TLS, on loopback or a Unix socket.
     Plain {
-        /// What tonic connects to.
+        /// The address that tonic connects to.
         endpoint: String,
     },
 }

@@ -114,7 +114,7 @@ impl Work {
         self
     }
 
-    /// What `bbq leases` shows; at most 128 bytes.
+    /// Sets the consumer name that `bbq leases` shows; at most 128 bytes.
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.consumer_name = Some(name.into());
         self
@@ -173,7 +173,7 @@ impl Work {
             _ = stop.next() => ending.cancel(),
         }
         while running.join_next().await.is_some() {}
-        // What is not settled by then comes back when the server misses this consumer.
+        // The server redelivers any message still unsettled once it notices that this consumer is gone.
         let _ = tokio::time::timeout(LAST_SETTLEMENTS, subscription.over()).await;
         Ok(())
     }

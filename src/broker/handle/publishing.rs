@@ -23,9 +23,9 @@ impl Handle {
         }
     }
 
-    /// Settles and publishes, all of it or nothing, and says what became of each part. One that has an id may be repeated: it is done
-    /// once, and gets the first outcome again. Cancel safe in that what was once taken is carried out whole; whether it was taken is then
-    /// unknown.
+    /// Settles and publishes, all or nothing, and returns the result of each part.
+    /// A submission with an id may be repeated. It runs once, and a repeat gets the first outcome again.
+    /// Cancel safe: once the broker has taken a submission, it runs in full. The caller can't tell then whether it was taken.
     ///
     /// # Errors
     /// If a receipt is stale, a queue or topic is missing or full, another submission had that id, or the broker has stopped.

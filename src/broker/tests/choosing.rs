@@ -3,7 +3,7 @@
 use super::*;
 use crate::types::Lane;
 
-/// One that was delayed is not where others of its priority are.
+/// A delayed message is not stored with the others of its priority.
 #[tokio::test]
 async fn what_is_gone_by_now_takes_no_other_message_with_it() {
     let dir = tempfile::tempdir().unwrap();

@@ -71,7 +71,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Who leads, and the way there.
+    /// Waits for a leader, and returns its number and its handle.
     async fn leader(&self) -> (u64, Handle) {
         for _ in 0..3000 {
             for (place, member) in self.members.iter().enumerate() {

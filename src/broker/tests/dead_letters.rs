@@ -99,7 +99,7 @@ async fn the_dead_wait_for_their_queue_over_a_restart() {
     rig.stop().await;
 }
 
-/// What died, and could not be moved before the process did, moves after the next start.
+/// Messages that died and were not moved before the process stopped move after the next start.
 #[tokio::test]
 async fn dead_letters_go_on_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();

@@ -50,7 +50,7 @@ async fn a_look_at_many_messages_comes_in_steps() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &vec!["x"; 20_001]).await;
-    // What a checkpoint has taken out of memory comes in several answers.
+    // Messages that a checkpoint took out of memory come in several responses.
     let mut held = 0_u32;
     while held < 20_000 {
         let some = rig.receive(&queue, 10_000.min(20_000 - held)).await.len();

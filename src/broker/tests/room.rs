@@ -62,7 +62,7 @@ async fn a_queue_far_beyond_its_new_limit_is_trimmed_in_steps() {
     }
 }
 
-/// What has gone beyond the limit by other ways is no reason for more to go than has to.
+/// A queue that is already over its limit drops no more messages than it must.
 #[tokio::test]
 async fn what_a_transaction_acks_makes_room_for_what_it_publishes() {
     let dir = tempfile::tempdir().unwrap();
@@ -115,7 +115,7 @@ async fn priorities_and_keys_are_refused_where_they_mean_nothing() {
     rig.stop().await;
 }
 
-/// What is stepped over is read first, and a consumer that does not want to wait is not kept for all of it.
+/// Skipped messages are read first. A consumer that does not want to wait is answered before all of them are read.
 #[tokio::test]
 async fn a_receive_is_answered_before_all_that_it_does_not_get_was_read() {
     let dir = tempfile::tempdir().unwrap();

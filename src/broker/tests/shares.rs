@@ -50,7 +50,7 @@ async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
     }
     assert_eq!(held.len(), 32, "half");
     assert_eq!(rig.take("honest", &honest).await.len(), 10, "nobody else notices");
-    // What it gives back to wait counts on, and what it settles makes room for it again.
+    // Messages nacked with a delay still count for the caller. Settling them for good frees its share.
     let queues: BTreeSet<_> = held.iter().map(|(queue, _)| queue.clone()).collect();
     for (queue, receipt) in held {
         assert_eq!(rig.settle(&queue, receipt, nack(Retry::After(Duration::seconds(3600)))).await, None);

@@ -52,7 +52,7 @@ async fn what_a_stream_never_sent_comes_back_once_and_its_attempt_does_not_count
     let mut expected = pairs(&["a", "b", "c"], 2);
     expected.extend(pairs(&["d", "e"], 1));
     assert_eq!(got, expected);
-    // What was withdrawn is skipped, and then its credit is free.
+    // Withdrawn deliveries are skipped, which frees their credit.
     drop(honest);
     rig.publish(&queue, &["f"]).await;
     assert_eq!(next(&mut stalled, 1).await, pairs(&["f"], 1));
@@ -77,7 +77,6 @@ async fn settling_what_was_not_sent_brings_no_credit() {
     rig.stop().await;
 }
 
-/// Of what a stream held at its end, only what was sent can have been begun.
 #[tokio::test]
 async fn a_stream_that_ends_has_begun_only_what_was_sent() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +97,7 @@ async fn a_stream_that_ends_has_begun_only_what_was_sent() {
     rig.stop().await;
 }
 
-/// What was sent in time stays with its consumer; what was not comes again in order.
+/// Messages that were sent in time stay with their consumer. The others are redelivered in order.
 #[tokio::test]
 async fn in_a_fifo_queue_what_was_not_sent_comes_back_in_order() {
     let dir = tempfile::tempdir().unwrap();

@@ -25,7 +25,7 @@ pub(super) struct Backlog {
     /// Bytes of each body
     #[arg(long, default_value_t = 256, value_parser = whole::<u32>(0..=4 << 20), allow_negative_numbers = true)]
     size: u32,
-    /// What the bodies are
+    /// The kind of message bodies
     #[arg(long, value_enum, default_value_t = Bodies::Text)]
     bodies: Bodies,
     /// Kill the server instead of ending it in order
@@ -35,7 +35,7 @@ pub(super) struct Backlog {
 
 const QUEUE: &str = "backlog";
 
-/// What the bodies are: the server compresses what lies on disk.
+/// The kind of message bodies. It matters because the server compresses them on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Bodies {
     /// Orders as JSON, each different

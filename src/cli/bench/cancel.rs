@@ -53,7 +53,7 @@ impl Cancel {
         let mut figures = Figures::default();
         figures.add("rounds", f64::from(self.rounds), "");
         figures.percentiles("", &cancels);
-        // What the figures above are to be held against: a round trip, and a round trip with an fsync.
+        // Baselines for the figures above: a round trip, and a round trip with an fsync.
         figures.percentiles("call_", &calls);
         figures.percentiles("publish_", &publishes);
         output.record(figures.text(), &figures.json())

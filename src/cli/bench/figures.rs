@@ -1,4 +1,4 @@
-//! What a run measured, for people and for scripts.
+//! The results of a benchmark run, as text and as JSON.
 
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};

@@ -38,13 +38,13 @@ enum What {
     Backlog(backlog::Backlog),
 }
 
-/// Which server is measured.
+/// The server to measure.
 #[derive(Clone, Debug, Args)]
 struct At {
     /// Start a server of its own, in a directory that is gone afterwards, instead of using the profile's
     #[arg(long, conflicts_with = "profile")]
     spawn: bool,
-    /// What a confirmed publish has survived
+    /// The durability of a confirmed publish
     #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
     durability: BenchDurability,
 }

@@ -1,4 +1,4 @@
-//! What a run costs: processor time, memory, fsyncs, bytes written.
+//! The resource usage of a run: processor time, memory, fsyncs, bytes written.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::target::BenchServer;
 /// Ticks of `/proc/PID/stat` a second: USER_HZ, which Linux fixes at 100 for what it shows to programs.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What was used up to now.
+/// The resources used so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     pub(super) client_cpu_s: f64,
@@ -38,7 +38,7 @@ impl Usage {
         })
     }
 
-    /// What was used since `earlier`; the peak is the peak.
+    /// The usage since `earlier`. Peak memory is not a difference: it stays the overall peak.
     pub(super) fn since(self, earlier: Self) -> Self {
         let less = |now: Option<f64>, then: Option<f64>| Some(now? - then.unwrap_or_default());
         Self {

@@ -65,7 +65,7 @@ pub(super) struct Workload {
     calls: u32,
 }
 
-/// What all producers and consumers share.
+/// The state that all producers and consumers share.
 struct BenchRun {
     queue: String,
     total: u64,
@@ -76,7 +76,6 @@ struct BenchRun {
     bar: ProgressBar,
 }
 
-/// What the producers and consumers did.
 struct Measurement {
     published: Duration,
     delivered: Duration,
@@ -139,7 +138,7 @@ impl Workload {
         for _ in 0..self.producers {
             clients.push(target.connect().await?);
         }
-        // What took time so far was connecting.
+        // The time spent connecting does not count.
         let begun = run.started.elapsed();
         let mut producers = JoinSet::new();
         for (place, client) in (0_u64..).zip(clients) {

@@ -213,7 +213,7 @@ fn cell(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
 
-/// What is not there draws no eye.
+/// Shows zero as a dash, so that other counts stand out.
 fn count(count: u64) -> String {
     if count == 0 { "-".to_owned() } else { count.to_string() }
 }

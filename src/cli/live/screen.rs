@@ -1,4 +1,4 @@
-//! What is on the screen, and what a key means. It waits for nothing and draws nothing.
+//! The state of the screen, and the meaning of each key. It never waits and never draws.
 
 use std::collections::HashSet;
 use std::time::SystemTime;
@@ -21,7 +21,7 @@ const STATES: [proto::MessageState; 6] = [
     proto::MessageState::Dead,
 ];
 
-/// What is to be done after a key or a report.
+/// The next step after a key press or a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Act {
     Nothing,
@@ -32,7 +32,7 @@ pub(super) enum Act {
     Do(Deed),
 }
 
-/// What the user does to a queue or a message.
+/// A user's action on a queue or a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Deed {
     Pause { queue: String, paused: bool },
@@ -45,7 +45,7 @@ pub(super) enum Deed {
 /// Everything on the screen.
 #[derive(Debug, Default)]
 pub(super) struct Screen {
-    /// What is typed after `/`, and whether the user is still typing.
+    /// The text typed after `/`.
     pub(super) filter: String,
     pub(super) is_typing: bool,
     /// The place of the selected queue among those that match.
@@ -54,7 +54,7 @@ pub(super) struct Screen {
     /// Waits for `y`.
     pub(super) question: Option<Deed>,
     pub(super) shows_help: bool,
-    /// What came of the last deed.
+    /// The result of the last action.
     pub(super) notice: Option<String>,
     /// Why the figures are old.
     pub(super) lost: Option<String>,

@@ -19,7 +19,7 @@ const PAUSED_EVERY: Duration = Duration::from_secs(3);
 /// The most queues and messages that are shown.
 const QUEUES_MAX: u32 = 1000;
 const MESSAGES_MAX: u32 = 200;
-/// What may wait for the screen.
+/// The most updates that may wait for the screen.
 const TOLD_MAX: usize = 64;
 
 pub(super) struct ScreenSource {
@@ -45,7 +45,7 @@ impl ScreenSource {
         Self { client: client.clone(), tell, told, tasks, look: None, is_looking: false }
     }
 
-    /// What came next. Cancel safe.
+    /// Waits for the next update. Cancel safe.
     pub(super) async fn next(&mut self) -> ServerUpdate {
         let told =
             self.told.recv().await.unwrap_or_else(|| ServerUpdate::Lost("nothing comes any more".to_owned()));

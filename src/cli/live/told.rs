@@ -1,10 +1,9 @@
-//! What the server tells the screen.
+//! Updates from the server for the screen.
 
 use std::collections::HashSet;
 
 use bbq_client::proto;
 
-/// What came from the server.
 #[derive(Debug)]
 pub(super) enum ServerUpdate {
     Report(proto::WatchStatsResponse),
@@ -26,7 +25,6 @@ pub(super) struct Details {
     pub(super) messages: Vec<proto::PeekedMessage>,
 }
 
-/// Which messages of which queue are shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MessageFilter {
     pub(super) queue: String,

@@ -32,7 +32,7 @@ impl Depth {
         self.each(other, u64::saturating_add)
     }
 
-    /// What is left without the other.
+    /// Subtracts `other`, stopping at zero.
     #[must_use]
     pub fn less(self, other: Self) -> Self {
         self.each(other, u64::saturating_sub)

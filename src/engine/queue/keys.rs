@@ -23,10 +23,10 @@ use crate::types::{OrderingKey, Priority, Sequence, Track};
 #[derive(Debug, Default)]
 pub(super) struct OrderingKeys {
     lines: BTreeMap<OrderingKey, KeyMessages>,
-    /// What is blocked: its key and its size.
+    /// The key and size of each blocked message.
     blocked: BTreeMap<Sequence, (OrderingKey, u32)>,
     blocked_bytes: u64,
-    /// What is blocked and a head.
+    /// Blocked messages that are the head of their key.
     open: BTreeSet<Sequence>,
 }
 
@@ -72,13 +72,13 @@ impl Hash for OrderingKeys {
 }
 
 impl Queue {
-    /// What is blocked, from `first` on: its size, and whether its turn has come.
+    /// The blocked messages from `first` on, each with its size and whether its turn has come.
     pub fn blocked_from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u32, bool)> {
         let blocked = self.keys.blocked.range(first..);
         blocked.map(|(&sequence, &(_, size))| (sequence, size, self.keys.open.contains(&sequence)))
     }
 
-    /// What is blocked and may go: its size.
+    /// The blocked messages whose turn has come, each with its size.
     pub fn open(&self) -> impl Iterator<Item = (Sequence, u32)> {
         let size = |sequence| self.keys.blocked.get(&sequence).map_or(0, |&(_, size)| size);
         self.keys.open.iter().map(move |&sequence| (sequence, size(sequence)))
@@ -96,7 +96,8 @@ impl Queue {
         self.keys.blocked.contains_key(&sequence)
     }
 
-    /// What may go with the head of a key to the same holder, up to `max`, and whether anything of the key is left after that.
+    /// Up to `max` messages that may follow the head of a key to the same holder.
+    /// The flag says whether the key has more messages after those.
     #[must_use]
     pub fn run_behind(&self, head: Sequence, max: usize) -> (Vec<Sequence>, bool) {
         let line = self.key_of(head).and_then(|key| self.keys.lines.get(&key));
@@ -120,7 +121,7 @@ impl Queue {
         })
     }
 
-    /// What is ready of a priority and comes before what is untracked of it.
+    /// The ready messages of a priority that come before its untracked ones.
     pub fn first_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
         let heads = self.heads().filter(move |_| self.by_key() && priority == Priority::default());
         heads.chain(self.returned_of(priority).filter(|_| !self.by_key()))
@@ -146,7 +147,7 @@ impl Queue {
         line.is_some_and(|line| line.head != Some(sequence))
     }
 
-    /// Who may get a message of a key. One that is untracked comes after all others.
+    /// Decides who may get a message of a key. An untracked message comes after all others.
     #[must_use]
     pub fn turn_of(&self, key: OrderingKey, sequence: Sequence) -> Turn {
         let Some(line) = self.keys.lines.get(&key) else { return Turn::Anyone };
@@ -162,7 +163,7 @@ impl Queue {
         }
     }
 
-    /// What of a message's key was leased after it.
+    /// The messages of `key` that were leased after `sequence`.
     pub(in crate::engine) fn leased_behind(&self, key: OrderingKey, sequence: Sequence) -> Vec<Sequence> {
         let Some(line) = self.keys.lines.get(&key) else { return Vec::new() };
         let behind = &line.tracked[line.tracked_before(sequence.next()).len()..];

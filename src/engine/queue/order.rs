@@ -7,7 +7,7 @@ use super::Queue;
 use crate::engine::holders::holder_key;
 use crate::types::{Epoch, HolderId, Lease, Ordering, OrderingKey, Priority, Sequence};
 
-/// Who may get the next message of a queue.
+/// The consumers that may get the next message of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
     /// Any consumer with credit.
@@ -52,7 +52,6 @@ impl Queue {
         self.in_order() || self.by_key()
     }
 
-    /// Who may get the next message.
     #[must_use]
     pub fn turn(&self) -> Turn {
         if self.settings().paused {
@@ -111,7 +110,7 @@ impl Queue {
         }
     }
 
-    /// Which of its queue's orders a message is in, if it is in one. A FIFO queue has a single one.
+    /// The order that a message belongs to, if any. A FIFO queue has a single order.
     pub(in crate::engine) fn order_of(&self, sequence: Sequence) -> Option<Option<OrderingKey>> {
         match self.settings().ordering {
             Ordering::Unordered => None,
@@ -120,7 +119,7 @@ impl Queue {
         }
     }
 
-    /// What was leased after a message and has to go back with it.
+    /// The messages that were leased after this one and have to go back with it.
     pub(in crate::engine) fn leased_after(&self, sequence: Sequence) -> Vec<Sequence> {
         match self.settings().ordering {
             Ordering::Unordered => Vec::new(),
@@ -142,7 +141,7 @@ impl Queue {
         first.filter(|&first| first < sequence)
     }
 
-    /// Who holds what is leased in a FIFO queue.
+    /// The holder of the leased messages in a FIFO queue.
     fn holder(&self) -> Option<(Epoch, HolderId)> {
         let first = self.leased_from(Sequence(0)).next()?;
         self.track(first)?.lease().map(holder_key)

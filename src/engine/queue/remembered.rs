@@ -61,7 +61,7 @@ impl Remembered {
             }
             count += 1;
         }
-        // What was needed in a burst is not kept for ever.
+        // Give back memory after a burst.
         if self.order.capacity() > 1024 && self.order.len() < self.order.capacity() / 4 {
             self.order.shrink_to(self.order.len() * 2);
             self.ids.shrink_to(self.order.len() * 2);

@@ -1,4 +1,4 @@
-//! What must always be true of a queue by itself, checked in full. Each set is made anew and compared with the one that was kept.
+//! Checks all invariants of a single queue. It rebuilds each set and compares it with the one that was kept.
 
 use std::collections::BTreeSet;
 

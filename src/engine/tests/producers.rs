@@ -1,4 +1,4 @@
-//! What is remembered of producers, and for how long.
+//! Tests of which producer calls the engine remembers, and for how long.
 
 use crate::engine::producers::Producers;
 use crate::engine::{Engine, Recalled};

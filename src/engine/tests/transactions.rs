@@ -1,4 +1,4 @@
-//! What is remembered of transactions, and for how long.
+//! Tests of which transactions the engine remembers, and for how long.
 
 use std::collections::BTreeMap;
 

@@ -69,7 +69,7 @@ pub enum BrokerError {
     )]
     InUse {
         queue: QueueName,
-        /// Who needs it.
+        /// The queue that sends its dead letters to `queue`.
         by: QueueName,
     },
     /// Settings don't go together.
@@ -240,7 +240,7 @@ pub enum BrokerError {
         /// How many one call may make.
         limit: u64,
     },
-    /// Which queues get the messages would take too long to find out.
+    /// Routing the messages to their queues would take too long.
     #[error(
         "topic {0} has too many bindings that nearly match these messages; publish fewer in one call, or give \
          the bindings patterns that begin differently, with fewer wildcards"
@@ -355,7 +355,7 @@ fn pairs(attributes: &Attributes) -> String {
     if pairs.is_empty() { "no attributes".to_owned() } else { format!("the attributes {}", pairs.join(", ")) }
 }
 
-/// What the command needs to name a binding.
+/// The command-line flags that name a binding.
 fn flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
     let pattern = Some(pattern.as_str()).filter(|pattern| !pattern.is_empty());
     let pattern = pattern.map(|pattern| format!(" --pattern '{pattern}'"));

@@ -17,9 +17,9 @@ pub(crate) enum Notice {
     Taken(HolderId),
     /// Messages were read from disk.
     Loaded(Loaded),
-    /// What stands in front of a queue was.
+    /// The messages at the front of a queue were read from disk.
     FrontRead(Loaded),
-    /// Dead messages were.
+    /// Dead messages were read from disk.
     DeadRead(Loaded),
     /// Sizes were read from disk.
     Sized(SizesRead),

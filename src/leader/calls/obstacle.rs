@@ -1,4 +1,4 @@
-//! What may keep a message from being delivered.
+//! Reasons why a message is not delivered.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub struct Asked {
     pub key: Option<OrderingKey>,
 }
 
-/// What keeps a message from being delivered.
+/// The reason why a message is not delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// Nothing. So many others may be delivered before it.
@@ -62,7 +62,7 @@ pub enum Obstacle {
     /// Another message comes first, because the queue keeps an order.
     Order {
         first: Sequence,
-        /// What keeps that one.
+        /// The reason why `first` is not delivered.
         why: Box<Self>,
     },
     /// It was given up, and waits to be moved.

@@ -11,7 +11,7 @@ use crate::types::{Claim, Credit, Receipt, StoredMessage, Timestamp};
 
 /// An answer takes no more deliveries beyond this size, so that it stays below the 4 MiB of stock clients.
 pub const ANSWER_BYTES: u64 = (4 << 20) - (64 << 10);
-/// What a delivery has besides its message, at most, encoded.
+/// The most bytes that an encoded delivery adds to its message.
 pub const DELIVERY_OVERHEAD: u64 = 128;
 /// An answer takes no more deliveries than this, so that withdrawing one takes the broker no time that others notice.
 const ANSWER_MESSAGES: usize = 2048;
@@ -21,7 +21,7 @@ const ANSWER_MESSAGES: usize = 2048;
 pub struct Delivery {
     /// Names this attempt; none if the message is gone with its delivery.
     pub receipt: Receipt,
-    /// Which attempt that counts.
+    /// The number of this attempt, among those that count towards `max_attempts`.
     pub attempt: u32,
     /// Whether the queue allows no further one.
     pub is_last_attempt: bool,

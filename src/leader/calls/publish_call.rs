@@ -12,14 +12,12 @@ use crate::types::{
 /// Receipts of a queue, as they were read.
 pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
 
-/// What is to be done together: all of it, or nothing.
+/// Acks and publishes that happen together, or not at all.
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
-    /// What to remember it by, if it may be repeated.
+    /// Identifies the call, so that repeating it is safe.
     pub id: Option<CallId>,
-    /// What is done.
     pub acks: Vec<Receipts>,
-    /// What is published.
     pub parts: Few<Part>,
 }
 
@@ -41,7 +39,6 @@ pub enum Target {
     Topic(TopicName, RoutingKey),
 }
 
-/// What became of a part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartResult {
     /// How the queue numbered it.

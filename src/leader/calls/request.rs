@@ -1,4 +1,4 @@
-//! What may be asked of the broker, and what it answers.
+//! Requests to the broker, and its replies.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::types::{
 /// A reply's way back to who asked.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
 
-/// What to do with what receipts name.
+/// How a consumer settles the messages that its receipts name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settlement {
     /// It is done.
@@ -47,14 +47,13 @@ pub struct Terms {
     pub consumer: Arc<Consumer>,
     /// How many messages it works on at once; 0 if it does not say.
     pub concurrency: u32,
-    /// What it still has of an earlier stream of its session.
+    /// The receipts that the consumer still holds from an earlier stream of its session.
     pub receipts: Vec<Result<Receipt, ReceiptFailure>>,
 }
 
-/// What a stream gets at once.
+/// One event on a Subscribe stream.
 #[derive(Clone, Debug)]
 pub enum SubscriptionEvent {
-    /// Messages.
     Deliveries(Vec<Delivery>),
     /// Messages that it held, and why it does not any more.
     Lost(Vec<(Receipt, ReceiptFailure)>),
@@ -63,14 +62,13 @@ pub enum SubscriptionEvent {
 /// A stream that has begun.
 pub(crate) struct OpenedStream {
     pub(crate) feed: mpsc::UnboundedReceiver<Feed>,
-    /// What it can't keep of what it still had.
+    /// The receipts from an earlier stream that the consumer can't keep.
     pub(crate) refused: Vec<RefusedReceipt>,
 }
 
 /// A queue as it stands.
 #[derive(Clone, Debug)]
 pub struct QueueView {
-    /// What is kept of it.
     pub record: QueueRecord,
     pub depth: Depth,
     /// Subscribe streams and waiting Receive calls.
@@ -100,7 +98,6 @@ pub struct LeaseView {
 /// A part of a listing.
 #[derive(Clone, Debug)]
 pub struct Page<T, K> {
-    /// What is on it.
     pub items: Vec<T>,
     /// Where the next one begins, if there is one.
     pub next: Option<K>,
@@ -160,7 +157,7 @@ pub struct Chosen {
     pub lane: Lane,
 }
 
-/// What became of messages that were to move.
+/// The result of moving messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveResult {
     /// How many did.
@@ -191,13 +188,12 @@ pub struct TopicView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedBinding {
     pub queue: QueueName,
-    /// What the routing key must match.
+    /// The routing key must match this.
     pub pattern: RoutingPattern,
     /// Attributes that must be equal.
     pub attributes: Attributes,
 }
 
-/// What else is asked.
 pub(crate) enum TopicRequest {
     Create { topic: TopicName, reply: Reply<TopicView> },
     Delete { topic: TopicName, reply: Reply<()> },
@@ -206,7 +202,6 @@ pub(crate) enum TopicRequest {
     List { window: Window<String>, reply: Reply<Page<TopicView, TopicName>> },
 }
 
-/// What is asked.
 pub(crate) enum Request {
     Topic(TopicRequest),
     Subscribe {
@@ -306,7 +301,7 @@ pub(crate) enum Request {
     Backup(Reply<oneshot::Receiver<Result<Backup, ReadError>>>),
 }
 
-/// What reaches a stream.
+/// An item that the broker sends to a stream.
 #[derive(Debug)]
 pub(crate) enum Feed {
     Parcel(Parcel),

@@ -10,7 +10,7 @@ use crate::types::QueueId;
 /// Queues that one step counts, at most: less than a millisecond's work.
 const PART: usize = 4096;
 
-/// What all queues hold together.
+/// The total depth of all queues.
 #[derive(Debug, Default)]
 pub(crate) struct Census {
     changed: BTreeSet<QueueId>,
@@ -40,7 +40,7 @@ impl Census {
         self.under_way
     }
 
-    /// What all queues held when it was last complete, or nearly so.
+    /// The total depth as of the last complete count, or nearly so.
     pub(crate) fn total(&self) -> Depth {
         self.total
     }

@@ -51,7 +51,7 @@ pub(crate) struct Consumers {
     by_queue: HashMap<QueueId, QueueConsumers>,
     /// The stream of each session.
     sessions: HashMap<(QueueId, SessionId), HolderId>,
-    /// What is read ahead for all of them.
+    /// The total that is read ahead for all queues.
     fetched: Total,
 }
 
@@ -102,7 +102,7 @@ impl Consumers {
         Some(consumer)
     }
 
-    /// What a consumer is offered, with the queue's lease if it has no wish of its own.
+    /// The offer for a consumer. It uses the queue's lease duration unless the consumer asked for its own.
     pub(crate) fn offer(&self, id: HolderId, standard: Duration) -> Option<Offer> {
         let consumer = self.all.get(&id)?;
         let holder = match consumer.line {

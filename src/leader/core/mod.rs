@@ -289,7 +289,7 @@ impl Core {
             // It takes over in a moment.
             DiskRoom::Low { .. } if self.others == ClusterRoom::Somewhere => Err(BrokerError::Behind),
             DiskRoom::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
-            // What waited for the next look has the reserve.
+            // Calls that waited for the next disk check use the reserve.
             DiskRoom::Enough | DiskRoom::Unknown => Ok(()),
         }
     }

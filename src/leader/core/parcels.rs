@@ -16,7 +16,7 @@ use crate::types::{Claim, HolderId, QueueId, Timestamp};
 /// Streams below which nobody looks for those that have sent everything.
 const STREAMS_MIN: usize = 1024;
 
-/// What streams may not have sent.
+/// The parcels that streams may not have sent yet.
 #[derive(Debug, Default)]
 pub(crate) struct Parcels {
     streams: HashMap<HolderId, Stream>,
@@ -24,11 +24,11 @@ pub(crate) struct Parcels {
     due: BTreeSet<(Timestamp, HolderId)>,
     /// Streams that have ended.
     left: VecDeque<HolderId>,
-    /// As many as were left when it was last looked for those that have sent everything, twice.
+    /// Twice the number of streams left after the last sweep for those that have sent everything.
     most: usize,
 }
 
-/// What one stream may not have sent.
+/// The parcels that one stream may not have sent yet.
 #[derive(Debug)]
 struct Stream {
     queue: QueueId,
@@ -38,7 +38,6 @@ struct Stream {
     due: Option<Timestamp>,
 }
 
-/// What was withdrawn.
 pub(crate) struct Withdrawn {
     pub(crate) queue: QueueId,
     pub(crate) claims: Vec<Claim>,

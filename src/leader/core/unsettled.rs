@@ -1,11 +1,10 @@
-//! What a stream was sent and has not settled, in the order in which it was sent.
+//! The deliveries in flight on one stream, in the order in which they were sent.
 //!
-//! If the stream breaks, the consumer was working on the first of these messages at most, as many as it works on at once. Only these
-//! attempts count.
+//! If the stream breaks, the consumer was working on the first of these at most, up to its concurrency. Only these attempts count.
 //!
-//! The same holds when leases run out: what a consumer had not begun goes back uncounted.
+//! The same holds when leases run out: messages that the consumer had not begun go back uncounted.
 //!
-//! Always true: it knows at most twice as many messages as the stream holds, and some more.
+//! Always true: it remembers at most twice as many messages as the stream holds, plus a few.
 
 use std::collections::VecDeque;
 
@@ -15,7 +14,6 @@ use crate::types::{Attempt, Charged, HolderId, QueueId, Sequence};
 /// Messages below which nobody looks for those that are settled.
 const KNOWN_MIN: usize = 64;
 
-/// What a stream was sent and has not settled.
 #[derive(Debug, Default)]
 pub(crate) struct Unsettled {
     /// How many messages the consumer works on at once; 0 if it does not say.
@@ -23,7 +21,7 @@ pub(crate) struct Unsettled {
     /// How many leases have run out on messages that it worked on, since it last settled one. It is still busy with them, or dead.
     ran_out: usize,
     sent: VecDeque<(Sequence, Attempt)>,
-    /// As many as were left when it was last looked for those that are settled, twice.
+    /// Twice the number of deliveries left after the last sweep for settled ones.
     most: usize,
 }
 
@@ -63,7 +61,7 @@ impl Unsettled {
         }
     }
 
-    /// Which attempts count if the consumer is gone.
+    /// The attempts that count if the consumer is gone.
     pub(crate) fn charged(&self, engine: &Engine, queue: QueueId, holder: HolderId) -> Charged {
         if self.concurrency == 0 {
             return Charged::All;

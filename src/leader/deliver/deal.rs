@@ -13,18 +13,18 @@ use crate::types::{Dropped, Epoch, HolderId, Lane, OrderingKey, Pick, StoredMess
 /// The most messages that one pass hands out, so that an entry stays small.
 pub(crate) const PICKS_MAX: usize = 2048;
 
-/// What one pass over a queue found.
+/// The result of one pass over a queue.
 #[derive(Default)]
 pub(crate) struct Deal {
-    /// Who gets something.
+    /// The consumers that get messages.
     pub(crate) takers: Vec<HolderId>,
     places: HashMap<HolderId, u32>,
-    /// Which messages, in order, each with the place of its taker.
+    /// The messages in order, each with the index of its consumer in `takers`.
     pub(crate) picks: Vec<Pick>,
     pub(crate) messages: Vec<StoredMessage>,
-    /// What was met before that and has no time to live left.
+    /// Expired messages that were found before the first pick.
     pub(crate) over: Vec<Dropped>,
-    /// Such a one was met behind others, which have to go first.
+    /// An expired message was found behind others, which have to go first.
     pub(crate) again: bool,
     /// How many deleted messages were met behind others.
     deleted: usize,

@@ -30,9 +30,9 @@ const LAST_READS: u64 = 16;
 /// The most grants of a queue in one entry, with what has expired between them.
 const ROUNDS_MAX: usize = 1024;
 
-/// What is left after one grant.
+/// The state of a queue after one grant.
 struct Round {
-    /// What comes next is on disk.
+    /// The next message is on disk.
     cold: bool,
     /// There is more, behind an expired message.
     again: bool,

@@ -87,7 +87,7 @@ impl Pass<'_> {
                 if self.expire(&message) == Go::Stop {
                     return Go::Stop;
                 }
-                // What comes behind it of its key is looked at in the next round.
+                // The next round looks at the later messages of this key.
                 self.deal.again = true;
                 self.dealt.extend(self.queue.key_of(head).map(|key| (key, None)));
                 continue;
@@ -205,7 +205,7 @@ impl Pass<'_> {
         Go::On
     }
 
-    /// Who may get an untracked message, after all that was dealt in this pass.
+    /// Decides which consumer may get an untracked message, given everything dealt in this pass.
     fn turn(&self, key: Option<OrderingKey>, sequence: Sequence) -> Turn {
         let Some(key) = key else { return Turn::Anyone };
         match self.dealt.get(&key) {

@@ -48,12 +48,11 @@ impl Absent {
     }
 }
 
-/// What a consumer has that came back.
+/// The leases of a consumer that resumed its session.
 #[derive(Debug, Default)]
 pub(crate) struct ResumedLeases {
     pub(crate) held: Credit,
     pub(crate) messages: Vec<(Sequence, Attempt)>,
-    /// What it can't keep.
     pub(crate) refused: Vec<RefusedReceipt>,
 }
 

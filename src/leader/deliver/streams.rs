@@ -27,16 +27,16 @@ const LOOKS_MAX: usize = 8192;
 
 /// Consumers that come and go.
 pub(crate) struct Streams {
-    /// What each caller has not been sent yet.
+    /// The unsent bytes of each caller.
     unsent: UnsentShares,
     absent: Absent,
-    /// What streams that have ended had not settled, until their messages have gone back.
+    /// The unsettled deliveries of streams that have ended. They stay here until their messages have gone back.
     departed: HashMap<HolderId, Unsettled>,
     /// Holders that are gone and still have messages.
     leaving: VecDeque<GoneHolder>,
     /// Nobody may come any more.
     draining: bool,
-    /// Who waits until everybody has left.
+    /// Callers that wait until all consumers have left.
     drained: Vec<oneshot::Sender<()>>,
 }
 

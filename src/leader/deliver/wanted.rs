@@ -1,6 +1,6 @@
-//! What to read of a queue: what consumers will need next and only the disk has.
+//! Chooses the messages to read ahead: those that consumers need next and that are only on disk.
 //!
-//! It looks and changes nothing. At most one kind at a time: what came back before what is untracked, the most urgent first.
+//! It changes nothing. It picks one kind at a time: returned messages before untracked ones, the highest priority first.
 
 use super::keyed;
 use crate::engine::Queue;
@@ -15,7 +15,7 @@ const RETURNED_MAX: usize = 256;
 /// The most messages that one read fetches ahead: they are small, or the bytes bound them.
 const READ_MAX: usize = 4096;
 
-/// What to read next, if anything that will be needed is on disk.
+/// The next read, if a message that will be needed is on disk.
 pub(crate) fn wanted(
     store: &Store,
     queue: &Queue,
@@ -81,7 +81,7 @@ fn returned(
 ) -> Option<Wanted> {
     let QueueConsumers { ahead, dispatch, .. } = group;
     let id = queue.record().id;
-    // What goes alone is read once somebody can take it.
+    // A message that goes alone is read only once a consumer is idle.
     let may_go = |sequence: &Sequence| !queue.goes_alone(*sequence) || dispatch.is_one_idle();
     let tracks = queue
         .returned_of(priority)

@@ -10,7 +10,7 @@ pub struct Dealer {
     among: Option<Among>,
     /// The consumer that got a message gets the next one, too.
     in_order: bool,
-    /// What is dealt is gone, so nobody holds it: its consumer's credit bounds only what is unsent.
+    /// Dealt messages are gone at once, so no consumer holds them. Credit then limits only unsent messages.
     gone: bool,
 }
 
@@ -45,12 +45,12 @@ impl Dealer {
         self.among.is_some_and(|among| dispatch.has_idle(among, now))
     }
 
-    /// Who gets a message of `size` bytes that goes alone.
+    /// Picks the consumer for a message of `size` bytes that goes alone.
     pub fn deal_alone(&self, dispatch: &mut Dispatch, size: u32) -> Option<HolderId> {
         dispatch.take_alone(self.among?, size)
     }
 
-    /// Who gets the next message, of `size` bytes; it counts as held from now on.
+    /// Picks the consumer for the next message, of `size` bytes. The message counts as held from now on.
     pub fn deal(&mut self, dispatch: &mut Dispatch, size: u32) -> Option<HolderId> {
         let holder = self.take(dispatch, self.among?, size)?;
         if self.in_order {

@@ -1,4 +1,4 @@
-//! Who gets the next message of a queue. A choice of the leader alone: it becomes state only through the grant that follows from it.
+//! Picks the consumer for the next message of a queue. Only the leader decides this: it becomes state through the grant that follows.
 
 mod dealer;
 mod takers;

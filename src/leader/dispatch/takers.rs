@@ -1,19 +1,19 @@
-//! Who gets the next message of one queue: round-robin among those with credit.
+//! Picks the consumer for the next message of one queue: round-robin among those with credit.
 //!
-//! A decision of the leader alone: it becomes state only through the grant that follows from it. A consumer without
-//! credit is not in the ring, so ten thousand waiting ones cost nothing and one message wakes one of them. Where it must be
-//! one consumer and no other, the ring is left alone.
+//! Only the leader decides this: it becomes state through the grant that follows. A consumer without credit is not in the ring.
+//! So ten thousand waiting consumers cost nothing, and one message wakes one of them. A message for one specific consumer skips the ring.
 //!
-//! A consumer's credit bounds what it holds, and also what its transport has not taken: a lease may end before that.
+//! Credit limits the messages that a consumer holds, and also those that its transport has not taken. A lease may end before that.
 //!
-//! A consumer may hold several messages of one order. One that works on several at once would mix them up, so it gets the next only when
-//! it has settled the one before.
+//! A consumer may hold several messages of one order. A consumer that works on several at once would mix them up.
+//! So it gets the next only after it has settled the one before.
 //!
-//! A consumer that let a lease run out may be dead. It gets nothing until its transport would have noticed, and then one message at a
-//! time until it settles one. So a dead or hanging consumer uses up few attempts. One that acks too late lives, and goes on at once.
+//! A consumer that let a lease run out may be dead. It gets nothing until its transport would have noticed.
+//! Then it gets one message at a time until it settles one. So a dead or hanging consumer uses up few attempts.
+//! A late ack shows that the consumer is alive, and delivery resumes at once.
 //!
-//! Some messages go alone: to a consumer that holds nothing, and that gets nothing more until it has settled them. If all
-//! consumers are busy, one of them gets nothing new for a while, so that such a message doesn't wait for ever.
+//! Some messages go alone: to a consumer that holds nothing, and that gets nothing more until it has settled them.
+//! If all consumers are busy, one of them gets nothing new for a while. Otherwise such a message could wait for ever.
 
 mod kept_free;
 mod silence;
@@ -31,7 +31,7 @@ use taker::{Signs, Taker, TakerPosition};
 /// Consumers that are looked at to find one that holds nothing.
 const LOOKS: usize = 64;
 
-/// Who is asked to take a message.
+/// The consumers that may take a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Among {
     /// Everyone in turn.
@@ -154,8 +154,8 @@ impl Dispatch {
         self.ring.push_back(holder);
     }
 
-    /// Who gets the next message, of `size` bytes; it counts as held from now on. Those whose credit it does not fit
-    /// step out of the ring until some of it comes back, or a smaller message comes.
+    /// Picks the consumer for the next message, of `size` bytes. The message counts as held from now on.
+    /// Consumers with too little credit leave the ring until credit comes back or a smaller message comes.
     pub fn take(&mut self, size: u32) -> Option<HolderId> {
         // One for each message: so a large one puts no more out of the ring than came into it.
         if let Some(&(free, holder)) = self.tight.last()
@@ -187,7 +187,7 @@ impl Dispatch {
         None
     }
 
-    /// Who of `among` gets the next message, of `size` bytes; it counts as held from now on.
+    /// Picks a consumer from `among` for the next message, of `size` bytes. The message counts as held from now on.
     pub fn take_among(&mut self, among: Among, size: u32) -> Option<HolderId> {
         let holder = match among {
             Among::All => return self.take(size),
@@ -197,7 +197,7 @@ impl Dispatch {
         if self.kept_free.holder() == Some(holder) || !self.takers.get(&holder)?.fits(size) {
             return None;
         }
-        // What it has left changes, and with it its place among the tight ones.
+        // Its free bytes change, and so does its position in `tight`.
         self.again(holder);
         self.takers.get_mut(&holder)?.take(size);
         Some(holder)
@@ -248,7 +248,7 @@ impl Dispatch {
         self.kept_free.holder().is_some() || !self.silence.is_over()
     }
 
-    /// Who of `among` gets a message that goes alone.
+    /// Picks a consumer from `among` for a message that goes alone.
     pub fn take_alone(&mut self, among: Among, size: u32) -> Option<HolderId> {
         let holder = self.idle(among)?;
         if let Some(kept_free) = self.kept_free.end() {

@@ -1,4 +1,4 @@
-//! What the engine must do, as scripts; [`script`] has their language.
+//! The engine's required behavior, as scripts. [`script`] defines their language.
 
 mod by_key;
 mod choosing;

@@ -1,9 +1,9 @@
-//! What a consumer's transport has not taken yet.
+//! Counts the deliveries that a consumer's transport has not taken yet.
 //!
-//! The broker adds what it deals; the consumer's side takes away what its transport took, or what it skipped. So both sides
-//! know how much waits in memory, without a message between them.
+//! The broker adds the messages that it deals. The consumer's side subtracts those that its transport took or that it skipped.
+//! So both sides know how much waits in memory, without a message between them.
 //!
-//! All consumers of one owner share the bytes that it may have: as many as it leaves free for others.
+//! All consumers of one owner share its bytes. The owner may use as many as it leaves free for others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

@@ -1,4 +1,4 @@
-//! Who has how many bytes that no transport has taken yet: a caller may have no more than it leaves free for others.
+//! The unsent bytes of each caller. A caller may use no more than it leaves free for others.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;

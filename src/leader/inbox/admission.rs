@@ -24,7 +24,7 @@ struct Large {
     after: u64,
 }
 
-/// What publishes wait for before they come in.
+/// Makes publishes wait before they enter the inbox.
 #[derive(Default)]
 pub(crate) struct Admission {
     large: Option<Large>,

@@ -18,7 +18,7 @@ pub(crate) struct FairQueue<T> {
 }
 
 struct FairQueueState<T> {
-    /// What waits, by caller; only callers of whom something does.
+    /// The waiting items of each caller. Callers with none have no entry.
     sent: HashMap<CallerName, CallerItems<T>>,
     /// The same callers, the next first.
     turns: VecDeque<CallerName>,
@@ -29,7 +29,7 @@ struct FairQueueState<T> {
 /// Where something goes, as a hash: should two be the same, they take turns as one.
 pub(crate) type Destination = u64;
 
-/// What one caller has sent; never nothing.
+/// The waiting items of one caller. Never empty.
 struct CallerItems<T> {
     lines: HashMap<Destination, VecDeque<T>>,
     turns: VecDeque<Destination>,

@@ -15,7 +15,7 @@ use crate::leader::calls::request::Request;
 use crate::leader::shares::room::{CallerName, Closed, Room, Rooms};
 use fair_queue::FairQueue;
 
-/// What callers send, and the room for it.
+/// The callers' side of the inbox, with the room for their calls.
 pub(crate) struct Entrance {
     /// Room in bytes.
     publish_room: Arc<Rooms>,
@@ -27,7 +27,7 @@ pub(crate) struct Entrance {
     requests: FairQueue<(Room, Request)>,
 }
 
-/// What reaches the broker.
+/// The broker's side of the inbox.
 pub(crate) struct Inbox {
     pub(crate) entrance: Arc<Entrance>,
     pub(crate) notices: mpsc::UnboundedReceiver<Notice>,

@@ -15,7 +15,7 @@ use crate::types::{Lane, QueueId, Sequence, StoredMessage};
 /// Bytes that all queues together have fetched or are fetching.
 pub(crate) type Total = Arc<AtomicUsize>;
 
-/// What was fetched for one queue.
+/// The messages that were read ahead for one queue.
 pub(crate) struct ReadAhead {
     fetched: BTreeMap<(Lane, Sequence), StoredMessage>,
     /// From where to where everything untracked of a lane was fetched.
@@ -23,12 +23,12 @@ pub(crate) struct ReadAhead {
     bytes: usize,
     /// How many reads have begun.
     reads: u64,
-    /// What the read that is running may bring.
+    /// The bytes reserved for the running read.
     reserved: Option<usize>,
     total: Total,
 }
 
-/// What to fetch.
+/// The messages to read from disk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// These messages of a lane, which were leased before; at least one.
@@ -37,7 +37,7 @@ pub(crate) enum Wanted {
     Untracked { lane: Lane, from: Sequence, until: Sequence, messages: usize, bytes: usize },
 }
 
-/// What came of it.
+/// The result of a read.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) queue: QueueId,
@@ -48,7 +48,6 @@ pub(crate) struct Loaded {
     pub(crate) messages: Result<Vec<StoredMessage>, String>,
 }
 
-/// What kind of messages was wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReadKind {
     Returned,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::engine::Engine;
 use crate::types::{LaneId, Sequence};
 
-/// What is known of them.
+/// The known sizes, by lane.
 #[derive(Default)]
 pub(crate) struct Sizes(HashMap<LaneId, Known>);
 

@@ -8,22 +8,22 @@ use crate::engine::Queue;
 use crate::store::{Lookup, Store};
 use crate::types::{Lane, LaneId, Priority, Sequence, StoredMessage};
 
-/// What a walk meets.
+/// One step of a walk over a queue.
 pub(crate) enum Step {
     /// A message that is ready.
     Ready(Lane, StoredMessage),
     /// A message that was not read yet.
     Cold,
-    /// What comes next goes alone.
+    /// The next message goes alone.
     Alone,
 }
 
-/// What there is to go on with after a step.
+/// Tells a walk how to continue after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Go {
     On,
     Stop,
-    /// What goes alone waits, and all else goes on.
+    /// The message that goes alone waits, and the walk continues with the others.
     Past,
 }
 

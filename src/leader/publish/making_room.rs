@@ -52,7 +52,7 @@ impl From<BrokerError> for Unready {
 /// Room in the making.
 struct Making {
     picks: Vec<Dropped>,
-    /// What is still too much.
+    /// The amount that is still over the limits.
     excess: Excess,
     /// Picks that are enough for now.
     most: usize,
@@ -168,8 +168,9 @@ fn may_all_wait(core: &Core, publication: &Publication) -> Result<(), BrokerErro
     Ok(())
 }
 
-/// What has to go so that so much more fits once others have gone, the least urgent first, and of these the oldest. Nothing,
-/// if it can't be made to fit. What is over the limits by itself goes first, in steps.
+/// Picks the messages to drop so that `messages` and `bytes` more fit after `gone` is removed.
+/// The lowest priority goes first, and within it the oldest. Picks nothing if they can't be made to fit.
+/// A queue that is already over its limits is trimmed first, in steps.
 pub(crate) fn how_to_fit(
     core: &Core,
     sizes: &Sizes,
@@ -197,7 +198,7 @@ pub(crate) fn how_to_fit(
     }
 }
 
-/// What goes, or what is to be done if that is not known, or not enough.
+/// Picks the messages to drop. An `Err` says how to go on if their sizes are unknown, or if they are not enough.
 fn picks(
     core: &Core,
     sizes: &Sizes,

@@ -8,7 +8,7 @@ use crate::leader::calls::publish_call::{
 use crate::leader::core::Core;
 use crate::types::{CallId, Copies, Durability, Few, Published};
 
-/// What a confirm of all of it has survived: as much as the most careful queue promises.
+/// The durability that the call's confirm promises: the strictest among its queues.
 pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Copies]) -> Durability {
     let is_buffered = |copies: &Copies| {
         let queue = core.replica.engine.queue(copies.queue);
@@ -18,7 +18,7 @@ pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Copies]) -> 
     if buffered { Durability::Buffered } else { Durability::Synced }
 }
 
-/// What became of each part. The copies of one lie together.
+/// The result of each part. The copies of one part are adjacent in `copies`.
 pub(crate) fn results(
     core: &Core,
     copies: &[Copies],

@@ -12,7 +12,7 @@ use crate::types::{
     Claim, Content, Copies, Duration, Few, Priority, QueueId, QueueName, Receipt, ReceiptFailure,
 };
 
-/// Who gets which messages, if that is within what one call may cost.
+/// Routes the messages to their queues. Fails if that costs more than one call may.
 pub(crate) fn copies(core: &Core, call: &PublishCall) -> Result<Few<Copies>, BrokerError> {
     let mut all = Few::new();
     let mut budget = RouteBudget { copies: core.settings.routed_messages, comparisons: COMPARISONS_MAX };

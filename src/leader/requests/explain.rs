@@ -75,7 +75,7 @@ fn of_queue(core: &Core, queue: &Queue) -> Obstacle {
     of_consumers(core, queue).unwrap_or(Obstacle::Nothing { before: 0 })
 }
 
-/// What keeps the next message that is ready.
+/// The reason why the next ready message is not delivered, if there is one.
 fn of_consumers(core: &Core, queue: &Queue) -> Option<Obstacle> {
     let (id, store) = (queue.record().id, &core.replica.store);
     let consumers = core.consumers.of_queue(id).map_or(0, |group| group.dispatch.len() as u64);

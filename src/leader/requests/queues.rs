@@ -21,7 +21,7 @@ use crate::types::{
     QueueRecord, QueueSettings, SettingsField,
 };
 
-/// What comes to a queue with a move.
+/// The amount that a move adds to a queue.
 #[derive(Debug, Default)]
 struct Coming {
     messages: u64,
@@ -153,7 +153,7 @@ pub(crate) fn relocate(
         return Ok(MoveResult { messages: 0, full });
     }
     let outcome = core.act(batch, Command::Move { queue, which: Moving::Chosen, messages: moves });
-    // What was behind them may be in front now.
+    // The messages behind the moved ones may be in front now.
     core.to_dispatch.insert(queue);
     match outcome {
         Outcome::Moved { messages } => {

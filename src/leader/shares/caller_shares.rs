@@ -1,6 +1,6 @@
-//! What counts for which caller: queues and what is in them. Each may have as much of it as it leaves free for others.
+//! Counts queues and their contents per caller. Each caller may use as much as it leaves free for others.
 //!
-//! Only the leader knows this. It follows from the changes that commands make, so nothing looks at all queues.
+//! Only the leader knows this. It is updated from the changes that commands make, so nothing scans all queues.
 
 use super::name_shares::NameShares;
 use super::publisher_shares::PublisherShares;
@@ -9,7 +9,6 @@ use crate::engine::{Engine, Queue};
 use crate::store::dispose;
 use crate::types::{Change, QueueId, TopicName};
 
-/// What counts for which caller.
 #[derive(Debug, Default)]
 pub(crate) struct CallerShares {
     /// Messages that are known one by one, but for those that were published with a delay.

@@ -1,4 +1,4 @@
-//! Who holds how much of what is bounded: callers, token names and namespaces.
+//! The shares of limited resources that callers, token names and namespaces hold.
 
 pub(crate) mod caller_shares;
 pub(crate) mod name_shares;

@@ -1,7 +1,7 @@
-//! What queues and topics hold of something bounded, and the token names that it counts for.
+//! Counts per token name how much of a limited resource queues and topics hold.
 //!
-//! A queue counts for one name at a time: that of the consumer that took the first message, or of whoever made the queue. Only
-//! the leader knows this, so after a start a queue counts for the next name that uses it.
+//! A queue counts for one name at a time: that of the consumer that took the first message, or of the queue's creator.
+//! Only the leader knows this. So after a start, a queue counts for the next name that uses it.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::room::CallerName;
 use crate::types::Shares;
 
-/// What each of some things holds, and for whom it counts.
+/// The amount that each `K` holds, and the name that it counts for.
 #[derive(Debug)]
 pub(crate) struct NameShares<K> {
     /// Without a limit: the engine knows how much there is in all, also of what was there before the start.

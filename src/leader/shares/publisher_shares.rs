@@ -1,7 +1,7 @@
-//! Who published what stays in memory: messages with a delay until they are settled, deduplication ids until they are forgotten.
+//! Counts per publisher the data that stays in memory: delayed messages until they are settled, deduplication ids until they are forgotten.
 //!
-//! Several token names may publish to one queue, and each counts for its own. Only the leader knows this: what was there before a
-//! start counts for nobody.
+//! Several token names may publish to one queue, and each counts for its own messages.
+//! Only the leader knows this, so data from before a start counts for nobody.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::room::CallerName;
 use crate::types::{QueueId, Sequence, Shares};
 
-/// What is there of one kind, by publisher.
+/// The counts of one kind of data, by publisher.
 #[derive(Debug, Default)]
 pub(crate) struct PublisherShares {
     names: Shares<CallerName>,
@@ -17,10 +17,10 @@ pub(crate) struct PublisherShares {
     queues: HashMap<QueueId, PublishedToQueue>,
 }
 
-/// What was published to one queue since the start and is still there.
+/// The data that was published to one queue since the start and is still there.
 #[derive(Debug, Default)]
 pub(crate) struct PublishedToQueue {
-    /// Who published the messages from one on, up to the next that is here, and how many of them are there.
+    /// The publisher of each run of messages, and how many of them are left. A run lasts from its key to the next key.
     runs: BTreeMap<Sequence, (CallerName, u64)>,
     names: Shares<CallerName>,
 }

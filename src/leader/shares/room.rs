@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::types::Shares;
 
-/// Who sends: the name of a token.
+/// The name of a caller's token.
 pub(crate) type CallerName = Arc<str>;
 
 /// All of the room.
@@ -18,7 +18,7 @@ pub(crate) struct Rooms(Mutex<RoomState>);
 
 struct RoomState {
     shares: Shares<CallerName>,
-    /// Who waits for room, by caller: how much, and how to tell.
+    /// The requests that wait for room, by caller.
     waiting: VecDeque<(CallerName, VecDeque<RoomRequest>)>,
     closed: bool,
 }
@@ -111,7 +111,6 @@ impl Rooms {
 }
 
 impl Room {
-    /// Who sends.
     pub(crate) fn caller(&self) -> &CallerName {
         &self.caller
     }

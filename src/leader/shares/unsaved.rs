@@ -1,4 +1,5 @@
-//! Who published what no checkpoint has yet: that is memory, and a caller may have no more of it than it leaves free for others.
+//! Counts per caller the published data that is in no checkpoint yet.
+//! That data takes memory, so a caller may use no more than it leaves free for others.
 
 use std::collections::HashMap;
 use std::sync::Arc;

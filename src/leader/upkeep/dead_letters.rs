@@ -20,7 +20,7 @@ use crate::types::{
     Sequence, StoredMessage, Track, TrackState,
 };
 
-/// What all attributes of a dead letter begin with.
+/// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const PREFIX: &str = "bbq-dead-letter-";
 /// The queue that gave a message up.
 pub(crate) const SOURCE: &str = "bbq-dead-letter-queue";
@@ -172,7 +172,7 @@ impl DeadLetters {
     }
 }
 
-/// What died before the last stop and was not moved.
+/// Finds the queues with messages that died before the last stop and were not moved.
 pub(crate) fn note_all_dead(core: &mut Core) {
     let dead = core.replica.engine.queues().filter(|queue| queue.dead().next().is_some());
     core.dead.extend(dead.map(|queue| queue.record().id));

@@ -4,7 +4,7 @@ use crate::leader::core::ClusterRoom;
 use crate::leader::gauges;
 use crate::store::{DiskRoom, Store};
 
-/// What was last told of the disk.
+/// The state of the disk that was last reported.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
     is_low: bool,

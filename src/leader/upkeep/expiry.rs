@@ -1,11 +1,11 @@
-//! Expiry: messages whose time to live is over leave their queue. So do those that were deleted.
+//! Expiry: expired messages leave their queue. So do deleted ones.
 //!
-//! Whatever is to be handed out is looked at first, so nothing is delivered after its time. Besides, the fronts of each priority
-//! are watched: the first message that was never leased, and the first of those that came back. So a message goes at its time if
-//! it is in front then, and else when it comes to the front.
+//! Every message is checked before delivery, so none is delivered after it has expired. The fronts of each priority are also watched:
+//! the first message that was never leased, and the first returned message. A message in front is removed when it expires.
+//! Any other is removed when it reaches the front.
 //!
-//! What is in front may be on disk only. Then it is read, one read at a time for all queues, and what was learned of it is kept
-//! while it stays in front. A queue where nothing expires is not watched.
+//! A front message may be on disk only. Then it is read, one read at a time for all queues.
+//! The result is kept while the message stays in front. A queue where nothing expires is not watched.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -43,7 +43,6 @@ pub(crate) struct Expiry {
     reading: bool,
 }
 
-/// What is known of one queue.
 #[derive(Debug, Default)]
 struct QueueExpiry {
     due: Option<Timestamp>,
@@ -58,7 +57,7 @@ struct FirstMessage {
     life: Life,
 }
 
-/// What is to be known of a message to say when its time is over.
+/// The facts about a message that decide when it expires.
 #[derive(Clone, Copy, Debug)]
 struct Life {
     size: u32,
@@ -67,7 +66,6 @@ struct Life {
     own: Option<Duration>,
 }
 
-/// What a look at a queue found.
 #[derive(Debug, Default)]
 struct ExpiryCheck {
     /// How many may expire now.
@@ -75,7 +73,7 @@ struct ExpiryCheck {
     over: Vec<Dropped>,
     next: Option<Timestamp>,
     fronts: BTreeMap<(Priority, ReadKind), FirstMessage>,
-    /// What has to be read to see more.
+    /// The read that is needed before the check can go on.
     wanted: Option<Wanted>,
 }
 
@@ -112,7 +110,7 @@ impl Expiry {
         let due = self.due.iter().take_while(|(at, _)| *at <= batch.now).take(QUEUES_MAX);
         let due: Vec<_> = due.copied().collect();
         for (_, id) in due {
-            // What is left is for the next entry.
+            // The next entry handles the rest.
             if batch.bytes() >= core.settings.entry_bytes || !batch.has_room() {
                 break;
             }
@@ -202,7 +200,7 @@ impl Expiry {
         }
     }
 
-    /// What is known of a message that came back.
+    /// The [`Life`] of a returned message, if it is known.
     fn life(
         &self,
         core: &Core,

@@ -16,7 +16,7 @@ pub enum TokenFileError {
 }
 
 impl TokenFileError {
-    /// What to do about it.
+    /// Tells the operator how to recover.
     pub const ADVICE: &str = "only `bbq token` may change that file: put a copy of it back, or move it and client.toml away, \
         which ends every token, then the next start makes both, with a new admin token";
 }
@@ -38,7 +38,7 @@ pub enum CreateError {
     /// It would have ended before it began, or after the end of time.
     #[error("time_to_live is {time_to_live:?}, it must be above 0 and end before the year 10000")]
     TimeToLive {
-        /// What was asked for.
+        /// The requested lifetime.
         time_to_live: Duration,
     },
     #[error("there are {TOKENS_MAX} tokens, which is the limit; revoke some with `bbq token revoke`")]
@@ -52,7 +52,7 @@ pub enum CreateError {
 pub enum RevokeError {
     #[error("no token {id:?}; `bbq token list` shows them")]
     NotFound {
-        /// What was asked for.
+        /// The requested token id.
         id: String,
     },
     /// Without it nobody could make a token any more.

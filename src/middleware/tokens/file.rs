@@ -61,7 +61,7 @@ struct TokenRow {
     replaced_by: Option<String>,
 }
 
-/// What the file says; nothing if there is no file.
+/// Reads the tokens. A missing file means no tokens.
 pub(super) fn read(path: &Path) -> Result<TokensById, TokenFileError> {
     let text = match fs::read(path) {
         Ok(text) => text,
@@ -102,7 +102,7 @@ pub(super) fn version(tokens: &TokensById) -> u32 {
     if tokens.values().any(|entry| is_newer(&entry.token)) { VERSION } else { 1 }
 }
 
-/// Of what the file says, however it is laid out.
+/// Hashes the rows, so the file's formatting does not matter.
 fn checksum(rows: &[TokenRow]) -> serde_json::Result<String> {
     Ok(format!("{:016x}", xxh3_64(&serde_json::to_vec(rows)?)))
 }
@@ -145,7 +145,7 @@ impl TokenRow {
     }
 }
 
-/// What the file says of these tokens.
+/// Serializes the tokens for the file.
 pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
     let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::of(entry)).collect();
     let contents = Contents { version: version(tokens), xxh3: checksum(&rows)?, tokens: rows };

@@ -178,7 +178,7 @@ fn a_flipped_bit_never_changes_a_token() {
     assert!(refused > 40 * same, "{refused} refused, {same} the same");
 }
 
-/// What was left out, doubled or put in by hand has no checksum that fits, nor has a file without one.
+/// Removing, duplicating or adding an entry by hand breaks the checksum. A file without a checksum is refused too.
 #[test]
 fn a_table_is_taken_as_it_was_written_or_not_at_all() {
     let fixture = Fixture::new();

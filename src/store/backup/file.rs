@@ -22,9 +22,9 @@ const MAGIC: [u8; 8] = *b"BBQBACK\0";
 /// The version of the file that this program reads and writes.
 pub(super) const VERSION: u32 = 2;
 pub(super) const HEADER_BYTES: usize = 40;
-/// What a block has besides its payload.
+/// The size of a block without its payload.
 pub(super) const BLOCK_BYTES: usize = 13;
-/// What of it `length` counts.
+/// The bytes of `BLOCK_BYTES` that `length` counts: the block's number and its kind.
 const COUNTED: usize = 5;
 /// A block takes no more rows beyond this size.
 pub(super) const PAYLOAD_BYTES: usize = 256 << 10;
@@ -34,7 +34,6 @@ const PAYLOAD_MAX: usize = PAYLOAD_BYTES + (64 << 10);
 const ROWS: u8 = 1;
 const TRAILER: u8 = 2;
 
-/// What a file says of itself at its beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BackupHeader {
     pub(super) made_at: WallTime,

@@ -22,7 +22,7 @@ use crate::types::{Lane, LaneId, LogId, Sequence, WallTime};
 use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{adopt, insert};
 
-/// What is made right.
+/// The level at which checksums are repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Right {
     /// The file: header, blocks, trailer.
@@ -69,7 +69,7 @@ pub(in crate::store) fn restore(file: &[u8]) -> Option<usize> {
     read.ok()
 }
 
-/// What a start reads, and then all messages; how many.
+/// Recovers the state as a start does, then reads all messages and returns their count.
 fn read(state: Arc<State>) -> Result<usize, ReadError> {
     let Snapshot { queues, tracked, .. } = recovery::recover(&state)?.0.snapshot;
     let reader = Reader::new(Arc::new(Current::new(state)));

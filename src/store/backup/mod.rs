@@ -36,6 +36,5 @@ pub struct BackupOrder {
     pub made_at: WallTime,
     /// The bytes of all messages, for who wants to know how far it is.
     pub messages_bytes: u64,
-    /// Who gets it.
     pub reply: oneshot::Sender<Result<Backup, ReadError>>,
 }

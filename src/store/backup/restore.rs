@@ -22,7 +22,7 @@ use super::file::{Block, Decoder, Flaw, VERSION};
 /// A restored server must not take a receipt that the first one gave after the backup for one of its own.
 const EPOCHS: u32 = 1 << 16;
 
-/// What a backup held.
+/// A summary of a backup's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The entry whose state it is.

@@ -20,11 +20,11 @@ use super::file::{BackupHeader, BlockRows, Encoder, PAYLOAD_BYTES};
 /// A backup at one entry, to be read piece by piece. Until it is dropped, what it needs stays.
 pub struct Backup {
     state: Arc<State>,
-    /// What was copied when it began: the header, and blocks of all trees that are rewritten in place.
+    /// The part that was copied when the backup began: the header, and blocks of all trees that are rewritten in place.
     spool: Box<dyn Spool>,
     spooled: u64,
     encoder: Encoder,
-    /// What each queue's next message was called then: chunks from there on came later.
+    /// Each queue's next sequence when the backup began. Chunks from there on are newer than the backup.
     next: BTreeMap<QueueId, Sequence>,
     stage: BackupStage,
     total_bytes: u64,

@@ -24,7 +24,7 @@ use super::{OpenError, ReadError, StoreOptions, exchange};
 /// How many findings of a kind are kept; all of them are counted.
 const FINDINGS_MAX: usize = 1000;
 
-/// What to do about damage.
+/// The advice for damage.
 const RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
 const NOTHING: &str = "the next start cleans it up";
 
@@ -34,7 +34,6 @@ pub struct Finding {
     pub file: PathBuf,
     pub place: String,
     pub what: String,
-    /// What to do.
     pub advice: &'static str,
 }
 
@@ -46,7 +45,7 @@ pub struct Findings {
     pub count: u64,
 }
 
-/// What a data directory holds, and what is wrong with it.
+/// The result of checking a data directory: its contents and its problems.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The entry whose state the state files hold.
@@ -61,9 +60,9 @@ pub struct Report {
     pub chunks: u64,
     /// Entries that the journal holds.
     pub entries: u64,
-    /// What was confirmed and is lost or changed.
+    /// Confirmed data that is lost or changed.
     pub damage: Findings,
-    /// What a stop left behind, and does no harm.
+    /// Harmless leftovers of a stop.
     pub leftovers: Findings,
 }
 
@@ -125,7 +124,7 @@ impl CheckProgress<'_> {
     }
 }
 
-/// What speaks against this being a data directory at all.
+/// The reason why `path` is not a data directory, if there is one.
 fn no_data(path: &Path) -> Option<&'static str> {
     // A file of this name is the first thing that a start makes.
     if path.join("FORMAT").is_file() {
@@ -210,7 +209,7 @@ fn body_files(state: &State, report: &mut Report) -> Result<(), ReadError> {
     if report.damage.count == 0 { state.bodies.verify_complete(&state.meta) } else { Ok(()) }
 }
 
-/// What is wrong with the rows of a state.
+/// Checks the rows of a state.
 pub(super) fn rows(state: &State) -> Result<Report, ReadError> {
     let mut report = Report::default();
     let mut progress = CheckProgress { read: 0, total: 0, tell: &mut |_, _| {} };

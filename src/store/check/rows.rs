@@ -45,7 +45,7 @@ struct RowCheck<'a, 'b> {
     sweeps: Vec<Sweep>,
 }
 
-/// What the chunks of a lane add up to.
+/// The totals over the chunks of a lane.
 struct LaneTally {
     lane: LaneId,
     /// Where the last chunk ended.
@@ -223,7 +223,7 @@ impl RowCheck<'_, '_> {
             tally.messages += 1;
             tally.bytes += size(slot);
         }
-        // What was deleted is needed until its queue has passed it.
+        // A deleted message is still needed until its queue has passed it.
         self.report.messages += needed.saturating_sub(deleted);
         for slot in slots {
             if let ContentPlace::Parts { length, checksum, count } = &slot.place {

@@ -1,4 +1,5 @@
-//! Who reads a backup, and who needs the journal behind it. Both are held for as long as somebody keeps a share of something.
+//! Holds keep chunks for the readers of a backup, and the journal after it for other nodes.
+//! A hold lasts until its last clone is dropped.
 
 use std::sync::{Arc, Weak};
 

@@ -28,19 +28,19 @@ use crate::types::{Dirty, EngineRecord, LogId};
 pub(super) use recycler::SegmentRecycler;
 use worker::CheckpointWorker;
 
-/// What a checkpoint stores.
+/// The input of one checkpoint.
 pub(super) struct Job {
     pub(super) applied: LogId,
     /// How often the journal had been cut off.
     pub(super) cuts: u64,
     pub(super) engine: EngineRecord,
     pub(super) overlay: Arc<Overlay>,
-    /// Who wants a backup of it.
+    /// A request for a backup of this checkpoint.
     pub(super) backup: Option<BackupOrder>,
     pub(super) dirty: Dirty,
 }
 
-/// What the checkpoint thread is to do.
+/// An order for the checkpoint thread.
 enum CheckpointOrder {
     Checkpoint(Box<Job>),
     /// Read the latest checkpoint again.

@@ -1,4 +1,4 @@
-//! What a checkpoint's transaction writes.
+//! The rows that a checkpoint's transaction writes.
 
 use sled::transaction::TransactionError;
 
@@ -13,7 +13,6 @@ use crate::types::{Dirty, EngineRecord, LogId, QueueRecord, Sequence};
 /// Keys and values of a tree; `None` removes.
 pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// What the transaction writes.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) queues: RowWrites,
@@ -30,7 +29,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// What is written as it is.
+    /// Starts a plan with the rows that come straight from `dirty`.
     pub(super) fn of(state: &State, dirty: &Dirty) -> Result<Self, ReadError> {
         let Dirty { queues, topics, bindings, transactions, producers } = dirty;
         let queue =

@@ -1,4 +1,4 @@
-//! What the checkpoint thread does: checkpoints as they are ordered, sweeping and compacting in between.
+//! The checkpoint thread. It writes checkpoints on request, and sweeps and compacts in between.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -268,7 +268,7 @@ impl CheckpointWorker {
         let removed = length(plan.dead.len());
         // The state must never be ahead of the journal: what is not on disk there, or may still be cut off, may be taken back.
         if !self.settled((applied.index, cuts), orders).await? {
-            // What went ahead goes when the one before is read again.
+            // Data written ahead of the transaction is removed when the previous checkpoint is read again.
             return if self.progress.cuts() == cuts { Err(Stop::Journal) } else { Ok(()) };
         }
         // Not before: a backup may have begun meanwhile, which needs what is dead now.

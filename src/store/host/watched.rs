@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{Disk, DiskFile, Machine};
 
-/// What was asked of the disk.
+/// A kind of disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     List,
@@ -71,12 +71,12 @@ impl Watched {
         self.0.lock().unwrap().free = Some(bytes);
     }
 
-    /// What was done, in order.
+    /// The operations so far, in order.
     pub(in crate::store) fn done(&self) -> Vec<(Operation, PathBuf)> {
         self.0.lock().unwrap().done.clone()
     }
 
-    /// What failed, if it came to that.
+    /// The operation that failed, if any.
     pub(in crate::store) fn failed(&self) -> Option<(Operation, PathBuf)> {
         self.0.lock().unwrap().failed.clone()
     }

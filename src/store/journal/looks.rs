@@ -9,7 +9,7 @@ use crate::store::error::Context;
 use crate::store::host::Machine;
 use crate::types::LogId;
 
-/// What a journal holds, for a look at a stopped directory.
+/// A summary of the journal in a stopped server's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalSummary {
     /// The last whole entry; zero if there is none.
@@ -37,7 +37,7 @@ pub(in crate::store) fn summarize(
     Ok((summary, Replay::new(Arc::new(Machine), scan.segments, applied.index)))
 }
 
-/// What a look at all of a journal finds.
+/// The result of scanning the whole journal.
 pub(in crate::store) struct Survey {
     /// The last whole entry; zero if there is none.
     pub(in crate::store) last: LogId,

@@ -44,7 +44,7 @@ pub(super) use segment::purgeable;
 pub use votes::{Vote, Votes};
 pub(super) use writer::Alarm;
 
-/// What a node of a cluster needs beside the segments.
+/// The files that a cluster node needs besides the segments.
 pub(super) const NODE_FILES: [&str; 3] = [votes::FILE, charter::FILES[0], charter::FILES[1]];
 
 /// The journal. It has one owner, who says which entry comes next and learns how far it is; its calls never block, but for reading.
@@ -65,7 +65,6 @@ pub struct Journal {
     committed: Option<u64>,
     /// How many cuts are under way. What is reported until then is of the time before.
     cutting: u32,
-    /// What opening cut off.
     torn: Option<TornTail>,
 }
 
@@ -117,8 +116,8 @@ impl JournalReader {
     }
 }
 
-/// What was behind the last whole entry of a journal, and no whole entry. No confirmed entry is in it if it is what a power cut
-/// left; if the disk changed it, the entries that it held are gone.
+/// Bytes after the last whole entry of a journal that form no whole entry.
+/// After a power cut, they hold no confirmed entry. If the disk corrupted them, the entries that they held are lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: PathBuf,
@@ -256,7 +255,7 @@ impl Journal {
         self.committed.unwrap_or(self.durable)
     }
 
-    /// What opening found behind the last whole entry, cut off and kept aside.
+    /// The torn tail that opening the journal cut off and kept aside.
     #[must_use]
     pub fn torn(&self) -> Option<&TornTail> {
         self.torn.as_ref()

@@ -65,7 +65,7 @@ impl Progress {
         self.0.borrow().committed.is_some()
     }
 
-    /// What comes behind this entry never happened.
+    /// Records that the entries after `last` were cut off.
     pub(super) fn cut(&self, last: u64) {
         self.0.send_modify(|state| {
             state.cuts += 1;

@@ -14,7 +14,6 @@ pub(super) use crate::store::entry::RECORD_HEADER_BYTES as HEADER_BYTES;
 /// Of these, those that the length counts.
 pub(super) const COUNTED: usize = HEADER_BYTES - 8;
 
-/// What stands before the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     /// Bytes of the payload.

@@ -23,7 +23,6 @@ pub struct ReplayEntry {
     pub id: LogId,
     /// When it happened.
     pub now: Timestamp,
-    /// What happened.
     pub commands: Vec<Command>,
 }
 
@@ -139,7 +138,7 @@ impl Records {
         }
     }
 
-    /// What was read last can't be right.
+    /// Stops reading and reports the last record read as corrupt.
     fn give_up(&mut self, reason: &str) -> OpenError {
         self.segments.clear();
         let open = self.open.take().expect("something was read from it");
@@ -175,7 +174,7 @@ impl Open {
         let Some(header) = record::header(&bytes).filter(|header| header.id.index == self.next) else {
             return Err(self.corrupt(CHANGED));
         };
-        // What it says of its length is not to be believed yet.
+        // The length in the header is not verified yet, so don't trust it.
         let payload = self.reader.by_ref().take(length(header.payload));
         bytes.reserve(header.payload.min(1 << 20));
         std::io::copy(&mut { payload }, &mut bytes).map_err(|source| failed(&self.segment, source))?;

@@ -35,7 +35,7 @@ pub(super) struct Torn {
     pub(super) until: usize,
 }
 
-/// What a journal holds.
+/// The result of scanning a journal.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// In order, each going on where the one before ends.
@@ -145,7 +145,7 @@ fn read_segment(disk: &dyn Disk, scan: &mut Scan, mut found: Segment, applied: u
         last = header.id;
     }
     scan.last = last;
-    // What is behind the last entry that counts was cut off, if there is anything.
+    // Any bytes after the last entry that counts were cut off.
     if last.index + 1 < found.until {
         look_behind(scan, &found, &bytes)?;
     }
@@ -154,7 +154,7 @@ fn read_segment(disk: &dyn Disk, scan: &mut Scan, mut found: Segment, applied: u
     Ok(())
 }
 
-/// What follows the last whole record is a torn tail, unless something in it proves that more had been synced.
+/// Treats the bytes after the last whole record as a torn tail, unless they prove that more had been synced.
 fn look_behind(scan: &mut Scan, found: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
     let (tail, broken) = (&bytes[found.end..], scan.last.index + 1);
     let written = match found.header.kind {
@@ -248,7 +248,7 @@ impl<'a> PrefixSums<'a> {
         sum.finalize()
     }
 
-    /// What `record::checksum` makes of the record from one place to another.
+    /// Computes `record::checksum` for the record between `from` and `to`.
     fn record(&mut self, from: usize, to: usize, salt: u64) -> u32 {
         let (before, counted) = (from + record::HEADER_BYTES - record::COUNTED, to - from);
         let counted = length(counted + record::COUNTED - record::HEADER_BYTES);

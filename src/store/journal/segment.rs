@@ -27,7 +27,7 @@ pub(super) const END_MARK_BYTES: usize = 16;
 /// The kernel has to read a page from the disk before it writes a part of it.
 const PAGE_BYTES: usize = 4096;
 
-/// Which segment it is. They are made in this order.
+/// Identifies a segment. Names sort in the order in which segments are created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct SegmentName {
     pub(super) generation: u32,
@@ -35,7 +35,6 @@ pub(in crate::store) struct SegmentName {
     pub(super) first: u64,
 }
 
-/// What stands at the front of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) name: SegmentName,

@@ -607,7 +607,7 @@ fn what_was_cut_off_never_comes_back() {
     let mut running = fixture.open(0).unwrap();
     running.append_of(1, 5);
     running.found.journal.cut(LogId { term: 1, index: 3 });
-    // What is reported of the entries that were cut off says nothing of those that take their places.
+    // Reports about entries that were cut off don't apply to the entries that replace them.
     assert_eq!((running.found.journal.last().index, running.found.journal.durable()), (3, 3));
     running.append_of(2, 1);
     assert_eq!(running.found.journal.read(1).unwrap().count(), 4);

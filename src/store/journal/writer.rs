@@ -24,7 +24,7 @@ use super::{FreeSegments, Progress, record, segment};
 /// A batch stops growing at this size, so that the first of it need not wait for the sync of too much.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// What the journal's thread is to do.
+/// An order for the journal thread.
 pub(super) enum JournalOrder {
     Append(Append),
     /// Entries behind this one never happened.

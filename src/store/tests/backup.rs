@@ -81,7 +81,7 @@ fn a_backup_is_the_state_at_one_entry_while_everything_goes_on() {
         let restored = directory.path().join("restored");
         assert_eq!(restore(&file, &restored, &options(), |_, _| {}).unwrap(), held);
         is_the_state_after(&restored, seed, last);
-        // What was put off is removed in the end, and nothing that is alive with it.
+        // The postponed removals happen in the end, and they remove no live data.
         for _ in 0..200 {
             harness.step();
         }
@@ -185,13 +185,13 @@ fn a_directory_with_something_in_it_is_left_alone() {
     let error = restore(&file, &directory.path().join("data"), &options(), |_, _| {}).unwrap_err();
     assert!(matches!(&error, RestoreError::NotEmpty { .. }), "{error}");
     assert!(error.to_string().contains("new or empty directory"), "{error}");
-    // What a killed restore left is no obstacle.
+    // Leftovers of a killed restore don't block the next one.
     fs::create_dir_all(directory.path().join(".new.restoring/state")).unwrap();
     restore(&file, &directory.path().join("new"), &options(), |_, _| {}).unwrap();
     assert!(!directory.path().join(".new.restoring").exists());
 }
 
-/// What is fuzzed comes as far as a start, and as far as the messages, whatever changed in the file.
+/// Fuzzed input reaches recovery and the reading of messages, whatever changed in the file.
 #[test]
 fn a_fuzzed_backup_is_restored() {
     let directory = tempfile::tempdir().unwrap();

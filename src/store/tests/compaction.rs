@@ -90,7 +90,7 @@ fn body_files_outlast_a_compaction() {
     assert_eq!(check(path, |_, _| ()).unwrap().damage.first, []);
 }
 
-/// What lives is not copied if it is more than a part of the files.
+/// Compaction is skipped if live data is more than a certain share of the files.
 #[test]
 fn files_full_of_what_lives_stay_as_they_are() {
     let directory = tempfile::tempdir().unwrap();
@@ -106,7 +106,7 @@ fn files_full_of_what_lives_stay_as_they_are() {
     assert_eq!(opened.store.compacted(), None);
 }
 
-/// What a copy lacks, has too much or has otherwise is seen, in every tree, whichever row it is.
+/// A missing, extra or changed row in a copy is detected, for any row of any tree.
 #[test]
 fn a_copy_that_differs_in_one_row_is_no_copy() {
     let home = tempfile::tempdir().unwrap();

@@ -19,7 +19,7 @@ use crate::types::{Change, DeduplicationId, QueueId, Sequence, Timestamp};
 
 const SEED: u64 = 7;
 
-/// What comes of a directory.
+/// The result of opening and reading a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
     /// It does not open, or reading a message fails, with these words.
@@ -112,7 +112,7 @@ fn places(bytes: &[u8], many: u64) -> Vec<usize> {
     (0..many).map(place).chain([0, end - 1, behind]).collect()
 }
 
-/// What the check says; of what it takes for a directory of another format, nothing.
+/// Runs the check. A directory that it takes for another format gives an empty report.
 fn checked(path: &Path) -> Report {
     match check(path, |_, _| {}) {
         Ok(report) => report,
@@ -121,7 +121,7 @@ fn checked(path: &Path) -> Report {
     }
 }
 
-/// What one flipped bit leads to, and what is wrong with that.
+/// Flips one bit. Returns the kind of outcome and the rules that it breaks.
 fn judged(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'static str, Vec<String>) {
     flip();
     let Ok(outcome) = catch_unwind(AssertUnwindSafe(|| outcome(damaged, entries))) else {
@@ -237,7 +237,7 @@ fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
     assert!(tallies["state/db"]["refused"] > 0);
 }
 
-/// What no checksum of a page tells: a row that is whole, and of an earlier checkpoint.
+/// Page checksums can't detect an intact row from an earlier checkpoint.
 #[test]
 fn rows_of_an_earlier_checkpoint_are_noticed() {
     let home = tempfile::tempdir().unwrap();
@@ -289,7 +289,7 @@ fn with_ids(path: &Path) -> QueueId {
     queue
 }
 
-/// Of what is published twice, the second would be stored again.
+/// Otherwise a message that is published twice would be stored twice.
 #[test]
 fn ids_that_are_missing_or_changed_are_noticed() {
     let home = tempfile::tempdir().unwrap();
@@ -323,7 +323,7 @@ fn ids_that_are_missing_or_changed_are_noticed() {
     }
 }
 
-/// What is forgotten, what no checkpoint named, and what a program left that knew no sums does not keep a directory from opening.
+/// A directory still opens with forgotten ids, ids that no checkpoint named, or rows from a version without sums.
 #[test]
 fn ids_that_do_not_count_are_in_no_sum() {
     let home = tempfile::tempdir().unwrap();

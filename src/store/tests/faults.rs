@@ -12,7 +12,7 @@ use crate::store::{OpenError, StoreEvent, directory::Directory, opening::open_th
 
 const SEED: u64 = 5;
 
-/// What a run came to: the last entry that was confirmed, and what was said when something failed.
+/// The result of a run: the last confirmed entry, and the error text if something failed.
 struct Outcome {
     durable: u64,
     said: Option<String>,
@@ -126,7 +126,7 @@ fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
     assert!(struck > 40, "only {struck} operations failed");
 }
 
-/// What was confirmed is there, so nobody should go looking for a backup.
+/// Confirmed data is intact, so the error must not send anybody looking for a backup.
 #[test]
 fn a_full_disk_is_called_full_at_a_start_and_while_it_runs() {
     let directory = tempfile::tempdir().unwrap();

@@ -178,7 +178,7 @@ fn a_checkpoint_reads_back_as_it_was() {
     harness.check();
 }
 
-/// What is published and acked between two checkpoints leaves nothing in the state files.
+/// A message that is published and acked between two checkpoints leaves nothing in the state files.
 #[test]
 fn short_lived_messages_never_reach_the_state_files() {
     let directory = tempfile::tempdir().unwrap();

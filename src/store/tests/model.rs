@@ -1,7 +1,6 @@
 //! A small model of the engine, a workload made of seeds, and a harness that keeps both beside a store.
 //!
-//! What entry `n` holds depends on the seed, on `n` and on the state before it alone. So whoever knows the seed knows the state
-//! after any entry.
+//! Entry `n` depends only on the seed, on `n` and on the state before it. So the seed determines the state after any entry.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +33,7 @@ pub(super) fn choice(seed: u64, index: u64, what: u64, bound: u64) -> u64 {
     xxh3_64_with_seed(&[index.to_be_bytes(), what.to_be_bytes()].concat(), seed) % bound
 }
 
-/// What message `sequence` of a queue holds: mostly little, sometimes nothing, sometimes several parts.
+/// The content of message `sequence` of a queue: mostly small, sometimes empty, sometimes several parts.
 pub(super) fn content(queue: QueueId, sequence: Sequence) -> Content {
     let kind = choice(u64::from(queue.0), sequence.0, 0, 40);
     let size = match kind {

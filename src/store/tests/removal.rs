@@ -1,4 +1,4 @@
-//! What is dead goes, at once or in the background, and nothing else.
+//! The store removes dead data, at once or in the background. It removes nothing else.
 
 use std::sync::Arc;
 
@@ -203,7 +203,7 @@ fn a_large_purge_is_swept_through_restarts_and_leaves_the_rest() {
     store(&mut harness, 20_000, 1000);
     let tracked = |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), track: track(1) };
     harness.store.apply([tracked(1), tracked(40)]);
-    // What was deleted before the purge has a record, and goes all the same.
+    // A message deleted before the purge has a record, and is removed all the same.
     let deleted = Track { state: TrackState::Deleted, ..track(0) };
     harness.store.apply([Change::Tracked { queue: QUEUE, sequence: Sequence(9000), track: deleted }]);
     frontier(&mut harness, 41);

@@ -44,7 +44,7 @@ pub(super) struct Calls<S> {
     cancels: Arc<Cancels>,
 }
 
-/// What a connection's calls know of those that were cancelled early.
+/// Tracks the early cancels of one connection.
 pub(super) struct Cancels {
     limit: EarlyCancels,
     exceeded: CancellationToken,

@@ -40,7 +40,7 @@ const NODE_WINDOW: u32 = 64 << 20;
 /// How long calls may take to notice that their connection was cut.
 const CUT_WAIT: Duration = Duration::from_secs(5);
 
-/// What every connection of a listener is served with.
+/// The state that all connections of a listener share.
 #[derive(Clone)]
 pub(super) struct ListenerContext<S> {
     pub(super) service: S,

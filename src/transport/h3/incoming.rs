@@ -49,7 +49,6 @@ struct UploadState {
     closed: bool,
 }
 
-/// Who waits for the stream.
 #[derive(Default)]
 struct UploadWakers {
     body: AtomicWaker,

@@ -162,7 +162,7 @@ async fn answer(
     let mut body = pin!(body);
     loop {
         let polled = poll_fn(|cx| match body.as_mut().poll_frame(cx) {
-            // What is queued leaves before we wait for more.
+            // Send the queued data before waiting for more.
             Poll::Pending if writer.queued() > 0 => Poll::Ready(None),
             polled => polled.map(Some),
         });

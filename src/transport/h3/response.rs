@@ -5,7 +5,6 @@ use bbq_client::http3::{FieldLimit, FrameWriter};
 use http::{HeaderMap, HeaderName, response};
 use tonic::Status;
 
-/// What gRPC puts into the trailers.
 const STATUS_FIELDS: [HeaderName; 3] = [
     HeaderName::from_static("grpc-status"),
     HeaderName::from_static("grpc-message"),

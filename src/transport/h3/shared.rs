@@ -29,7 +29,6 @@ pub(super) struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    /// What the requests of `connection` will share.
     pub(super) fn new(
         connection: quinn::Connection,
         peer: PeerInfo,

@@ -1,4 +1,4 @@
-//! Which answers of a connection are not yet acknowledged.
+//! Tracks the answers of a connection that are not yet acknowledged.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Which client certificates the server accepts. Authorities and revocation lists may change while it runs.
+//! Decides which client certificates the server accepts. Authorities and revocation lists may change while it runs.
 //!
 //! It never decides what a client may do.
 //!
@@ -35,7 +35,7 @@ pub enum ClientAuth {
     Required,
 }
 
-/// Who may sign the certificates of clients.
+/// The files and the mode for verifying client certificates.
 #[derive(Clone, Debug)]
 pub struct ClientFiles {
     /// PEM: the authorities.

@@ -35,7 +35,7 @@ const KEY: &str = "server.key";
 /// All in one file, from before the first gets its name until all have theirs.
 const UNFINISHED: &str = "tls.unfinished";
 
-/// What to do about a set that is not as it was made.
+/// Tells the operator how to recover if a generated file has changed.
 pub const GENERATED_ADVICE: &str = "the server made that file: put a copy of it back, or move ca.pem, server.pem and server.key away, \
     then the next start makes new ones, and clients need the new ca.pem; a certificate of your own goes into tls.certificate and tls.key";
 
@@ -62,7 +62,7 @@ pub struct GeneratedFiles {
 }
 
 impl GeneratedFiles {
-    /// What [`ServerIdentity::load`](super::ServerIdentity::load) takes.
+    /// The files to pass to [`ServerIdentity::load`](super::ServerIdentity::load).
     #[must_use]
     pub fn server_files(&self) -> CertificateFiles {
         CertificateFiles {
@@ -120,7 +120,7 @@ impl GeneratedFiles {
         (first(true), first(false))
     }
 
-    /// What goes where: name, path, text and mode.
+    /// The name, path, text and mode of each file.
     fn each<'a>(&'a self, made: &'a CertificateSet) -> [(&'static str, &'a Path, &'a str, u32); 4] {
         [
             // First: the others say that the set is there.

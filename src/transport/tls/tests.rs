@@ -96,7 +96,7 @@ fn a_foreign_file_is_never_made_part_of_an_unfinished_set() {
     assert!(!path.join("tls.unfinished").exists());
 }
 
-/// What a start would use, after a bit of a file has changed: what it has read, or the error.
+/// Loads the files as a server start would, after a test changed a bit in one.
 fn read_again(directory: &Path) -> Result<[Vec<u8>; 3], IdentityError> {
     let made = generate_if_absent(directory, &[])?;
     ServerIdentity::load(&made.server_files())?;

@@ -15,7 +15,7 @@ use quinn::{AsyncTimer, TokioRuntime, UdpPoller};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig};
 use socket2::SockRef;
 
-/// What a jumbo frame of 9,000 bytes carries over IPv6.
+/// The UDP payload of a 9,000-byte jumbo frame over IPv6.
 const PACKET_MAX: u16 = 8_952;
 /// The kernel refuses to send more at once, and quinn takes what was refused for sent.
 const SEND_MAX: usize = 65_507;

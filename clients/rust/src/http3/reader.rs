@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// What comes next on the stream, with its length.
+/// The type and length of the next frame on the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameHead {
     Data(u64),
@@ -233,7 +233,7 @@ impl<S: Chunks> FrameReader<S> {
             return Poll::Ready(Ok(false));
         }
         let next = ready!(self.stream.poll_next(cx));
-        // What is lost is asked for again, and is still lost.
+        // A lost stream does not count as ended, so the next read reports the loss again.
         self.ended = !matches!(next, Ok(Some(_)) | Err(Failure::Lost));
         Poll::Ready(next.map(|chunk| {
             let more = chunk.is_some();

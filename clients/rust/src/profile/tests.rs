@@ -76,7 +76,7 @@ fn secrets_are_not_shown() {
     assert!(!format!("{profile:?}").contains("hush"));
 }
 
-/// What cannot work is refused before anything is sent.
+/// An unusable profile is refused before anything is sent.
 #[test]
 fn unusable_profiles_are_refused() {
     let refused = |profile: Profile| crate::target::Target::new(&profile).err().unwrap().to_string();

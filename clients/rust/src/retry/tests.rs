@@ -43,7 +43,6 @@ fn a_pause_leaves_time_for_another_try() {
     assert_eq!(Backoff::new().within(asked, &busy), None);
 }
 
-/// What may be repeated after which failure.
 #[test]
 fn what_is_not_safe_is_repeated_only_if_nothing_was_done() {
     let refused = Error::Connect { url: "https://h".into(), reason: "connection refused".into() };

@@ -1,4 +1,4 @@
-//! What `spans.rs` is without the feature `opentelemetry`: nothing.
+//! Empty stand-ins for `spans.rs`, used without the feature `opentelemetry`.
 
 use std::{collections::HashMap, fmt::Display};
 

@@ -34,7 +34,7 @@ impl KeptFree {
         self.holder.take().map(|(holder, _)| holder)
     }
 
-    /// Who was kept free for long enough, in vain.
+    /// Stops keeping a consumer free once its time is up, and returns that consumer.
     pub(super) fn gives_up(&mut self, now: Timestamp) -> Option<HolderId> {
         let (holder, _) = self.holder.take_if(|(_, until)| *until <= now)?;
         self.not_before = now.after(PAUSE);

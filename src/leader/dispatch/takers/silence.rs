@@ -28,7 +28,7 @@ impl Silence {
         }
     }
 
-    /// Who lost a message that was acked after all.
+    /// Returns the consumer whose lease ran out on this message, which was acked after all.
     pub(super) fn acked(&mut self, sequence: Sequence) -> Option<HolderId> {
         self.lost.remove(&sequence)
     }

@@ -162,7 +162,7 @@ fn at_most_once_needs_no_parking() {
     );
 }
 
-/// What was stepped over on the way to others stays the first of its key.
+/// A message that a redrive skips stays the first of its key.
 #[test]
 fn what_a_redrive_steps_over_keeps_its_place() {
     check(

@@ -1,4 +1,4 @@
-//! What happens to the dead: they are buried in another queue, and come back.
+//! Dead letters: they move to the dead-letter queue, and a redrive brings them back.
 
 use super::{Keep, Published, Reply, Script, fact, list};
 use crate::engine::{Outcome, Queue};
@@ -14,7 +14,7 @@ impl<K: Keep> Script<K> {
         }
     }
 
-    /// What the broker does with messages that are dead.
+    /// Moves dead messages to the dead-letter queue, as the broker does.
     pub(super) fn bury(&mut self, name: &str) -> Reply {
         let id = self.names.queue(name);
         let target = self.engine.queue(id).and_then(|queue| {
@@ -27,7 +27,7 @@ impl<K: Keep> Script<K> {
         self.relocate(id, name, Moving::Dead, moves)
     }
 
-    /// What the service does with dead-lettered messages that are to be tried again.
+    /// Redrives dead letters, as the service does.
     pub(super) fn redrive(&mut self, name: &str, count: &str, of: Option<&str>) -> Reply {
         let (id, count) = (self.names.queue(name), count.parse::<usize>().expect("how many"));
         if self.engine.queue(id).is_none() {
@@ -63,7 +63,7 @@ impl<K: Keep> Script<K> {
         self.relocate(id, name, Moving::Chosen, moves)
     }
 
-    /// What somebody chose to delete, as far as the broker finds it.
+    /// Deletes the chosen messages, as far as the broker would find them.
     pub(super) fn discard(&mut self, name: &str, words: &[&str]) -> Reply {
         let id = self.names.queue(name);
         let is_there = |sequence: &Sequence| {

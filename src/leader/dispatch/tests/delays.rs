@@ -73,7 +73,6 @@ fn a_delayed_message_has_no_receipt_before_its_first_lease_and_is_gone_after_its
     );
 }
 
-/// What is leased again after its delay is retried as any other message.
 #[test]
 fn a_message_that_was_delayed_is_retried_and_dead_lettered_as_any_other() {
     check(
@@ -183,8 +182,7 @@ fn what_is_sent_and_transacted_waits_too() {
     );
 }
 
-/// Where there is an order, a delay would hold up what is behind it. The broker refuses it; the engine lets it count for
-/// nothing.
+/// In an ordered queue, a delay would block later messages. The broker refuses the delay, and the engine ignores it.
 #[test]
 fn a_delay_counts_for_nothing_where_there_is_an_order() {
     check(

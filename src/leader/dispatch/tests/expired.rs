@@ -1,4 +1,4 @@
-//! What happens to those whose time to live is over.
+//! Messages that expire.
 
 use super::{Keep, Pick, Reply, Script, fact, list, pick};
 use crate::engine::Outcome;
@@ -9,13 +9,13 @@ impl<K: Keep> Script<K> {
     pub(super) fn is_over(&self, queue: QueueId, pick: &Pick) -> bool {
         let message = self.names.published_as(queue, pick.sequence).expect("a line published it");
         let settings = self.engine.queue(queue).expect("it has messages").settings();
-        // What was moved has no time of its own any more.
+        // A moved message loses its own time to live.
         let envelope = message.content.envelope().filter(|_| message.source.is_none());
         let own = envelope.and_then(|envelope| envelope.time_to_live);
         settings.expires_at(message.at, own).is_some_and(|at| at <= self.now)
     }
 
-    /// What the broker does with what is in front of each priority.
+    /// Removes the expired messages at the front of each priority, as the broker does.
     pub(super) fn expire(&mut self, name: &str) -> Reply {
         let id = self.names.queue(name);
         let over: Vec<_> = Priority::descending().flat_map(|priority| self.over(id, priority)).collect();

@@ -33,7 +33,6 @@ fn a_grant_that_would_break_the_order_is_skipped() {
     );
 }
 
-/// What was given out after a message that goes back goes back with it.
 #[test]
 fn a_nack_takes_back_all_that_came_after() {
     check(

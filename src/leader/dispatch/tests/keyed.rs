@@ -8,7 +8,7 @@ use crate::engine::Turn;
 use crate::types::{HolderId, Lane, Pick, Priority, QueueId, Sequence};
 
 impl<K: Keep> Script<K> {
-    /// What `holder` gets of a BY_KEY queue, up to `count` messages, and what is blocked before the last of them.
+    /// Up to `count` messages that `holder` gets from a BY_KEY queue, plus the blocked messages before the last of them.
     pub(super) fn keyed(&self, id: QueueId, holder: HolderId, count: usize) -> Vec<Pick> {
         let Some(queue) = self.engine.queue(id).filter(|queue| !queue.settings().paused) else {
             return Vec::new();

@@ -189,7 +189,7 @@ fn attempts_rise_by_one_however_they_end() {
     );
 }
 
-/// What the server itself ended is not held against a message.
+/// An attempt that the server itself ended does not count against the message.
 #[test]
 fn only_what_the_server_ended_is_uncounted() {
     check(

@@ -1,4 +1,4 @@
-//! What a queue may hold, and what it remembers.
+//! The limits of a queue, and the ids that it remembers.
 
 use super::script::check;
 

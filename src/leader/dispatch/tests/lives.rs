@@ -24,7 +24,6 @@ fn a_message_whose_time_is_over_goes_and_is_not_delivered() {
     );
 }
 
-/// What a consumer holds is its own until the lease ends.
 #[test]
 fn a_message_does_not_expire_while_it_is_leased() {
     check(

@@ -1,4 +1,4 @@
-//! What a script calls things, and what they are to the engine.
+//! Maps the names in a script to the engine's ids.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,11 +20,10 @@ pub struct Names {
 /// A message as a producer knows it.
 #[derive(Debug)]
 pub struct Published {
-    /// What the script calls it.
+    /// The message's name in the script.
     pub label: String,
     /// When it was published.
     pub at: Timestamp,
-    /// What was published.
     pub content: Content,
     pub lane: Lane,
     /// Its ordering key.
@@ -61,7 +60,7 @@ impl Names {
         *self.queues.get(name).unwrap_or_else(|| panic!("no line made a queue {name}"))
     }
 
-    /// What a queue was made as.
+    /// The name that a queue was created with.
     pub fn queue_name(&self, queue: QueueId) -> &str {
         let known = self.queues.iter().find(|&(_, &id)| id == queue);
         known.map(|(name, _)| name.as_str()).expect("a line made the queue")

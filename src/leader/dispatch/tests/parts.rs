@@ -16,7 +16,7 @@ fn what_a_dead_stream_held_comes_back_a_part_at_a_time() {
     );
 }
 
-/// What comes last goes back first: the next consumer must not get it before what is still to come back.
+/// The last message goes back first. The next consumer must not get it before earlier messages that are still to come back.
 #[test]
 fn an_order_comes_back_from_the_end() {
     check(

@@ -46,7 +46,7 @@ fn a_late_nack_or_extension_is_told_expired() {
     );
 }
 
-/// What a consumer is told depends on the time alone, not on whether the expiry came into an earlier entry.
+/// The answer depends only on the time, not on whether an earlier entry ended the lease.
 #[test]
 fn a_lease_is_over_at_its_deadline_even_before_it_was_ended() {
     check(

@@ -107,11 +107,11 @@ pub struct Script<K> {
     dispatches: BTreeMap<QueueId, Dispatch>,
     unsent: BTreeMap<HolderId, Arc<Unsent>>,
     effects: Effects,
-    /// Which call the line is.
+    /// The producer call that the line stands for.
     call: Option<ProducerCall>,
 }
 
-/// What came of a line.
+/// The result of a line.
 struct Reply {
     text: String,
     /// Whether a script need not mention it.
@@ -124,7 +124,7 @@ enum Kind {
     Receive,
 }
 
-/// What stands behind a `%` in its name is its session.
+/// The text after a `%` in the name is the consumer's session.
 fn consumer(name: &str) -> Arc<Consumer> {
     let session =
         name.split_once('%').map(|(_, id)| SessionId([xxhash_rust::xxh3::xxh3_64(id.as_bytes()), 0]));
@@ -452,7 +452,7 @@ impl<K: Keep> Script<K> {
         Binding { queue, pattern: pattern.parse().expect("a pattern"), attributes: attributes(wanted) }
     }
 
-    /// What stands in several queues has the queue's name behind its own.
+    /// A message that goes to several queues gets the queue's name appended to its label.
     fn send(&mut self, topic: &str, key: &str, words: &[&str]) -> Reply {
         let split = words.iter().take_while(|word| word.starts_with('+')).count();
         let (given, words) = words.split_at(split);
@@ -631,7 +631,7 @@ impl<K: Keep> Script<K> {
         queue.lane_for(priority)
     }
 
-    /// What is ready, in the order of delivery.
+    /// The ready messages, in delivery order.
     pub(super) fn ready_of(&self, id: QueueId) -> Vec<Sequence> {
         let Some(queue) = self.engine.queue(id) else { return Vec::new() };
         let mut ready = Vec::new();
@@ -646,7 +646,7 @@ impl<K: Keep> Script<K> {
         ready
     }
 
-    /// What may be leased, in the order of delivery.
+    /// The messages that may be leased, in delivery order.
     fn candidates(&self, id: QueueId) -> impl Iterator<Item = Pick> {
         let of = move |sequence| {
             pick(sequence, self.names.published_as(id, sequence).expect("a line published it"))
@@ -752,7 +752,7 @@ impl<K: Keep> Script<K> {
             grants.push((holder, pick));
         }
         self.dispatches.insert(id, dispatch);
-        // What is handed out for good is with its consumer when the script says so.
+        // In an at-most-once queue, a delivery counts as sent only when the script says so.
         if self.engine.queue(id).is_some_and(|queue| !queue.at_most_once()) {
             grants.iter().for_each(|&(holder, pick)| self.sent(holder, pick.size));
         }

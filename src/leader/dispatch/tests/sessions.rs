@@ -1,4 +1,4 @@
-//! Who is charged when a consumer is gone, who comes back, and what goes alone.
+//! The attempts that count when a consumer is gone, sessions that resume, and messages that go alone.
 
 use super::script::check;
 
@@ -111,7 +111,7 @@ fn what_another_session_holds_is_not_to_be_had() {
     );
 }
 
-/// What was leased after a message that goes back goes with it, although the session still has it.
+/// When a message goes back, those leased after it go back too, although the session still holds them.
 #[test]
 fn where_there_is_an_order_a_session_keeps_no_message_behind_one_that_goes_back() {
     check(

@@ -1,7 +1,7 @@
-//! What a store would hold, kept in plain maps from the changes alone.
+//! A model of the store: plain maps, built from the changes alone.
 //!
-//! Always true: an engine restored from it is the engine it was kept from, and it has the content of every message
-//! that is there and of no other.
+//! Always true: an engine restored from it equals the engine that it was built from.
+//! It has the content of every message that exists, and of no other.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -118,7 +118,7 @@ impl Shadow {
     }
 }
 
-/// What is not gone.
+/// The rows that were not deleted.
 fn there<K, V>(rows: BTreeMap<K, Option<V>>) -> impl Iterator<Item = (K, V)> {
     rows.into_iter().filter_map(|(key, value)| Some((key, value?)))
 }

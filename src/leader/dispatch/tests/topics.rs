@@ -164,7 +164,7 @@ fn one_full_queue_refuses_it_for_all() {
     );
 }
 
-/// What a queue remembers is its own, so a duplicate in one is new in another.
+/// A duplicate in one queue is new in another.
 #[test]
 fn each_queue_remembers_ids_by_itself() {
     check(

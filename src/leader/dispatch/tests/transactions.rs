@@ -44,7 +44,7 @@ fn one_stale_receipt_aborts_all() {
     );
 }
 
-/// Who settled it may have published already: here, unlike for an ack by itself, gone is not good enough.
+/// The consumer that settled the message may have published already. So a transaction fails here, unlike a plain ack.
 #[test]
 fn a_message_that_is_gone_aborts() {
     check(

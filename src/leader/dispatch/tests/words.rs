@@ -2,7 +2,6 @@
 
 use crate::types::{Duration, ReceiptFailure};
 
-/// What stands between spaces.
 pub fn words(text: &str) -> Vec<&str> {
     text.split_whitespace().collect()
 }
@@ -13,7 +12,7 @@ pub fn list(items: impl IntoIterator<Item = String>) -> String {
     if items.is_empty() { "none".to_owned() } else { items.join(" ") }
 }
 
-/// What a receipt that settled nothing is told.
+/// The script's word for a receipt failure.
 pub fn word(failure: ReceiptFailure) -> &'static str {
     match failure {
         ReceiptFailure::Superseded => "superseded",
