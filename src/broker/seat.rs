@@ -91,7 +91,9 @@ impl From<ConsensusError> for Stopped {
     fn from(error: ConsensusError) -> Self {
         let why = error.to_string().into();
         match error {
-            ConsensusError::Disk(_) | ConsensusError::Recovery(_) => Self::Store(why),
+            ConsensusError::Disk(_) | ConsensusError::Unreadable(_) | ConsensusError::Recovery(_) => {
+                Self::Store(why)
+            }
             ConsensusError::Forgot { .. } => Self::Forgot(why),
             ConsensusError::Entry { .. }
             | ConsensusError::Outdated { .. }

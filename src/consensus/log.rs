@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
+use super::ConsensusError;
 use crate::store::{Journal, JournalReader, OpenError, Records, Vote};
 use crate::types::LogId;
 
@@ -27,6 +28,7 @@ struct Cursor {
 pub(super) struct Log {
     journal: JournalReader,
     cursor: RefCell<Option<Cursor>>,
+    unreadable: RefCell<Option<io::Error>>,
     /// The first entry that the journal has.
     first: u64,
     /// The last entry that is on disk only.
@@ -81,8 +83,11 @@ impl Cursor {
     fn read(&mut self) -> Result<()> {
         let record = self.records.next().transpose();
         self.next = record.map_err(|error| match error {
-            // A checkpoint has purged the segment since the cursor was made. Any other error makes the library panic.
+            // A checkpoint has purged the segment since the cursor was made.
             OpenError::Io { error, .. } if error.kind() == io::ErrorKind::NotFound => refused(error),
+            OpenError::Corrupt { file, offset, .. } => {
+                Error::Io(io::Error::other(format!("{} is damaged at byte {offset}", file.display())))
+            }
             error => Error::Io(io::Error::other(error.to_string())),
         })?;
         Ok(())
@@ -99,6 +104,7 @@ impl Log {
         Self {
             journal,
             cursor: RefCell::new(None),
+            unreadable: RefCell::new(None),
             first,
             before,
             recent: VecDeque::new(),
@@ -106,6 +112,18 @@ impl Log {
             state,
             votes,
         }
+    }
+
+    /// The library panics at a read error. It is told that the entry was purged, and `check` reports the error.
+    fn hide(&self, error: Error) -> Error {
+        let Error::Io(error) = error else { return error };
+        self.unreadable.replace(Some(error));
+        Error::Store(StorageError::Compacted)
+    }
+
+    /// Fails after a read error. Then nothing that the library decided since may be stored or sent.
+    pub(super) fn check(&self) -> std::result::Result<(), ConsensusError> {
+        self.unreadable.take().map_or(Ok(()), |error| Err(ConsensusError::Unreadable(error)))
     }
 
     fn last(&self) -> LogId {
@@ -205,7 +223,8 @@ impl Storage for Log {
     ) -> Result<Vec<Entry>> {
         let most = max_size.into().and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX);
         let on_disk = (self.before.index + 1).min(high);
-        let mut entries = if low < on_disk { self.stored(low, on_disk, most)? } else { Vec::new() };
+        let stored = if low < on_disk { self.stored(low, on_disk, most) } else { Ok(Vec::new()) };
+        let mut entries = stored.map_err(|error| self.hide(error))?;
         let mut next = low + entries.len() as u64;
         let mut bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
         // If it stopped before what is in memory, that was enough.
@@ -224,7 +243,7 @@ impl Storage for Log {
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        self.id_of(index).map(|id| id.term)
+        self.id_of(index).map(|id| id.term).map_err(|error| self.hide(error))
     }
 
     fn first_index(&self) -> Result<u64> {

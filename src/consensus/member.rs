@@ -286,9 +286,8 @@ impl Member {
     /// # Errors
     /// As of the store. Then this node may not go on.
     pub fn go_on(&mut self, replica: &mut Replica) -> Result<(), ConsensusError> {
-        if let Some(forgot) = self.forgot.take() {
-            return Err(forgot);
-        }
+        self.raft.store().check()?;
+        self.forgot.take().map_or(Ok(()), Err)?;
         loop {
             while self.raft.has_ready() {
                 self.settle(replica)?;
@@ -310,6 +309,7 @@ impl Member {
     /// The log has changed, or there is something to say.
     fn settle(&mut self, replica: &mut Replica) -> Result<(), ConsensusError> {
         let mut ready = self.raft.ready();
+        self.raft.store().check()?;
         let committed = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
             // Before anybody hears of it.

@@ -51,6 +51,11 @@ pub enum ConsensusError {
     /// Its vote could not be written, or its journal not be read.
     #[error("cannot take part in elections: {0}")]
     Disk(io::Error),
+    #[error(
+        "cannot read old entries of the journal: {0}. Check the disk. If the node does not start again, remove it from the cluster \
+         (`bbq cluster remove`), and let it join anew with an empty data directory"
+    )]
+    Unreadable(io::Error),
     /// The leader knows something that this program does not.
     #[error("cannot carry out entry {id} of the leader: {error}; update this node")]
     Entry { id: LogId, error: io::Error },

@@ -1,6 +1,7 @@
 //! Nodes that come and go, one scenario each: stopped, updated, removed, away for long, or without what they need.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -123,6 +124,36 @@ async fn a_majority_goes_on_while_one_of_it_needs_a_copy() {
     cluster.restart(away).await;
     probe_queue(&client, "q", Instant::now()).await;
     assert!(client.get_queue("q").await.unwrap().stats.unwrap().ready > 40);
+}
+
+/// A leader reads its old journal files only when another node needs them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_finds_its_old_entries_damaged_names_the_file_and_the_others_go_on() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(directory.path(), Ground::Shared).await;
+    let (leader, away) = (1, 2);
+    cluster.kill(leader).await;
+    cluster.restart_with(leader, &["--set", "store.journal_keep_bytes=1073741824"]).await;
+    cluster.until_it_has_all(leader).await;
+    cluster.lead(leader).await;
+    let client = cluster.client().await;
+    client.create_queue("q", QueueSettings::default()).await.unwrap();
+    cluster.kill(away).await;
+    publish(&client, 40).await;
+    // An election may have come between.
+    cluster.lead(leader).await;
+
+    let files = std::fs::read_dir(cluster.server(leader).data().join("journal")).unwrap().flatten();
+    let has_a_message = |file: &std::fs::DirEntry| file.metadata().unwrap().len() > 2 << 20;
+    let oldest = files.filter(has_a_message).map(|file| file.path()).min().unwrap();
+    std::fs::File::options().write(true).open(&oldest).unwrap().write_all_at(b"y", 1 << 20).unwrap();
+    cluster.restart(away).await;
+
+    cluster.until_ended(leader).await;
+    let log = cluster.server(leader).log();
+    assert!(log.contains(&format!("{} is damaged", oldest.display())) && !log.contains("panicked"), "{log}");
+    cluster.until_it_has_all(away).await;
+    assert_eq!(client.get_queue("q").await.unwrap().stats.unwrap().ready, 40);
 }
 
 /// It would forget its vote, and entries that the others count on.

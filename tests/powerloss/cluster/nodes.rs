@@ -226,8 +226,12 @@ impl Cluster {
     }
 
     pub async fn restart(&mut self, place: usize) {
+        self.restart_with(place, &[]).await;
+    }
+
+    pub async fn restart_with(&mut self, place: usize, args: &[&str]) {
         let server = self.machines[place].server.take().expect("it ran");
-        let again = server.again();
+        let again = server.again().args(args);
         drop(server);
         self.machines[place].server = Some(again.start().await);
     }
