@@ -1,4 +1,4 @@
-//! Chunks: neighbouring messages, stored together, never changed.
+//! Chunks: neighbouring messages, stored together. A chunk only changes by losing settled messages.
 //!
 //! Value of the `chunks` tree:
 //!
@@ -46,11 +46,15 @@ pub(super) struct ChunkBuilder {
 
 impl ChunkBuilder {
     pub(super) fn new(message: &StoredMessage) -> Self {
-        let mut value = Vec::with_capacity(4096);
-        value.resize(HEADER_BYTES, 0);
-        let mut chunk = Self { value, first: message.sequence, last: message.sequence, count: 0 };
+        let mut chunk = Self::empty(message.sequence);
         chunk.push(message);
         chunk
+    }
+
+    fn empty(first: Sequence) -> Self {
+        let mut value = Vec::with_capacity(4096);
+        value.resize(HEADER_BYTES, 0);
+        Self { value, first, last: first, count: 0 }
     }
 
     /// Whether a message shares its chunk with others.
@@ -64,10 +68,14 @@ impl ChunkBuilder {
     }
 
     pub(super) fn push(&mut self, message: &StoredMessage) {
-        put_varint(&mut self.value, message.sequence.0 - self.last.0);
-        put_varint(&mut self.value, message.published_at.0);
-        put_bytes(&mut self.value, &message.content.0);
-        self.last = message.sequence;
+        self.put(message.sequence, message.published_at, &message.content.0);
+    }
+
+    fn put(&mut self, sequence: Sequence, published_at: Timestamp, content: &[u8]) {
+        put_varint(&mut self.value, sequence.0 - self.last.0);
+        put_varint(&mut self.value, published_at.0);
+        put_bytes(&mut self.value, content);
+        self.last = sequence;
         self.count += 1;
     }
 
@@ -82,6 +90,26 @@ impl ChunkBuilder {
             None => seal(value, 0, first, last, count),
         }
     }
+}
+
+/// The same chunk, for the same key, with only the messages that `stays` names. `None` if it names none.
+pub(super) fn thinned(
+    value: &[u8],
+    first: Sequence,
+    stays: impl Fn(Sequence) -> bool,
+) -> Result<Option<Vec<u8>>, Malformed> {
+    let decoded = decode(value, first)?;
+    let mut chunk = ChunkBuilder::empty(first);
+    for slot in decoded.slots.iter().filter(|slot| stays(slot.sequence)) {
+        let ContentPlace::Here(range) = &slot.place else { return Ok(None) };
+        chunk.put(slot.sequence, slot.published_at, &decoded.text(value)[range.clone()]);
+    }
+    Ok((chunk.count > 0).then(|| chunk.finish()))
+}
+
+/// The number of messages, read from the header alone.
+pub(super) fn count(value: &[u8]) -> usize {
+    value.get(17..).and_then(<[u8]>::first_chunk).map_or(0, |count| u16::from_be_bytes(*count).into())
 }
 
 /// A value whose messages are compressed, if that is worth it.

@@ -10,6 +10,7 @@ mod merge;
 mod pack;
 mod plan;
 mod recycler;
+mod thinner;
 mod worker;
 
 use std::sync::Arc;

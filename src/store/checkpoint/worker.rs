@@ -12,6 +12,7 @@ use super::cleaner::Cleaner;
 use super::holds::Holds;
 use super::plan::{self, Plan};
 use super::recycler::SegmentRecycler;
+use super::thinner::Thinner;
 use super::{CheckpointOrder, Job, Stop, merge, pack};
 use crate::store::backup::{Backup, BackupOrder};
 use crate::store::body_writer::BodyWriter;
@@ -24,7 +25,7 @@ use crate::store::journal::{Alarm, Progress};
 use crate::store::overlay::{LaneOverlay, Overlay};
 use crate::store::state::State;
 use crate::store::sweep::{self, Sweep};
-use crate::store::{StoreEvent, StoreOptions, compaction, keys, recovery, remembered};
+use crate::store::{ReadError, StoreEvent, StoreOptions, compaction, keys, recovery, remembered};
 use crate::types::{Lane, LaneId, QueueId, QueueRecord, Sequence};
 
 /// Ids that are forgotten which a checkpoint removes of each queue, at least.
@@ -47,6 +48,7 @@ pub(super) struct CheckpointWorker {
     useless: Option<compaction::Useless>,
     recycler: SegmentRecycler,
     sweeps: Vec<Sweep>,
+    thinner: Thinner,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
     /// Orders that came while a checkpoint waited for the journal.
@@ -71,6 +73,7 @@ impl CheckpointWorker {
             useless: None,
             recycler,
             sweeps,
+            thinner: Thinner::default(),
             progress,
             events,
             postponed: VecDeque::new(),
@@ -95,6 +98,9 @@ impl CheckpointWorker {
     /// Until there is nothing more to do.
     async fn work(mut self, mut orders: UnboundedReceiver<CheckpointOrder>) -> Result<(), Stop> {
         let mut cleaner = Cleaner::start(&self.state)?;
+        for row in &self.state.records {
+            self.thinner.note(&row.map_err(ReadError::from)?.0)?;
+        }
         loop {
             let next = match self.postponed.pop_front() {
                 Some(order) => Next::Order(order),
@@ -142,7 +148,8 @@ impl CheckpointWorker {
 
     async fn wait(&self, cleaner: &Cleaner, orders: &mut UnboundedReceiver<CheckpointOrder>) -> Next {
         let pause = match (self.sweeps.is_empty(), self.holds.are_held()) {
-            (true, _) if cleaner.is_due() => None,
+            (true, _) if cleaner.is_due() || self.may_thin() => None,
+            (true, _) if self.thinner.is_due() => Some(HELD_PAUSE),
             (true, _) if self.is_low() || cleaner.waits_for_room() || self.recycler.has_free_segments() => {
                 Some(LOW_PAUSE)
             }
@@ -227,7 +234,15 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    async fn clean(&self, cleaner: &mut Cleaner) -> Result<(), Stop> {
+    fn may_thin(&self) -> bool {
+        self.thinner.is_due() && !self.holds.are_held() && Thinner::has_room(&self.state, &self.options)
+    }
+
+    async fn clean(&mut self, cleaner: &mut Cleaner) -> Result<(), Stop> {
+        if self.may_thin() {
+            self.turn().await;
+            self.thinner.step(&self.state, &self.options)?;
+        }
         self.turn().await;
         Ok(cleaner.step(&self.state, &self.options)?)
     }
@@ -285,6 +300,8 @@ impl CheckpointWorker {
         self.sweeps = sweeps;
         self.turn().await;
         let blobs = self.state.persist()?;
+        let mut written = plan.records.iter().filter(|(_, record)| record.is_some());
+        written.try_for_each(|(key, _)| self.thinner.note(key))?;
         self.turn().await;
         self.tidy(&overlay, &dirty)?;
         self.turn().await;

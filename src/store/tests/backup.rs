@@ -18,7 +18,7 @@ fn order(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupOrder {
 }
 
 /// Takes a checkpoint and begins a backup of it.
-fn begin(harness: &mut Harness) -> Backup {
+pub(super) fn begin(harness: &mut Harness) -> Backup {
     let (reply, mut begun) = oneshot::channel();
     harness.store.order_backup(order(reply));
     assert!(harness.store.checkpoint_due(), "a backup does not wait for changes");

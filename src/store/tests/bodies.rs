@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::lifecycle::create;
 use super::model::{Harness, options, track};
-use super::removal::{frontier, store};
+use super::removal::{frontier, store, store_all};
 use crate::store::check::check;
 use crate::store::host::Watched;
 use crate::store::keys::ChunkKey;
 use crate::store::opening::open_through;
 use crate::store::{StoreOptions, open};
-use crate::types::{Change, QueueId, Sequence};
+use crate::types::{Change, Content, QueueId, Sequence, StoredMessage};
 
 const QUEUE: QueueId = QueueId(0);
 /// Too large for a chunk, so it is not compressed.
@@ -81,6 +81,80 @@ fn a_few_leased_messages_keep_no_file() {
     drop(harness);
     let harness = opened(directory.path());
     assert!([3, 30, 70, 99].into_iter().all(|sequence| has(&harness, sequence)));
+}
+
+/// 60 chunks of 16 messages that can't be compressed.
+fn filled_with_small_ones(path: &Path) -> Harness {
+    let mut harness = opened(path);
+    harness.push(&[create()]);
+    let noise = |_| Content((0..2000).map(|_| rand::random::<u8>()).collect());
+    store_all(&mut harness, (0..960).map(noise).collect());
+    harness
+}
+
+fn every_twentieth() -> Vec<u64> {
+    (5..=960).step_by(20).collect()
+}
+
+fn read_all(harness: &Harness, sequences: &[u64]) -> Vec<StoredMessage> {
+    sequences.iter().map(|&sequence| harness.read(QUEUE, Sequence(sequence)).unwrap()).collect()
+}
+
+/// Each checkpoint is followed by a step of cleaning, and begins after the one before.
+fn clean(harness: &mut Harness) {
+    for _ in 0..4 {
+        harness.push(&[]);
+        harness.checkpoint();
+    }
+}
+
+#[test]
+fn a_few_small_messages_do_not_keep_their_settled_neighbours() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, leased) = (directory.path(), every_twentieth());
+    let mut harness = filled_with_small_ones(path);
+    let before = read_all(&harness, &leased);
+    consume(&mut harness, 961, &leased);
+    clean(&mut harness);
+    assert_eq!(room(path), 2, "48 messages of 2,000 bytes are left");
+    drop(harness);
+    assert_eq!(read_all(&opened(path), &leased), before);
+}
+
+#[test]
+fn messages_that_were_never_delivered_stay_beside_a_leased_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = filled_with_small_ones(directory.path());
+    consume(&mut harness, 16, &[3]);
+    clean(&mut harness);
+    assert!(has(&harness, 3) && has(&harness, 16));
+}
+
+#[test]
+fn settled_neighbours_that_a_full_disk_kept_go_after_a_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, disk) = (directory.path(), Watched::default());
+    drop(filled_with_small_ones(path));
+    let mut harness = Harness::of(open_through(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
+    disk.pretend_free(options().reserve_bytes / 2);
+    consume(&mut harness, 961, &every_twentieth());
+    assert!(has(&harness, 6));
+    drop(harness);
+    clean(&mut opened(path));
+    assert_eq!(room(path), 2);
+}
+
+#[test]
+fn a_backup_keeps_the_messages_that_are_settled_while_it_is_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = filled_with_small_ones(directory.path());
+    let backup = super::backup::begin(&mut harness);
+    consume(&mut harness, 961, &every_twentieth());
+    clean(&mut harness);
+    assert!((1..=960).all(|sequence| has(&harness, sequence)));
+    drop(backup);
+    clean(&mut harness);
+    assert!(has(&harness, 5) && !has(&harness, 6));
 }
 
 #[test]

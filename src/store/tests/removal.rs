@@ -22,10 +22,13 @@ const QUEUE: QueueId = QueueId(0);
 
 /// Stores `count` messages of `size` bytes in one checkpoint.
 pub(super) fn store(harness: &mut Harness, count: u64, size: usize) {
-    let messages = vec![Content(Bytes::from(vec![1; size])); usize::try_from(count).unwrap()];
+    store_all(harness, vec![Content(Bytes::from(vec![1; size])); usize::try_from(count).unwrap()]);
+}
+
+pub(super) fn store_all(harness: &mut Harness, messages: Vec<Content>) {
     let record = &mut harness.model.queues.get_mut(&QUEUE).unwrap().record;
     let first = record.next_sequence;
-    record.next_sequence = first.plus(count);
+    record.next_sequence = first.plus(messages.len().try_into().unwrap());
     harness.store.apply([Change::Stored {
         queue: QUEUE,
         first,
