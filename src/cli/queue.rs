@@ -19,7 +19,7 @@ use super::terminal::tell;
 use crate::types::SettingsField;
 
 /// The columns of a list. The last counts are shown only if some queue has such messages.
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column; 10] = [
     Text("NAME"),
     Number("READY"),
     Number("DELAYED"),
@@ -29,6 +29,7 @@ const COLUMNS: [Column; 9] = [
     Number("CONSUMERS"),
     Number("SIZE"),
     Text("STATE"),
+    Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
 const FACTS: [&str; 12] = [
@@ -215,16 +216,16 @@ fn json(queue: &proto::Queue) -> Value {
     .into()
 }
 
-fn cells(queue: &proto::Queue) -> [String; 9] {
+fn cells(queue: &proto::Queue) -> [String; 10] {
     let stats = queue.stats.unwrap_or_default();
     let [ready, delayed, leased, consumers] =
         [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
     let [blocked, dead] =
         [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
-    let is_paused = queue.settings.as_ref().is_some_and(|settings| settings.paused);
-    let state = if is_paused { "paused".to_owned() } else { String::new() };
+    let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
+    let state = if paused { "paused".to_owned() } else { String::new() };
     let size = HumanBytes(stats.bytes).to_string();
-    [queue.name.clone(), ready, delayed, leased, blocked, dead, consumers, size, state]
+    [queue.name.clone(), ready, delayed, leased, blocked, dead, consumers, size, state, description]
 }
 
 /// One fact a line; the same facts as in JSON, settings under the names of their flags.
@@ -274,7 +275,7 @@ mod tests {
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
         assert_eq!(json(&queue), expected);
-        assert_eq!(cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", ""]);
+        assert_eq!(cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", "", ""]);
         let text = text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
@@ -314,6 +315,6 @@ mod tests {
         let settings = settings_shown().filter(|name| !FACTS.contains(name));
         assert_eq!(names, FACTS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
-        assert_eq!(cells(&queue)[4..], ["1", "1", "0", "0 B", "paused"]);
+        assert_eq!(cells(&queue)[4..], ["1", "1", "0", "0 B", "paused", "work"]);
     }
 }

@@ -78,7 +78,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[serde(deserialize_with = "field::flag")]
     paused: Option<bool>,
-    /// The purpose of the queue
+    /// The purpose of the queue, in up to 256 bytes
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
 }

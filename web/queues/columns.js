@@ -37,7 +37,7 @@ export const columns = (queues) => ({
     isText: true,
     value: (queue) => queue.name,
     cell: (queue) =>
-      html`<a data-open href=${place.queue(queue.name)}>${queue.name}</a>${
+      html`<a data-open href=${place.queue(queue.name)} title=${queue.settings?.description || nothing}>${queue.name}</a>${
           isPaused(queue) ? html`<span class="mark">paused</span>` : nothing
         }`,
   },
