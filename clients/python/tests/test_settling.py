@@ -96,9 +96,13 @@ class Keeping(Case):
             self.assertEqual((await next_of(subscription)).receipt, "b")
 
     async def test_a_delivery_whose_lease_is_over_is_not_handed_out(self) -> None:
-        self.server.deliver("a", "b", lease=0.05)
+        self.server.deliver("a", lease=1e-6)
+        self.server.deliver("b")
+        async with self.client.subscribe("q", auto_extend=False, concurrency=1) as subscription:
+            self.assertEqual((await next_of(subscription)).receipt, "b")
+
+    async def test_without_a_concurrency_no_delivery_overtakes_one_whose_lease_is_over(self) -> None:
+        self.server.deliver("a", lease=1e-6)
+        self.server.deliver("b")
         async with self.client.subscribe("q", auto_extend=False) as subscription:
             self.assertEqual((await next_of(subscription)).receipt, "a")
-            await asyncio.sleep(0.06)
-            self.server.deliver("c")
-            self.assertEqual((await next_of(subscription)).receipt, "c")

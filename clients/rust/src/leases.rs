@@ -109,7 +109,8 @@ impl Leases {
             return;
         }
         let mut book = self.book();
-        for id in book.ids() {
+        // The last first: an application that skips one of them must not get the next.
+        for id in book.ids().into_iter().rev() {
             if book.held.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
                 book.lose(id);
             }
@@ -120,7 +121,7 @@ impl Leases {
     /// The stream has ended for good, and nothing is held any more.
     pub(crate) fn lose_all(&self) {
         let mut book = self.book();
-        for id in book.ids() {
+        for id in book.ids().into_iter().rev() {
             book.lose(id);
         }
         self.left(&book);

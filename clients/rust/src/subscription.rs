@@ -2,7 +2,9 @@
 //!
 //! It decides what the application gets. How its stream goes on, `reader` decides.
 //!
-//! Always true: a message whose lease is over is not handed out.
+//! Always true:
+//! - a message that the server has called lost is not handed out;
+//! - a message is not handed out in place of an earlier one of its order.
 
 use std::{
     pin::Pin,
@@ -51,6 +53,8 @@ pub struct SubscribeBuilder {
 /// have.
 pub struct Subscription {
     deliveries: mpsc::Receiver<Item>,
+    /// Without a concurrency, the server sends several messages of one order ahead.
+    gets_orders_ahead: bool,
     origin: Arc<Origin>,
     reader: AbortOnDropHandle<()>,
     /// Cancelled when nothing more is wanted.
@@ -143,6 +147,7 @@ impl SubscribeBuilder {
         let (items, deliveries) = mpsc::channel(usize::try_from(credit).unwrap_or(1));
         let origin = Arc::new(Origin::new(self.client.clone(), &self.request.queue));
         let (closing, given_back) = (CancellationToken::new(), CancellationToken::new());
+        let gets_orders_ahead = self.request.concurrency == 0;
         let reader = Reader {
             client: self.client,
             request: self.request,
@@ -153,9 +158,9 @@ impl SubscribeBuilder {
             closing: closing.clone(),
             given_back: given_back.clone(),
         };
-        let subscription = |reader: Reader, opened| {
+        let subscription = move |reader: Reader, opened| {
             let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(opened)));
-            Subscription { deliveries, origin, reader, closing, given_back }
+            Subscription { deliveries, gets_orders_ahead, origin, reader, closing, given_back }
         };
         (subscription, reader)
     }
@@ -217,12 +222,18 @@ impl Subscription {
         next
     }
 
+    /// Only the server knows which messages go back with one whose lease ran out. Skipping it earlier would let them overtake it.
+    fn skips(&self, delivery: &Delivery) -> bool {
+        let claim = delivery.claim();
+        if self.gets_orders_ahead { claim.lost.is_cancelled() } else { claim.is_over() }
+    }
+
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         loop {
             return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
                 None => None,
                 Some(Item::End(error)) => Some(Err(error)),
-                Some(Item::Delivery(delivery)) if delivery.claim().is_over() => continue,
+                Some(Item::Delivery(delivery)) if self.skips(&delivery) => continue,
                 Some(Item::Delivery(delivery)) => Some(Ok(delivery)),
             });
         }

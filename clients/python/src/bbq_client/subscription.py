@@ -3,7 +3,8 @@
 It decides when a stream is opened again, and what of the messages in hand is kept then. It never settles anything by itself.
 
 Always true:
-- a message that the server has given to somebody else, or whose lease is over, is not handed out;
+- a message that the server has called lost is not handed out;
+- a message is not handed out in place of an earlier one of its order;
 - while there is no stream nothing is handed out: another consumer may have it;
 - no more than `max_in_flight` deliveries wait here, besides those of one response.
 """
@@ -131,7 +132,9 @@ class AsyncSubscription:
             delivery = self._ready.popleft()
             if len(self._ready) <= self._ready_max:
                 self._room.set()
-            if delivery.receipt and (delivery.is_lost or delivery._until <= now):
+            # Without a concurrency, the server sends several messages of one order ahead. Only it knows which go back with this one.
+            has_run_out = self._request.concurrency > 0 and delivery._until <= now
+            if delivery.receipt and (delivery.is_lost or has_run_out):
                 self._drop(delivery)
                 continue
             return delivery

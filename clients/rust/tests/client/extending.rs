@@ -80,6 +80,24 @@ async fn leases_are_extended_in_time_however_the_clocks_differ() {
     assert!(begun.elapsed() > Duration::from_secs(1), "at half its time");
 }
 
+/// The server says late that both are lost, for example because its disk is slow. The second must not overtake the first.
+#[tokio::test]
+async fn a_lease_that_ran_out_is_skipped_only_where_no_order_can_break() {
+    for (concurrency, first) in [(0, 1), (1, 2)] {
+        let mut fake = Fake::start().await;
+        let client = fake.client(Transport::Http3).await;
+        let subscribing = client.subscribe("q").concurrency(concurrency).auto_extend(false);
+        let mut subscription = within(subscribing.start()).await.unwrap();
+        let lasting = |sequence, seconds| Delivery {
+            lease_remaining: Some(prost_types::Duration { seconds, nanos: 0 }),
+            ..delivery(sequence)
+        };
+        let feed = fake.feed().await;
+        feed.send(vec![lasting(1, 0), lasting(2, 3600)]).await;
+        assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), first);
+    }
+}
+
 /// A lease is kept while its ack is on its way.
 #[tokio::test]
 async fn leases_are_extended_until_the_ack_is_answered() {
