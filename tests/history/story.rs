@@ -23,11 +23,21 @@ fn explain(violation: &Violation, events: &[Event]) -> String {
         events.iter().filter_map(|event| named(event, violation.queue, violation.sequence)).collect();
     let mut text = format!("{violation}\n");
     for (at, event) in events.iter().enumerate() {
-        if concerns(event, violation, &concerned) {
+        if concerns(event, violation, &concerned) || is_about_an_overtaken_one(event, violation) {
             text += &format!("  {at}: {event:?}\n");
         }
     }
     text
+}
+
+/// A broken order is about two messages, and the violation names only the later one.
+fn is_about_an_overtaken_one(event: &Event, violation: &Violation) -> bool {
+    const NEIGHBOURS: u64 = 20;
+    let (Event::Delivered(Delivered { lease, .. }) | Event::Settled { lease, .. }) = event else {
+        return false;
+    };
+    let before = violation.sequence.saturating_sub(NEIGHBOURS)..violation.sequence;
+    violation.rule == Rule::InOrder && lease.queue == violation.queue && before.contains(&lease.sequence)
 }
 
 impl fmt::Display for Violation {
