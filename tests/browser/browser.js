@@ -13,8 +13,15 @@ let context;
 before(async () => {
   browser = await chromium.launch({ executablePath, args: ARGS });
   context = await browser.newContext({ viewport: { width: 1280, height: 720 } });
+  await context.addInitScript(drawLate);
 });
 after(() => browser?.close());
+
+/** Runs in the page. A test that looks before the page has drawn then fails on every machine, not only on a busy one. */
+function drawLate() {
+  const requestFrame = globalThis.requestAnimationFrame;
+  globalThis.requestAnimationFrame = (draw) => setTimeout(() => requestFrame(draw), 100);
+}
 
 /** `look(page)` gets the page at `#path`, logged in. */
 export async function open(path, look, { as = token, at = address, colorScheme = "light" } = {}) {

@@ -77,6 +77,7 @@ test("everything goes by keyboard: find a queue, look at a message, retry it", a
     await row(page, "typed-failed", "2");
     await press("/");
     await page.keyboard.type("typed-f");
+    await page.getByRole("table", { name: "1 queue", exact: true }).waitFor();
     await press("ArrowDown", "Enter");
     await page.getByRole("heading", { name: "typed-failed" }).waitFor();
     await row(page, "2", "timeout");

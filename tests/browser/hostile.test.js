@@ -19,7 +19,7 @@ test("no body, attribute, reason or description runs as a script or becomes an e
     assert.equal(await page.getByLabel("Body", { exact: true }).textContent(), ATTACK);
     await isClean();
     await page.evaluate(() => (location.hash = "/queues/hostile/settings"));
-    await page.getByText(ATTACK.slice(0, 40)).waitFor();
+    await page.getByRole("button", { name: `description: ${ATTACK.slice(0, 40)}` }).waitFor();
     await isClean();
     await page.evaluate(() => (location.hash = "/queues/hostile-failed"));
     await page.getByRole("cell", { name: "·txt.exe·" }).waitFor();

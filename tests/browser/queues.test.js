@@ -31,6 +31,7 @@ test("typing filters by name, and a click on a head sorts", async () => {
   }
   await open("/queues", async (page) => {
     await page.getByRole("searchbox").fill("NKED-");
+    await page.getByRole("table", { name: "3 queues", exact: true }).waitFor();
     await row(page, "ranked-c", "2");
     assert.deepEqual(await names(page), ["ranked-a", "ranked-b", "ranked-c"]);
     await page.getByRole("button", { name: "ready" }).click();
