@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -78,6 +79,16 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, leases *leases) *D
 // client is closed, also after this call has returned.
 func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, verdict{ack: true}) }
 
+// AckLater is [Delivery.Ack] without waiting for the server. The acks of a loop then share calls, which is many times faster.
+//
+// A failure is logged with [log/slog], and the message may come again. It also comes again if the process ends before the ack has left.
+// Closing the subscription or the client waits for such acks, for a second at most.
+func (d *Delivery) AckLater(ctx context.Context) {
+	if d.Receipt != "" {
+		d.settlement(ctx, verdict{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
+	}
+}
+
 // Nack gives the message back for another attempt after the queue's backoff, or after a [Delay]. See [Delivery.Ack].
 func (d *Delivery) Nack(ctx context.Context, options ...NackOption) error {
 	return d.settle(ctx, nacked(options))
@@ -124,7 +135,7 @@ func (d *Delivery) settle(ctx context.Context, verdict verdict) error {
 	}
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	settled := d.settlement(ctx, verdict)
+	settled := d.settlement(ctx, verdict, nil)
 	select {
 	case <-settled.done:
 		return settled.err
@@ -133,8 +144,8 @@ func (d *Delivery) settle(ctx context.Context, verdict verdict) error {
 	}
 }
 
-// settlement is the first one, or this one if it is the first.
-func (d *Delivery) settlement(ctx context.Context, verdict verdict) *settled {
+// settlement is the first one, or this one if it is the first. onFailure, which may be nil, hears only of this one.
+func (d *Delivery) settlement(ctx context.Context, verdict verdict, onFailure func(error)) *settled {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.settled != nil {
@@ -147,10 +158,17 @@ func (d *Delivery) settlement(ctx context.Context, verdict verdict) *settled {
 		span.end(outcome.err)
 		// The lease is kept until the settlement is answered.
 		d.leases.release(d.Receipt)
+		if outcome.err != nil && onFailure != nil {
+			onFailure(outcome.err)
+		}
 		current.err = outcome.err
 		close(current.done)
 	})
 	return current
+}
+
+func (d *Delivery) logUnsettled(ctx context.Context, err error) {
+	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may come again", d, err)
 }
 
 func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 	"unicode/utf8"
@@ -59,6 +60,47 @@ func TestASettlementGoesOnAfterItsCallHasGivenUp(t *testing.T) {
 	server.has(t, "ack a")
 	if err := delivery.Ack(t.Context()); err != nil {
 		t.Fatal(err)
+	}
+}
+
+func TestAcksThatNobodyWaitsForShareCalls(t *testing.T) {
+	server := newServer()
+	subscription := server.serve(t).Subscribe(t.Context(), "q")
+	var calls atomic.Int64
+	answer := make(chan struct{})
+	server.onSettle = func(context.Context) error {
+		calls.Add(1)
+		<-answer
+		return nil
+	}
+	server.deliver("a", "b", "c", "d")
+	for range 4 {
+		delivery := next(t, subscription)
+		delivery.AckLater(t.Context())
+		if !delivery.Settled() {
+			t.Fatal("not settled")
+		}
+	}
+	close(answer)
+	server.hasOnly(t, "ack a", "ack b", "ack c", "ack d")
+	if calls.Load() > 2 {
+		t.Fatalf("%d calls", calls.Load())
+	}
+}
+
+func TestAFailedAckThatNobodyWaitsForIsLoggedOnce(t *testing.T) {
+	server, logs := newServer(), logged(t)
+	subscription := server.serve(t).Subscribe(t.Context(), "q")
+	server.onSettle = func(context.Context) error { return refusal(connect.CodePermissionDenied, "NOT_ALLOWED") }
+	server.deliver("a")
+	delivery := next(t, subscription)
+	delivery.AckLater(t.Context())
+	delivery.AckLater(t.Context())
+	if err := delivery.Ack(t.Context()); CodeOf(err) != connect.CodePermissionDenied {
+		t.Fatal(err)
+	}
+	if count := logs.lines("may come again"); count != 1 {
+		t.Fatalf("%d lines", count)
 	}
 }
 

@@ -135,10 +135,10 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 }
 
 // Close hands out no more, and gives back at once what the application has not got yet. Messages that the application has stay leased
-// until it settles them, or the client is closed.
+// until it settles them, or the client is closed. Close waits for settlements that are on their way, for a second at most.
 func (s *Subscription) Close() {
 	s.stop()
-	within(closeSettlements, s.emptied)
+	within(closeSettlements, s.emptied, s.client.settler(s.request.GetQueue()).flushed())
 }
 
 // stop hands out no more, but what can't be given back: messages of an [AtMostOnce] queue.

@@ -107,7 +107,7 @@ func (w *work) run(concurrency uint32) {
 // end gives back what handlers still have that did not end, and returns why the subscription failed, if it did.
 func (w *work) end() error {
 	for _, job := range w.subscription.leases.deliveries() {
-		job.settlement(w.ctx, interrupted)
+		job.settlement(w.ctx, interrupted, nil)
 	}
 	within(closeSettlements, w.subscription.ended)
 	w.subscription.end()
@@ -140,12 +140,9 @@ func (w *work) do(job *Delivery) {
 	if job.Receipt == "" || job.Settled() {
 		return
 	}
-	settled := job.settlement(ctx, verdict)
+	settled := job.settlement(ctx, verdict, func(err error) { job.logUnsettled(ctx, err) })
 	select {
 	case <-settled.done:
-		if settled.err != nil {
-			log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may come again", job, settled.err)
-		}
 	case <-w.ctx.Done():
 	}
 }

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from bbq_client import AsyncClient, AsyncDelivery, Client, Delivery, Profile, proto
 
-WAYS = ["receive", "subscribe", "work-publish", "work"]
+WAYS = ["receive", "receive-later", "subscribe", "subscribe-later", "work-publish", "work"]
 
 
 def stop_after(count: int) -> Callable[[], None]:
@@ -26,7 +26,7 @@ def measured(name: str, count: int) -> Iterator[None]:
     began, cpu = time.perf_counter(), time.process_time()
     yield
     rate, cost = count / (time.perf_counter() - began), (time.process_time() - cpu) / count * 1e6
-    print(f"{name:28} {rate:7.0f} messages/s {cost:6.0f} µs CPU/message", flush=True)
+    print(f"{name:32} {rate:7.0f} messages/s {cost:6.0f} µs CPU/message", flush=True)
 
 
 def drain_blocking(profile: Profile, way: str, queue: str, count: int) -> None:
@@ -37,15 +37,16 @@ def drain_blocking(profile: Profile, way: str, queue: str, count: int) -> None:
             job.ack_and_publish(f"{queue}-results", "done")
         handled()
 
+    ack = Delivery.ack_later if way.endswith("later") else Delivery.ack
     with Client.connect(profile) as client, measured(f"{profile.transport}/blocking/{way}", count):
-        if way == "receive":
+        if way.startswith("receive"):
             for _ in range(count):
                 (job,) = client.receive(queue, wait=10)
-                job.ack()
-        elif way == "subscribe":
+                ack(job)
+        elif way.startswith("subscribe"):
             with client.subscribe(queue) as jobs:
                 for job in itertools.islice(jobs, count):
-                    job.ack()
+                    ack(job)
         else:
             client.work(queue, handle)
 
@@ -58,16 +59,22 @@ async def drain_async(profile: Profile, way: str, queue: str, count: int) -> Non
             await job.ack_and_publish(f"{queue}-results", "done")
         handled()
 
+    async def ack(job: AsyncDelivery) -> None:
+        if way.endswith("later"):
+            job.ack_later()
+        else:
+            await job.ack()
+
     async with AsyncClient.connect(profile) as client:
         with measured(f"{profile.transport}/async/{way}", count):
-            if way == "receive":
+            if way.startswith("receive"):
                 for _ in range(count):
                     (job,) = await client.receive(queue, wait=10)
-                    await job.ack()
-            elif way == "subscribe":
+                    await ack(job)
+            elif way.startswith("subscribe"):
                 async with client.subscribe(queue) as jobs:
                     for _ in range(count):
-                        await (await anext(jobs)).ack()
+                        await ack(await anext(jobs))
             else:
                 await client.work(queue, handle)
 

@@ -63,6 +63,27 @@ class Blocking(TestCase):
         self.assertEqual(sum(len(call.messages) for call in self.server.published), 320)
         publisher.close()
 
+    def test_an_ack_that_nobody_waits_for_counts_before_what_follows(self) -> None:
+        self.deliver("a")
+        with self.client.subscribe("q") as subscription:
+            delivery = next(subscription)
+            go_on = threading.Event()
+            self.client._loop.call_soon_threadsafe(go_on.wait, BOUND)
+            delivery.ack_later()
+            is_settled = delivery.is_settled
+            go_on.set()
+            self.assertTrue(is_settled)
+            delivery.nack()
+        self.assertEqual(self.server.settled, [("ack", "a")])
+
+    def test_an_ack_that_nobody_waits_for_is_logged_if_the_client_is_closed(self) -> None:
+        self.deliver("a")
+        delivery = next(self.client.subscribe("q"))
+        self.client.close()
+        with self.assertLogs("bbq_client", "WARNING") as logs:
+            delivery.ack_later()
+        self.assertIn("may come again: the client is closed", logs.output[0])
+
     def test_messages_are_consumed_and_settled(self) -> None:
         self.deliver("a", "b", "c")
         with self.client.subscribe("q") as subscription:

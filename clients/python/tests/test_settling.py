@@ -51,6 +51,36 @@ class Settling(Case):
             await delivery.nack()
         self.assertEqual(self.server.settled, [("nack", "a")])
 
+    async def test_acks_that_nobody_waits_for_share_a_call(self) -> None:
+        calls: list[None] = []
+
+        async def count() -> None:
+            calls.append(None)
+
+        self.server.on_settle = count
+        self.server.deliver("a", "b", "c")
+        async with self.client.subscribe("q") as subscription:
+            for delivery in [await next_of(subscription) for _ in range(3)]:
+                delivery.ack_later()
+                self.assertTrue(delivery.is_settled)
+            await self.until(lambda: len(self.server.settled) == 3)
+        self.assertEqual((self.server.settled, len(calls)), ([("ack", "a"), ("ack", "b"), ("ack", "c")], 1))
+
+    async def test_a_failed_ack_that_nobody_waits_for_is_logged_once(self) -> None:
+        async def refuse() -> None:
+            raise Refusal(Code.PERMISSION_DENIED, "NOT_ALLOWED")
+
+        self.server.on_settle = refuse
+        self.server.deliver("a")
+        async with self.client.subscribe("q") as subscription:
+            delivery = await next_of(subscription)
+            with self.assertLogs("bbq_client", "WARNING") as logs:
+                delivery.ack_later()
+                delivery.ack_later()
+                await self.until(lambda: bool(logs.output))
+        (line,) = logs.output
+        self.assertRegex(line, "q: message 97 may come again: .*NOT_ALLOWED")
+
     async def test_ack_and_publish_is_one_transaction(self) -> None:
         self.server.deliver("a", "b")
         async with self.client.subscribe("q") as subscription:

@@ -27,6 +27,12 @@ const ways: Record<string, Drain> = {
       if (--count === 0) break;
     }
   },
+  async "subscribe-later"(queue, count) {
+    for await (const job of client.subscribe(queue)) {
+      const acked = job.ack();
+      if (--count === 0) return await acked;
+    }
+  },
   "work-publish": (queue, count) => work(queue, count, (job) => job.ackAndPublish(`${queue}-results`, "done")),
   work: (queue, count) => work(queue, count, () => {}),
 };
@@ -60,6 +66,6 @@ for (const [name, drain] of Object.entries(ways)) {
   if (!name.includes(values.only)) continue;
   // The first round would measure the JIT compiler.
   await measure(drain, Number(values.messages));
-  console.log(name.padEnd(14), await measure(drain, Number(values.messages)));
+  console.log(name.padEnd(16), await measure(drain, Number(values.messages)));
 }
 await client.close();

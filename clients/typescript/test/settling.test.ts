@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
+import { setTimeout } from "node:timers/promises";
 
 import { Code, ConnectError } from "@connectrpc/connect";
 
@@ -35,6 +36,17 @@ test("the first settlement of a delivery counts", async (context) => {
   await delivery.nack();
   assert(delivery.settled);
   assert.deepEqual(settled, ["nack"]);
+});
+
+test("a failed ack that nobody waits for does not end the process", async (context) => {
+  const { delivery } = await delivered(context, () => {
+    throw new ConnectError("not allowed", Code.PermissionDenied);
+  });
+  void delivery.ack();
+  // The test runner fails a test that leaves a rejection unhandled.
+  for (let turn = 0; delivery.settled && turn < 60_000; turn++) await setTimeout(1);
+  assert(!delivery.settled);
+  await setTimeout(1);
 });
 
 test("after a settlement that failed another one may be tried", async (context) => {

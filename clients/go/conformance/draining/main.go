@@ -28,6 +28,7 @@ var paths = []struct {
 	{"work", 5000, backlog.work},
 	{"work-ack-and-publish", 5000, backlog.workAndPublish},
 	{"subscribe-ack", 1000, backlog.subscribe},
+	{"subscribe-ack-later", 10000, backlog.subscribeAndAckLater},
 	{"receive-10", 5000, backlog.receive},
 }
 
@@ -110,6 +111,14 @@ func (b backlog) subscribe(ctx context.Context) {
 	defer jobs.Close()
 	for range b.messages {
 		check(must(jobs.Next(ctx)).Ack(ctx))
+	}
+}
+
+func (b backlog) subscribeAndAckLater(ctx context.Context) {
+	jobs := b.client.Subscribe(ctx, b.queue)
+	defer jobs.Close()
+	for range b.messages {
+		must(jobs.Next(ctx)).AckLater(ctx)
 	}
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -10,11 +11,13 @@ from typing import TYPE_CHECKING
 
 from . import _tracing, proto
 from ._threads import run_in
-from .errors import BbqError, FailedPrecondition, ReceiptError
+from .errors import BbqError, Closed, FailedPrecondition, ReceiptError
 from .message import Message, Seconds, seconds, to_wire
 
 if TYPE_CHECKING:
     from .client import AsyncClient
+
+_log = logging.getLogger("bbq_client")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +103,7 @@ class AsyncDelivery(Received):
     A subscription extends the lease until the delivery is settled, unless that was switched off.
     """
 
-    __slots__ = ("_cancel", "_client", "_release", "_report", "_settlement", "_until", "_verdict", "is_lost")
+    __slots__ = ("_cancel", "_client", "_release", "_settlement", "_until", "_verdict", "is_lost")
 
     def __init__(
         self, queue: str, wire: proto.Delivery, client: AsyncClient, release: Callable[[AsyncDelivery], None] | None
@@ -115,8 +118,6 @@ class AsyncDelivery(Received):
         self.is_lost = False
         # Stops the handler that works on it.
         self._cancel: Callable[[], object] | None = None
-        # Is told of a settlement that failed, where nobody waits for it.
-        self._report: Callable[[AsyncDelivery, BaseException], object] | None = None
 
     @property
     def is_settled(self) -> bool:
@@ -130,6 +131,14 @@ class AsyncDelivery(Received):
         may be tried again if no answer came.
         """
         await self._settle(None)
+
+    def ack_later(self) -> None:
+        """Acks without waiting for the server. The acks of a loop then share calls, which is several times faster.
+
+        A failure is logged, and the message may come again. It also comes again if the process ends before the ack has left.
+        Closing the subscription or the client waits for such acks, for 2 s at most.
+        """
+        self._settle_later(None)
 
     async def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """Gives the message back for another attempt. Raises ReceiptError if the lease has ended. See `ack`."""
@@ -176,6 +185,14 @@ class AsyncDelivery(Received):
         if self.receipt:
             await self._client._within_deadline(self._begin_to_settle(verdict))
 
+    def _settle_later(self, verdict: Nack | None) -> None:
+        if self._settlement is None and self.receipt:
+            self._begin_to_settle(verdict).add_done_callback(self._log_failure)
+
+    def _log_failure(self, settlement: asyncio.Future[None]) -> None:
+        if error := settlement.exception():
+            _log_unsettled(self, error)
+
     def _begin_to_settle(self, verdict: Nack | None) -> asyncio.Future[None]:
         settlement = self._settlement
         if settlement is None or (verdict == self._verdict and _is_unanswered(settlement)):
@@ -190,13 +207,15 @@ class AsyncDelivery(Received):
     def _answered(self, settlement: asyncio.Future[None]) -> None:
         if self._release is not None:
             self._release(self)
-        if self._report is not None and (error := settlement.exception()):
-            self._report(self, error)
 
     def _lose(self) -> None:
         self.is_lost = True
         if self._cancel is not None and self._settlement is None:
             self._cancel()
+
+
+def _log_unsettled(delivery: Received, error: BaseException) -> None:
+    _log.warning("%s: message %d may come again: %s", delivery.queue, delivery.sequence, error)
 
 
 def _is_unanswered(settlement: asyncio.Future[None]) -> bool:
@@ -210,16 +229,18 @@ def _is_unanswered(settlement: asyncio.Future[None]) -> bool:
 class Delivery(Received):
     """The same for code that blocks: a handler in a thread, or a program without an event loop."""
 
-    __slots__ = ("_delivery", "_loop")
+    __slots__ = ("_delivery", "_is_acked", "_loop")
 
     def __init__(self, delivery: AsyncDelivery, loop: asyncio.AbstractEventLoop) -> None:
         self._wire, self.body, self.queue = delivery._wire, delivery.body, delivery.queue
         self._delivery, self._loop = delivery, loop
+        # The loop hears of `ack_later` only after a moment.
+        self._is_acked = False
 
     @property
     def is_settled(self) -> bool:
         """Whether it was acked or nacked here."""
-        return self._delivery.is_settled
+        return self._is_acked or self._delivery.is_settled
 
     @property
     def is_lost(self) -> bool:
@@ -229,6 +250,14 @@ class Delivery(Received):
     def ack(self) -> None:
         """See `AsyncDelivery.ack`."""
         run_in(self._loop, self._delivery.ack())
+
+    def ack_later(self) -> None:
+        """See `AsyncDelivery.ack_later`."""
+        try:
+            self._loop.call_soon_threadsafe(self._delivery.ack_later)
+            self._is_acked = bool(self.receipt)
+        except RuntimeError:
+            _log_unsettled(self, Closed("the client is closed"))
 
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """See `AsyncDelivery.nack`."""

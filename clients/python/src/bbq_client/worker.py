@@ -137,23 +137,14 @@ class Worker:
             span.fail(asyncio.CancelledError("its lease is over"))
             _log.warning("%s: message %d was lost while it was worked on: its lease is over", self._queue, delivery.sequence)
         else:
-            self._settle(delivery, verdict)
+            delivery._settle_later(verdict)
 
     def _give_back(self, delivery: AsyncDelivery) -> None:
         """The worker ends before the handler has. That is not the message's fault, so the attempt does not count."""
         _log.warning("%s: message %d is given back: there was no time to finish it", self._queue, delivery.sequence)
-        self._settle(delivery, Nack(unstarted=True))
+        delivery._settle_later(Nack(unstarted=True))
         # A handler in a thread goes on, and can see here that nobody waits for it.
         delivery.is_lost = True
-
-    def _settle(self, delivery: AsyncDelivery, verdict: Nack | None) -> None:
-        if delivery._settlement is None and delivery.receipt:
-            delivery._report = _not_settled
-            delivery._begin_to_settle(verdict)
-
-
-def _not_settled(delivery: AsyncDelivery, error: BaseException) -> None:
-    _log.warning("%s: message %d may come again: %s", delivery.queue, delivery.sequence, error)
 
 
 def _is_async(handler: Any) -> bool:
