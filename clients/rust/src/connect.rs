@@ -28,8 +28,7 @@ use crate::{
     Error, Profile, Transport,
     alert::{client_certificate_refused, may_be_renewed},
     closing::UntilClosed,
-    h2,
-    h3::{self, Unsent},
+    h2, h3,
     nodes::Nodes,
     retry::Taken,
     target::{Place, Target},
@@ -84,7 +83,15 @@ pub enum Protocol {
 #[derive(Clone)]
 enum Link {
     Http3(Arc<h3::Link>),
-    Http2(h2::Link),
+    Http2(Arc<h2::Link>),
+}
+
+/// Why a call did not start.
+pub(crate) enum Unsent {
+    /// The connection takes no more calls: the request is untouched, try it on another.
+    Retired(Request<Body>),
+    /// The call failed.
+    Failed(Error),
 }
 
 impl Link {
@@ -108,7 +115,7 @@ impl Link {
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Unsent> {
         match self {
             Self::Http3(link) => link.send(request).await,
-            Self::Http2(link) => link.send(request).await.map_err(Unsent::Failed),
+            Self::Http2(link) => link.send(request).await,
         }
     }
 }
@@ -292,14 +299,14 @@ fn start(state: Arc<State>) -> Attempt {
 
 async fn to(target: &Target) -> Result<Link, Error> {
     match (&target.place, target.transport) {
-        (Place::Plain { .. }, _) | (_, Transport::Http2) => http2(target).await,
+        (Place::Loopback { .. } | Place::Unix { .. }, _) | (_, Transport::Http2) => http2(target).await,
         (Place::Secure { .. }, Transport::Http3) => http3(target).await,
         (Place::Secure { .. }, Transport::Auto) => race(target).await,
     }
 }
 
 async fn http2(target: &Target) -> Result<Link, Error> {
-    bounded(target, "TCP", h2::Link::connect(target)).await.map(Link::Http2)
+    bounded(target, "TCP", h2::Link::connect(target)).await.map(|link| Link::Http2(Arc::new(link)))
 }
 
 async fn http3(target: &Target) -> Result<Link, Error> {

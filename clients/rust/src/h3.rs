@@ -26,6 +26,7 @@ use tonic::body::Body;
 
 use crate::{
     Error,
+    connect::Unsent,
     error::{Refusal, root},
     http3::{
         self, ControlStreams, Failure, FieldLimit, FrameHead, FrameReader, FrameWriter, fields, packets,
@@ -52,14 +53,6 @@ pub(crate) struct Link {
     field_limit: FieldLimit,
     authority: String,
     url: String,
-}
-
-/// Why a call did not start.
-pub(crate) enum Unsent {
-    /// The connection takes no more calls: the request is untouched, try it on another.
-    Retired(Request<Body>),
-    /// The call failed.
-    Failed(Error),
 }
 
 impl Link {

@@ -2,7 +2,7 @@
 //!
 //! It decides what a URL means and which TLS settings go with it. It never opens a socket.
 
-use std::{net::IpAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{net::IpAddr, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
 use http::uri::Authority;
 
@@ -40,11 +40,21 @@ pub(crate) enum Place {
         /// Shared by all nodes.
         certificates: Arc<Certificates>,
     },
-    /// HTTP/2 without TLS, on loopback or a Unix socket.
-    Plain {
-        /// The address that tonic connects to.
-        endpoint: String,
-    },
+    /// HTTP/2 without TLS.
+    Loopback { host: String, port: u16 },
+    /// HTTP/2 without TLS.
+    Unix { path: PathBuf },
+}
+
+impl Place {
+    /// The scheme and the authority of calls.
+    pub(crate) fn origin(&self) -> String {
+        match self {
+            Self::Secure { host, port, .. } => format!("https://{}:{port}", bracketed(host)),
+            Self::Loopback { host, port } => format!("http://{}:{port}", bracketed(host)),
+            Self::Unix { .. } => "http://localhost".to_owned(),
+        }
+    }
 }
 
 impl Target {
@@ -60,8 +70,8 @@ impl Target {
 
     /// Reads and checks all that a profile with one URL says.
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        let place = if profile.url.starts_with("unix:") {
-            plain(profile, profile.url.clone())?
+        let place = if let Some(path) = profile.url.strip_prefix("unix:") {
+            plain(profile, Place::Unix { path: path.strip_prefix("//").unwrap_or(path).into() })?
         } else {
             over_the_network(profile)?
         };
@@ -86,7 +96,7 @@ impl Target {
             (Place::Secure { host, port, .. }, Place::Secure { host: others, port: its, .. }) => {
                 (host, port) == (others, its)
             }
-            (Place::Secure { .. } | Place::Plain { .. }, _) => false,
+            (Place::Secure { .. } | Place::Loopback { .. } | Place::Unix { .. }, _) => false,
         }
     }
 
@@ -96,9 +106,9 @@ impl Target {
     }
 }
 
-fn plain(profile: &Profile, endpoint: String) -> Result<Place, Error> {
+fn plain(profile: &Profile, place: Place) -> Result<Place, Error> {
     match profile.transport {
-        Transport::Auto | Transport::Http2 => Ok(Place::Plain { endpoint }),
+        Transport::Auto | Transport::Http2 => Ok(place),
         Transport::Http3 => Err(Error::Profile(format!(
             "{} cannot speak HTTP/3, which needs TLS: use an https URL, or transport = \"auto\"",
             profile.url
@@ -119,7 +129,7 @@ fn over_the_network(profile: &Profile) -> Result<Place, Error> {
     let port = authority.port_u16().unwrap_or(PORT);
     match scheme {
         "https" => Ok(Place::Secure { host, port, certificates: Arc::new(Certificates::new(profile)?) }),
-        "http" if is_loopback(&host) => plain(profile, format!("http://{}:{port}", bracketed(&host))),
+        "http" if is_loopback(&host) => plain(profile, Place::Loopback { host, port }),
         "http" => Err(Error::Profile(format!(
             "{url} would send everything in the clear: use https, http is for loopback"
         ))),

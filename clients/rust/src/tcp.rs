@@ -1,123 +1,206 @@
-//! The TLS connection under HTTP/2: made once, and known to be gone as soon as it is.
+//! The socket under HTTP/2: TCP with or without TLS, or a Unix socket.
 //!
-//! tonic's channel would make the next one by itself, over HTTP/2 again, whether or not HTTP/3 gets through by then.
+//! h2 flushes after each frame. This socket keeps the frames until [`Socket::poll_send`], so that they share one system call.
+//!
+//! Always true: at most `UNSENT_BYTES_MAX` wait here. A peer that doesn't read makes the writer wait.
 
 use std::{
-    io::{self, IoSlice, Write as _},
+    io::{self, IoSlice},
     pin::Pin,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker, ready},
 };
 
-use http::Uri;
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, ReadBuf},
     net::TcpStream,
+    time::Instant,
 };
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tower_service::Service;
 
-/// The largest frame that the server takes. A frame of this size is most likely followed by another.
-const FULL_FRAME_BYTES: usize = 16 << 10;
+use crate::target::Place;
+
+/// rustls takes no more than this at once.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// rustls reads only a few kilobytes at a time.
 const READ_BYTES: usize = 64 << 10;
 
-/// How a connection has ended.
-#[derive(Default)]
-pub(crate) struct Loss {
-    pub(crate) is_lost: AtomicBool,
-    /// Why it could not be read. hyper does not pass that on, and it may be the server's verdict on our certificate.
-    pub(crate) cause: OnceLock<String>,
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// h2 reads and writes through one clone. The task that polls h2 keeps another.
+#[derive(Clone)]
+pub(crate) struct Socket(Arc<Mutex<SocketState>>);
+
+struct SocketState {
+    stream: Box<dyn ByteStream>,
+    unsent: Vec<u8>,
+    /// The stream has taken so many bytes of `unsent`.
+    taken: usize,
+    heard_at: Instant,
+    read_error: Option<String>,
 }
 
-/// Connects to this place, one time, and tells `lost` when that connection is gone.
-pub(crate) fn once(
-    host: &str,
-    port: u16,
-    tls: TlsConnector,
-    lost: &Arc<Loss>,
-) -> impl Service<Uri, Response = TokioIo<Socket>, Error = io::Error, Future: Send> + Send + use<> {
-    let (lost, mut place) = (Arc::clone(lost), Some((host.to_owned(), port, tls)));
-    tower::service_fn(move |_| {
-        let (lost, place) = (Arc::clone(&lost), place.take());
-        async move {
-            let (host, port, tls) = place.ok_or_else(|| io::Error::other("it was closed"))?;
-            let stream = TcpStream::connect((host.as_str(), port)).await?;
-            stream.set_nodelay(true)?;
-            let stream = BufReader::with_capacity(READ_BYTES, stream);
-            let stream = tls.connect(ServerName::try_from(host).map_err(io::Error::other)?, stream).await?;
-            if stream.get_ref().1.alpn_protocol().is_none() {
-                return Err(io::Error::other("what answers there speaks no HTTP/2"));
+impl Socket {
+    /// Connects. The caller bounds the time.
+    pub(crate) async fn connect(place: &Place) -> io::Result<Self> {
+        match place {
+            Place::Secure { host, port, certificates } => {
+                let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
+                let tcp = BufReader::with_capacity(READ_BYTES, tcp(host, *port).await?);
+                let tls = certificates.current().http2.connect(name, tcp).await?;
+                if tls.get_ref().1.alpn_protocol().is_none() {
+                    return Err(io::Error::other("what answers there speaks no HTTP/2"));
+                }
+                Ok(Self::new(tls))
             }
-            Ok(TokioIo::new(Socket { stream, lost, expects_more: false }))
+            Place::Loopback { host, port } => tcp(host, *port).await.map(Self::new),
+            #[cfg(unix)]
+            Place::Unix { path } => tokio::net::UnixStream::connect(path).await.map(Self::new),
+            #[cfg(not(unix))]
+            Place::Unix { .. } => Err(io::Error::other("this system has no Unix sockets")),
         }
-    })
-}
+    }
 
-/// Sends the frames of a large message together. Sets its flag when it is dropped.
-pub(crate) struct Socket {
-    stream: TlsStream<BufReader<TcpStream>>,
-    lost: Arc<Loss>,
-    expects_more: bool,
-}
+    fn new(stream: impl ByteStream + 'static) -> Self {
+        Self(Arc::new(Mutex::new(SocketState {
+            stream: Box::new(stream),
+            unsent: Vec::new(),
+            taken: 0,
+            heard_at: Instant::now(),
+            read_error: None,
+        })))
+    }
 
-impl Drop for Socket {
-    fn drop(&mut self) {
-        // A write may have failed before the cause was read.
-        _ = Pin::new(&mut *self)
+    /// Sends all that was written.
+    pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.state().poll_send(cx)
+    }
+
+    /// When the last bytes came.
+    pub(crate) fn heard_at(&self) -> Instant {
+        self.state().heard_at
+    }
+
+    /// Why a connection that has ended can't be read. It may be the server's verdict on our certificate.
+    pub(crate) fn read_error(mut self) -> Option<String> {
+        // A write may have failed before the verdict was read.
+        _ = Pin::new(&mut self)
             .poll_read(&mut Context::from_waker(Waker::noop()), &mut ReadBuf::new(&mut [0]));
-        self.lost.is_lost.store(true, Ordering::Relaxed);
+        self.state().read_error.take()
+    }
+
+    fn state(&self) -> MutexGuard<'_, SocketState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
+impl SocketState {
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.taken < self.unsent.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.unsent[self.taken..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                taken => self.taken += taken,
+            }
+        }
+        self.unsent.clear();
+        self.taken = 0;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect((host, port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
 impl AsyncRead for Socket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, into));
-        Poll::Ready(read.inspect_err(|error| _ = self.lost.cause.set(error.to_string())))
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.state();
+        let read = ready!(Pin::new(&mut state.stream).poll_read(cx, into));
+        match &read {
+            Ok(()) => state.heard_at = Instant::now(),
+            Err(error) => _ = state.read_error.get_or_insert_with(|| error.to_string()),
+        }
+        Poll::Ready(read)
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        bytes: &[IoSlice<'_>],
+        parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.expects_more = bytes.iter().map(|part| part.len()).sum::<usize>() >= FULL_FRAME_BYTES;
-        // Only encrypts, as long as the buffer of rustls has room.
-        match self.stream.get_mut().1.writer().write_vectored(bytes)? {
-            0 => Pin::new(&mut self.stream).poll_write_vectored(cx, bytes),
-            taken => Poll::Ready(Ok(taken)),
+        let mut state = self.state();
+        if state.unsent.len() == UNSENT_BYTES_MAX {
+            ready!(state.poll_send(cx))?;
         }
+        let before = state.unsent.len();
+        for part in parts {
+            let room = UNSENT_BYTES_MAX - state.unsent.len();
+            state.unsent.extend_from_slice(&part[..part.len().min(room)]);
+        }
+        Poll::Ready(Ok(state.unsent.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // h2 flushes after each frame, and again whenever it is polled. So a last frame that is full leaves too.
-        if std::mem::take(&mut self.expects_more) {
-            cx.waker().wake_by_ref();
-            return Poll::Ready(Ok(()));
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.state();
+        ready!(state.poll_send(cx))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use futures_util::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn frames_wait_until_they_are_sent_together() {
+        let (ours, mut peer) = duplex(100);
+        let mut socket = Socket::new(ours);
+        for frame in [b"ab", b"cd"] {
+            socket.write_all(frame).await.unwrap();
+            socket.flush().await.unwrap();
         }
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let mut seen = [0; 10];
+        assert!(peer.read(&mut seen).now_or_never().is_none());
+        poll_fn(|cx| socket.poll_send(cx)).await.unwrap();
+        assert_eq!(peer.read(&mut seen).await.unwrap(), 4);
+        assert_eq!(&seen[..4], b"abcd");
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    #[tokio::test]
+    async fn a_slow_peer_makes_the_writer_wait_and_gets_every_byte() {
+        let (ours, mut peer) = duplex(777);
+        let mut socket = Socket::new(ours);
+        let bytes: Vec<u8> = (0..3 * UNSENT_BYTES_MAX + 5).map(|_| rand::random()).collect();
+        let mut writing = Box::pin(async {
+            socket.write_all(&bytes).await.unwrap();
+            socket.shutdown().await.unwrap();
+        });
+        assert!((&mut writing).now_or_never().is_none());
+        let mut seen = Vec::new();
+        tokio::join!(writing, peer.read_to_end(&mut seen)).1.unwrap();
+        assert!(seen == bytes && socket.state().unsent.capacity() <= 2 * UNSENT_BYTES_MAX);
     }
 }

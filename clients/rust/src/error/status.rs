@@ -1,11 +1,11 @@
 //! Turns a gRPC status into an [`Error`], and decides whether the server certainly did nothing.
 
-use std::error::Error as _;
+use std::{error::Error as _, iter::successors};
 
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::{Error, Refusal, one_line, root};
+use super::{Error, Refusal, one_line};
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
@@ -43,41 +43,7 @@ impl From<Status> for Error {
 
 /// The error behind a status that the client made itself. A status that came from the server has no source.
 fn own_error(status: &Status) -> Option<Error> {
-    let mut source = status.source();
-    source?;
-    while let Some(error) = source {
-        if let Some(own) = error.downcast_ref::<Error>() {
-            return Some(own.clone());
-        }
-        if let Some(error) = error.downcast_ref::<h2::Error>()
-            && error.is_remote()
-            && error.reason() == Some(h2::Reason::REFUSED_STREAM)
-        {
-            return Some(Error::unprocessed("the server did not take the call (REFUSED_STREAM)"));
-        }
-        // Not a stream, but the whole connection ended under the call. A proxy resets the stream when it loses its own connection.
-        if let Some(error) = error.downcast_ref::<h2::Error>()
-            && (error.is_go_away() || error.is_io() || error.reason() == Some(h2::Reason::INTERNAL_ERROR))
-        {
-            return Some(Error::unavailable(format!("the connection was lost: {error}")));
-        }
-        if error.is::<tonic::TimeoutExpired>() {
-            return Some(Error::DeadlineExceeded(Refusal::local("no answer before the deadline")));
-        }
-        if error.is::<tonic::ConnectError>() {
-            return Some(Error::unprocessed(format!("the connection is lost: {}", root(error))));
-        }
-        source = error.source();
-    }
-    // hyper reports a connection that broke under a call as unknown, or as cancelled without a reset from the peer.
-    let reset = status.message().starts_with("h2 protocol error");
-    match status.code() {
-        Code::Unknown => Some(Error::unavailable(format!("the connection was lost: {}", deepest(status)))),
-        Code::Cancelled if !reset => {
-            Some(Error::unavailable(format!("the connection was lost: {}", deepest(status))))
-        }
-        _ => None,
-    }
+    successors(status.source(), |&error| error.source()).find_map(|error| error.downcast_ref()).cloned()
 }
 
 /// Whether the server says so before it does anything.
@@ -101,8 +67,4 @@ fn is_refusal(code: Code) -> bool {
         | Code::Unavailable
         | Code::DataLoss => false,
     }
-}
-
-fn deepest(status: &Status) -> String {
-    status.source().map_or_else(|| one_line(status.message()), root)
 }

@@ -87,8 +87,6 @@ async fn a_publish_is_repeated_only_as_long_as_the_server_knows_it_again() {
 }
 
 #[test]
-fn a_stream_that_a_proxy_resets_is_a_lost_connection() {
-    let reset = Error::from(tonic::Status::from_error(h2::Error::from(h2::Reason::INTERNAL_ERROR).into()));
-    assert!(Repeat::PUBLISH.allows(&reset) && !reset.is_unprocessed(), "{reset:?}");
+fn a_mistake_of_the_server_is_not_repeated() {
     assert!(!Repeat::PUBLISH.allows(&tonic::Status::internal("a mistake of the server").into()));
 }

@@ -7,6 +7,7 @@ mod deadlines;
 mod errors;
 mod extending;
 mod fake;
+mod http2;
 mod http3;
 mod ports;
 mod publisher;
