@@ -43,8 +43,7 @@ async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
     let begun = Instant::now();
     let mut producers = JoinSet::new();
     for (place, producer) in (0..).zip(connected) {
-        let share = share(workload.messages, u64::from(workload.producers), place);
-        producers.spawn(produce(Arc::clone(&run), producer, *workload, share));
+        producers.spawn(produce(Arc::clone(&run), producer, *workload, place));
     }
     let mut all = times()?;
     let publish = async {
@@ -63,8 +62,8 @@ async fn measure<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
     Ok(Timing::new(workload.messages, begun.elapsed(), &all))
 }
 
-async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, share: u64) -> Result<()> {
-    let mut pace = Pace::new(workload.rate, workload.producers);
+async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, place: u32) -> Result<()> {
+    let mut pace = Pace::new(workload.rate, place, workload.producers);
     let fitting = u16::try_from(BATCH_BYTES_MAX / workload.size).unwrap_or(u16::MAX);
     let (batch_max, window) = match workload.single_calls {
         Some(calls) => (1, calls),
@@ -72,7 +71,7 @@ async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, sh
     };
     let mut calls = FuturesUnordered::new();
     let mut unconfirmed = 0;
-    let mut left = share;
+    let mut left = share(workload.messages, workload.producers.into(), place.into());
     while left > 0 {
         let due = loop {
             tokio::select! {
@@ -110,9 +109,14 @@ struct Pace {
 }
 
 impl Pace {
-    fn new(rate: Option<u32>, producers: u32) -> Self {
-        let interval = rate.map(|rate| Duration::from_secs(1) * producers / rate);
-        Self { started: Instant::now(), interval, sent: 0 }
+    /// Producers take turns by their `place`. Otherwise all would send at the same moment.
+    fn new(rate: Option<u32>, place: u32, producers: u32) -> Self {
+        let time_of = |messages: u32| rate.map(|rate| Duration::from_secs(1) * messages / rate);
+        Self {
+            started: Instant::now() + time_of(place).unwrap_or_default(),
+            interval: time_of(producers),
+            sent: 0,
+        }
     }
 
     /// Ends when a message is due. Cancel safe.
@@ -162,8 +166,9 @@ mod tests {
     /// A producer that fell behind sends what it owes at once, but never more than it may.
     #[tokio::test(start_paused = true)]
     async fn pace_catches_up() {
-        let mut pace = Pace::new(Some(1000), 4);
+        let (mut pace, began) = (Pace::new(Some(1000), 3, 4), Instant::now());
         pace.due().await;
+        assert_eq!(began.elapsed(), Duration::from_millis(3));
         assert_eq!(pace.take(256), 1);
         tokio::time::advance(Duration::from_millis(40)).await;
         assert_eq!(pace.take(6), 6);

@@ -1,11 +1,11 @@
-//! What one run measured, and the median and range of several.
+//! The figures of one run, and the median and range of several.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::run::Times;
 
-/// What the clients measured.
+/// The figures that the clients measure.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     /// Messages a second, from the first publish to the last ack.
@@ -15,7 +15,7 @@ pub struct Timing {
     pub p99_us: f64,
 }
 
-/// What one run measured.
+/// The figures of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
     pub timing: Timing,

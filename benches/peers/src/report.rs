@@ -96,8 +96,10 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
          - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
          Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked.\n\
          - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of at least 4 MiB at varying offsets.\n\
-         - **Batches** hold up to 1 MiB. **Single calls** publish one message per request, with {calls} in flight per \
+         - **Batches** hold up to 1 MiB, or less where the settings below say so. \
+         **Single calls** publish one message per request, with {calls} in flight per \
          producer. Clients may put several requests in one packet. Consumers still read and ack in batches.\n\
+         - **At a fixed rate** the producers take turns, so messages come evenly.\n\
          - **Runs** take about {seconds} s at full load and {paced_seconds} s at a fixed rate, after a warm-up. \
          Systems take turns, on new data directories in each round. \
          Short runs can miss later work, such as compaction, checkpoints and vacuum.\n\
@@ -106,7 +108,8 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
          - **Server CPU** is the user and system time of all processes of all nodes. \
          It counts from connecting the clients until the queue is empty. Kernel threads are not included.\n\
          - **Clients** are `bbq bench` for BBQ and [benches/peers](../benches/peers) for the others, all in Rust. \
-         A slow client lowers its server's figures.\n"
+         A slow client lowers its server's figures.\n\
+         - **Loopback** takes large packets. Over a network with 1,500 bytes a packet, HTTP/3 needs more CPU.\n"
     );
     if outcomes.iter().any(|outcome| outcome.nodes == Nodes::Three) {
         text += "- **Three nodes** each keep every message, and clients connect to the leader. The nodes share the cores \

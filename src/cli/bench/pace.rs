@@ -13,9 +13,11 @@ pub(super) struct Pace {
 
 impl Pace {
     /// `rate` messages a second in all, shared by `producers`; as fast as it goes if none.
-    pub(super) fn new(rate: Option<f64>, producers: u32) -> Self {
-        let interval = rate.map(|rate| Duration::from_secs_f64(f64::from(producers) / rate));
-        Self { started: Instant::now(), interval, sent: 0 }
+    /// Producers take turns by their `place`. Otherwise all would send at the same moment.
+    pub(super) fn new(rate: Option<f64>, place: u32, producers: u32) -> Self {
+        let gap = rate.map(|rate| Duration::from_secs_f64(1.0 / rate));
+        let started = Instant::now() + gap.unwrap_or_default() * place;
+        Self { started, interval: gap.map(|gap| gap * producers), sent: 0 }
     }
 
     /// Waits until the next one is due. A producer that fell behind catches up.
@@ -23,6 +25,21 @@ impl Pace {
         if let Some(interval) = self.interval {
             sleep_until(self.started + interval * self.sent).await;
             self.sent += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn producers_take_turns() {
+        let began = Instant::now();
+        let mut paces = [0, 1, 2].map(|place| Pace::new(Some(100.0), place, 3));
+        for turn in 0..6 {
+            paces[turn % 3].next().await;
+            assert_eq!(began.elapsed().as_millis(), 10 * turn as u128);
         }
     }
 }

@@ -141,9 +141,8 @@ impl Workload {
         // The time spent connecting does not count.
         let begun = run.started.elapsed();
         let mut producers = JoinSet::new();
-        for (place, client) in (0_u64..).zip(clients) {
-            let share = share(self.messages, u64::from(self.producers), place);
-            producers.spawn(produce(Arc::clone(&run), client, self.clone(), share));
+        for (place, client) in (0..).zip(clients) {
+            producers.spawn(produce(Arc::clone(&run), client, self.clone(), place));
         }
         join(&mut producers, |()| {}).await?;
         let published = run.started.elapsed() - begun;
@@ -181,12 +180,13 @@ fn share(total: u64, parts: u64, place: u64) -> u64 {
     total / parts + u64::from(place < total % parts)
 }
 
-async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, share: u64) -> Result<()> {
+async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, place: u32) -> Result<()> {
+    let share = share(workload.messages, workload.producers.into(), place.into());
     let publisher = client.publisher_with(&run.queue, workload.options());
     let size = usize::try_from(workload.size).unwrap_or(STAMP);
     let mut random = SmallRng::seed_from_u64(rand::random());
     let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
-    let mut pace = Pace::new(workload.rate, workload.producers);
+    let mut pace = Pace::new(workload.rate, place, workload.producers);
     for _ in 0..share {
         pace.next().await;
         let mut body = BytesMut::with_capacity(size);
