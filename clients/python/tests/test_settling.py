@@ -136,3 +136,11 @@ class Keeping(Case):
         self.server.deliver("b")
         async with self.client.subscribe("q", auto_extend=False) as subscription:
             self.assertEqual((await next_of(subscription)).receipt, "a")
+
+    async def test_a_refused_extension_lets_no_delivery_overtake_another(self) -> None:
+        self.server.expired = {"a", "b"}
+        self.server.deliver("a", "b", "c", lease=1)
+        async with self.client.subscribe("q") as subscription:
+            in_hand = await next_of(subscription)
+            await self.until(lambda: in_hand.is_lost)
+            self.assertEqual((await next_of(subscription)).receipt, "b")

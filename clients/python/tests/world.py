@@ -61,6 +61,8 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.on_publish: Callable[[proto.PublishRequest], Awaitable[None]] | None = None
         self.on_transact: Callable[[proto.TransactRequest], Awaitable[None]] | None = None
         self.on_settle: Callable[[], Awaitable[None]] | None = None
+        # Receipts that can't be extended.
+        self.expired: set[str] = set()
         # The traces that calls belong to.
         self.traceparents: list[tuple[str, str]] = []
 
@@ -142,7 +144,8 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     async def extend(self, request: proto.ExtendRequest) -> proto.ExtendResponse:
         await self._settle("extend", request.receipts)
-        return proto.ExtendResponse()
+        failed = [receipt for receipt in request.receipts if receipt in self.expired]
+        return proto.ExtendResponse(failures=[proto.ReceiptFailure(receipt=receipt) for receipt in failed])
 
     async def _settle(self, how: str, receipts: Any) -> None:
         if self.on_settle:

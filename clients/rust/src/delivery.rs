@@ -107,6 +107,11 @@ impl Claim {
         self.held.as_ref().is_some_and(Held::is_over)
     }
 
+    /// Whether the stream has called the message lost.
+    pub(crate) fn is_taken_back(&self) -> bool {
+        self.held.as_ref().is_some_and(Held::is_taken_back)
+    }
+
     /// Whether the application has settled the message.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled.load(Ordering::Acquire)

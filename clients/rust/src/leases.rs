@@ -4,7 +4,7 @@
 //! another. It gives nothing back.
 //!
 //! Always true:
-//! - a message is in the book from its delivery until it is settled, given up or lost;
+//! - a message is in the book from its delivery until it is settled or given up, or the stream calls it lost;
 //! - only the server says that a lease is lost. While it can't be reached, nobody else gets the message.
 
 use std::{
@@ -43,8 +43,8 @@ struct Book {
 
 struct Lease {
     receipt: Arc<str>,
-    /// When it is extended next.
-    due: Instant,
+    /// When it is extended next; never, once the server has refused that.
+    due: Option<Instant>,
     /// When it is over, unless it is extended.
     ends: Instant,
     lost: CancellationToken,
@@ -76,7 +76,7 @@ impl Leases {
         let (id, lost) = (book.last, CancellationToken::new());
         let now = Instant::now();
         let (due, ends) = (now + remaining / 2, now + remaining);
-        book.held.insert(id, Lease { receipt, due, ends, lost: lost.clone() });
+        book.held.insert(id, Lease { receipt, due: Some(due), ends, lost: lost.clone() });
         if book.next_look.is_none_or(|next| due < next) {
             book.next_look = Some(due);
             self.first_changed.notify_one();
@@ -167,13 +167,12 @@ impl Leases {
                 let failed: HashSet<&str> = failed.iter().map(|failed| failed.receipt.as_str()).collect();
                 for (id, receipt) in due {
                     if failed.contains(receipt.as_ref()) {
-                        book.lose(id);
+                        book.refuse(id);
                     } else {
                         // The server counts from some moment after this one.
                         book.extend(id, begun, length);
                     }
                 }
-                self.left(&book);
             }
             Err(error) => {
                 tracing::warn!(queue, %error, count = due.len(), "leases were not extended, trying again");
@@ -199,13 +198,14 @@ impl Leases {
 
 impl Book {
     fn plan_look(&mut self) -> Option<Instant> {
-        self.next_look = self.held.values().map(|lease| lease.due).min();
+        self.next_look = self.held.values().filter_map(|lease| lease.due).min();
         self.next_look
     }
 
     /// The leases that are due by then, the most urgent first.
     fn due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
-        let mut due: Vec<_> = self.held.iter().filter(|(_, lease)| lease.due <= time).collect();
+        let mut due: Vec<_> =
+            self.held.iter().filter(|(_, lease)| lease.due.is_some_and(|due| due <= time)).collect();
         due.sort_by_key(|(_, lease)| lease.due);
         due.into_iter().take(RECEIPTS_MAX).map(|(id, lease)| (*id, Arc::clone(&lease.receipt))).collect()
     }
@@ -224,6 +224,14 @@ impl Book {
         }
     }
 
+    /// The server did not extend it. It stays here until the stream says what else went back with it.
+    fn refuse(&mut self, id: u64) {
+        if let Some(lease) = self.held.get_mut(&id) {
+            lease.due = None;
+            lease.lost.cancel();
+        }
+    }
+
     /// A lease lasts so long from then.
     fn extend(&mut self, id: u64, from: Instant, length: Duration) {
         if let Some(lease) = self.held.get_mut(&id) {
@@ -234,7 +242,7 @@ impl Book {
 
     fn delay(&mut self, id: u64, until: Instant) {
         if let Some(lease) = self.held.get_mut(&id) {
-            lease.due = until;
+            lease.due = lease.due.and(Some(until));
         }
     }
 }
@@ -245,6 +253,11 @@ impl Held {
         let now = Instant::now();
         let ran_out = |book: &Book| book.held.get(&self.id).is_none_or(|lease| lease.ends <= now);
         self.lost.is_cancelled() || (self.ends <= now && ran_out(&self.leases.book()))
+    }
+
+    /// Whether the stream has called it lost, or has ended for good.
+    pub(crate) fn is_taken_back(&self) -> bool {
+        self.lost.is_cancelled() && !self.leases.book().held.contains_key(&self.id)
     }
 
     /// Keeps it no longer: its message is settled.

@@ -3,7 +3,7 @@
 //! It decides what the application gets. How its stream goes on, `reader` decides.
 //!
 //! Always true:
-//! - a message that the server has called lost is not handed out;
+//! - a message that the stream has called lost is not handed out;
 //! - a message is not handed out in place of an earlier one of its order.
 
 use std::{
@@ -222,10 +222,10 @@ impl Subscription {
         next
     }
 
-    /// Only the server knows which messages go back with one whose lease ran out. Skipping it earlier would let them overtake it.
+    /// Only the stream tells which messages go back with one whose lease ran out. Skipping it earlier would let them overtake it.
     fn skips(&self, delivery: &Delivery) -> bool {
         let claim = delivery.claim();
-        if self.gets_orders_ahead { claim.lost.is_cancelled() } else { claim.is_over() }
+        if self.gets_orders_ahead { claim.is_taken_back() } else { claim.is_over() }
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {

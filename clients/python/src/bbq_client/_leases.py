@@ -20,7 +20,7 @@ LEASE_MIN = 1.0
 
 
 class Leases:
-    """The leases of what one subscription holds. `lose` is called with a delivery whose lease cannot be extended."""
+    """The leases of what one subscription holds. `lose` is called with the receipts whose leases cannot be extended."""
 
     def __init__(
         self,
@@ -28,7 +28,7 @@ class Leases:
         queue: str,
         held: dict[int, AsyncDelivery],
         length: float,
-        lose: Callable[[AsyncDelivery], None],
+        lose: Callable[[set[str]], None],
     ) -> None:
         self._client, self._queue, self._held, self._lose = client, queue, held, lose
         # How long they last: as long as was asked for, or as the longest that came.
@@ -67,8 +67,8 @@ class Leases:
             return
         lost = {failure.receipt for failure in failed}
         for delivery in due:
-            if delivery.receipt in lost:
-                self._lose(delivery)
-            else:
+            if delivery.receipt not in lost:
                 # The server counts from some moment after this one.
                 delivery._until = now + length
+        if lost:
+            self._lose(lost)

@@ -3,7 +3,7 @@
 It decides when a stream is opened again, and what of the messages in hand is kept then. It never settles anything by itself.
 
 Always true:
-- a message that the server has called lost is not handed out;
+- a message that the stream has called lost is not handed out;
 - a message is not handed out in place of an earlier one of its order;
 - while there is no stream nothing is handed out: another consumer may have it;
 - no more than `max_in_flight` deliveries wait here, besides those of one response.
@@ -90,7 +90,7 @@ class AsyncSubscription:
         self._ready_max = options.get("max_in_flight", 0) or IN_FLIGHT_DEFAULT
         self._room = asyncio.Event()
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._leases = Leases(client, queue, self._held, seconds(lease or 0), self._lose)
+        self._leases = Leases(client, queue, self._held, seconds(lease or 0), self._lose_unextended)
         self._extends = options.get("auto_extend", True)
         self._error: BaseException | None = None
         self._closed = False
@@ -278,6 +278,12 @@ class AsyncSubscription:
         if self._extends:
             leases.keep()
         self._wake(count)
+
+    def _lose_unextended(self, receipts: set[str]) -> None:
+        if not self._request.concurrency:
+            # Only the stream tells which later messages go back with these. Skipping one before that would let them overtake it.
+            receipts -= {delivery.receipt for delivery in self._ready}
+        self._lose_all(receipts)
 
     def _lose_all(self, receipts: set[str]) -> None:
         for delivery in [delivery for delivery in self._held.values() if delivery.receipt in receipts]:

@@ -98,6 +98,30 @@ async fn a_lease_that_ran_out_is_skipped_only_where_no_order_can_break() {
     }
 }
 
+/// The answer to an Extend may come before the stream says what else went back.
+#[tokio::test]
+async fn a_refused_extension_lets_no_message_overtake_another() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let lasting = |sequence, seconds| Delivery {
+        lease_remaining: Some(prost_types::Duration { seconds, nanos: 0 }),
+        ..delivery(sequence)
+    };
+    let feed = fake.feed().await;
+    feed.send(vec![lasting(1, 0), lasting(2, 0), lasting(3, 0), lasting(4, 3600)]).await;
+    let in_hand = within(subscription.next()).await.unwrap().unwrap();
+    let call = fake.extend().await;
+    let expired = |receipt: &String| bbq_client::proto::ReceiptFailure {
+        receipt: receipt.clone(),
+        reason: ReceiptFailureReason::Expired.into(),
+    };
+    let failures = call.request.receipts.iter().map(expired).collect();
+    call.answer(Ok(ExtendResponse { failures }));
+    within(in_hand.lost().cancelled()).await;
+    assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 2);
+}
+
 /// A lease is kept while its ack is on its way.
 #[tokio::test]
 async fn leases_are_extended_until_the_ack_is_answered() {
