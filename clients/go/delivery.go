@@ -34,6 +34,8 @@ type Delivery struct {
 
 	client *Client
 	leases *leases
+	// subscription is nil after Receive.
+	subscription *Subscription
 	// transactor is nil unless a worker has several handlers.
 	transactor *transactor
 	quickUntil time.Time
@@ -153,6 +155,10 @@ func (d *Delivery) settlement(ctx context.Context, verdict verdict, onFailure fu
 	}
 	current := &settled{done: make(chan struct{})}
 	d.settled = current
+	resume := func() {}
+	if d.subscription != nil && d.isAtRisk() {
+		resume = d.subscription.pause()
+	}
 	_, span := about(ctx, trace.SpanKindClient, "settle", verdict.name(), d)
 	d.client.settler(d.Queue).put(settling{settlement{d.Receipt, verdict}, span.SpanContext()}, func(outcome outcome[struct{}]) {
 		span.end(outcome.err)
@@ -161,11 +167,15 @@ func (d *Delivery) settlement(ctx context.Context, verdict verdict, onFailure fu
 		if outcome.err != nil && onFailure != nil {
 			onFailure(outcome.err)
 		}
+		resume()
 		current.err = outcome.err
 		close(current.done)
 	})
 	return current
 }
+
+// isAtRisk says whether crashes may be using up the message's attempts.
+func (d *Delivery) isAtRisk() bool { return d.Attempt > 1 || d.LastAttempt }
 
 func (d *Delivery) logUnsettled(ctx context.Context, err error) {
 	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may come again", d, err)

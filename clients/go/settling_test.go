@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"connectrpc.com/connect"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -85,6 +86,30 @@ func TestAcksThatNobodyWaitsForShareCalls(t *testing.T) {
 	server.hasOnly(t, "ack a", "ack b", "ack c", "ack d")
 	if calls.Load() > 2 {
 		t.Fatalf("%d calls", calls.Load())
+	}
+}
+
+func TestNothingIsHandedOutBeforeTheAckOfAMessageAtRiskIsAnswered(t *testing.T) {
+	for _, first := range []*bbqv1.Delivery{{Receipt: "a", Attempt: 2}, {Receipt: "a", Attempt: 1, LastAttempt: true}} {
+		server := newServer()
+		subscription := server.serve(t).Subscribe(t.Context(), "q")
+		answer := make(chan struct{})
+		server.onSettle = func(context.Context) error {
+			<-answer
+			return nil
+		}
+		first.LeaseRemaining = durationpb.New(time.Hour)
+		second := &bbqv1.Delivery{Receipt: "b", LeaseRemaining: first.GetLeaseRemaining()}
+		server.outgoing <- &bbqv1.SubscribeResponse{Deliveries: []*bbqv1.Delivery{first, second}}
+		next(t, subscription).AckLater(t.Context())
+		over, cancel := context.WithCancel(t.Context())
+		cancel()
+		early, _ := subscription.Next(over)
+		close(answer)
+		if early != nil {
+			t.Fatal("handed out too early")
+		}
+		same(t, "next", []string{next(t, subscription).Receipt}, []string{"b"})
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"connectrpc.com/connect"
@@ -40,6 +41,8 @@ type Subscription struct {
 
 	mutex sync.Mutex
 	ready []*Delivery
+	// pauses is how many settlements hold back what is ready.
+	pauses atomic.Int64
 	// news has room for one: something came.
 	news chan struct{}
 	// room has room for one: something may have been taken.
@@ -183,7 +186,7 @@ func (s *Subscription) dropReady() []string {
 func (s *Subscription) pop() *Delivery {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	for len(s.ready) > 0 {
+	for len(s.ready) > 0 && s.pauses.Load() == 0 {
 		delivery := s.ready[0]
 		s.ready = s.ready[1:]
 		if len(s.ready) > 0 {
@@ -197,6 +200,16 @@ func (s *Subscription) pop() *Delivery {
 		}
 	}
 	return nil
+}
+
+// pause hands out nothing until resume is called. If the next message crashed the process first, the attempt would count for a
+// message that is done, again and again.
+func (s *Subscription) pause() (resume func()) {
+	s.pauses.Add(1)
+	return func() {
+		s.pauses.Add(-1)
+		ring(s.news)
+	}
 }
 
 // ring wakes one who waits, now or later.
@@ -347,6 +360,7 @@ func (s *Subscription) take(response *bbqv1.SubscribeResponse) {
 	defer s.mutex.Unlock()
 	for _, wire := range response.GetDeliveries() {
 		delivery := s.client.delivery(s.request.GetQueue(), wire, s.leases)
+		delivery.subscription = s
 		if s.stopped && delivery.Receipt != "" {
 			continue
 		}

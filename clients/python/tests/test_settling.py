@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from bbq_client import DeadlineExceeded, FailedPrecondition, proto
+from bbq_client.subscription import BUSY_MAX
 from world import BOUND, Case, Code, Refusal, next_of
 
 
@@ -65,6 +67,24 @@ class Settling(Case):
                 self.assertTrue(delivery.is_settled)
             await self.until(lambda: len(self.server.settled) == 3)
         self.assertEqual((self.server.settled, len(calls)), ([("ack", "a"), ("ack", "b"), ("ack", "c")], 1))
+
+    async def test_nothing_is_handed_out_before_the_ack_of_a_redelivered_message_is_answered(self) -> None:
+        self.server.deliver("a", "b", attempt=2)
+        async with self.client.subscribe("q") as subscription:
+            (await next_of(subscription)).ack_later()
+            await anext(subscription)
+            self.assertEqual(self.server.settled, [("ack", "a")])
+
+    async def test_acks_leave_while_a_slow_loop_finds_each_message_waiting(self) -> None:
+        self.server.deliver(*map(chr, range(0x100, 0x164)))
+        async with self.client.subscribe("q") as subscription:
+            for _ in range(100):
+                (await anext(subscription)).ack_later()
+                # The work of a handler that never awaits.
+                time.sleep(2 * BUSY_MAX)
+                if self.client._settlers["q"]._gone:
+                    return
+        self.fail("no ack has left")
 
     async def test_a_failed_ack_that_nobody_waits_for_is_logged_once(self) -> None:
         async def refuse() -> None:
@@ -134,13 +154,13 @@ class Keeping(Case):
     async def test_without_a_concurrency_no_delivery_overtakes_one_whose_lease_is_over(self) -> None:
         self.server.deliver("a", lease=1e-6)
         self.server.deliver("b")
-        async with self.client.subscribe("q", auto_extend=False) as subscription:
+        async with self.client.subscribe("q", auto_extend=False, concurrency=0) as subscription:
             self.assertEqual((await next_of(subscription)).receipt, "a")
 
     async def test_a_refused_extension_lets_no_delivery_overtake_another(self) -> None:
         self.server.expired = {"a", "b"}
         self.server.deliver("a", "b", "c", lease=1)
-        async with self.client.subscribe("q") as subscription:
+        async with self.client.subscribe("q", concurrency=0) as subscription:
             in_hand = await next_of(subscription)
             await self.until(lambda: in_hand.is_lost)
             self.assertEqual((await next_of(subscription)).receipt, "b")

@@ -51,6 +51,8 @@ pub(crate) struct Claim {
     pub(crate) sent: Sent,
     held: Option<Held>,
     settled: AtomicBool,
+    /// Crashes may be using up the message's attempts.
+    pub(crate) is_at_risk: bool,
     /// Cancelled when nobody should work on the message any more.
     pub(crate) lost: CancellationToken,
 }
@@ -157,10 +159,11 @@ impl Delivery {
         });
         let lost = held.as_ref().map_or_else(CancellationToken::new, |held| held.lost.clone());
         let message: Message = delivery.message.unwrap_or_default().into();
+        let is_at_risk = delivery.attempt > 1 || delivery.last_attempt;
         let sent = Sent::new(delivery.sequence, &message.attributes);
         Self {
             origin,
-            claim: Arc::new(Claim { receipt, sent, held, settled: AtomicBool::new(false), lost }),
+            claim: Arc::new(Claim { receipt, sent, held, settled: AtomicBool::new(false), is_at_risk, lost }),
             sequence: delivery.sequence,
             attempt: delivery.attempt,
             last_attempt: delivery.last_attempt,

@@ -50,6 +50,7 @@ pub mod http3;
 mod leases;
 mod message;
 mod nodes;
+mod pauses;
 mod producer;
 mod profile;
 mod publish;

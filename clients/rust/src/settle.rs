@@ -22,6 +22,7 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use crate::{
     Client, Error, FailedReceipt, Nack,
     delivery::Claim,
+    pauses::{Pause, Pauses},
     receive::RECEIPTS_MAX,
     spans::{self, Span},
 };
@@ -46,6 +47,8 @@ pub(crate) struct Settler {
     queue: Arc<str>,
     orders: mpsc::UnboundedSender<Order>,
     on_their_way: TaskTracker,
+    /// Those of one subscription.
+    pub(crate) pauses: Arc<Pauses>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +77,7 @@ struct Entry {
     span: Span,
     /// Closing the client waits until this is dropped.
     _on_its_way: TaskTrackerToken,
+    _pause: Option<Pause>,
     done: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
@@ -90,8 +94,12 @@ pub struct Settlement {
 impl Settlers {
     /// The way to the queue's task; starts one if there is none.
     pub(crate) fn of(&self, client: &Client, queue: &str) -> Settler {
-        let settler =
-            |orders| Settler { queue: queue.into(), orders, on_their_way: self.on_their_way.clone() };
+        let settler = |orders| Settler {
+            queue: queue.into(),
+            orders,
+            on_their_way: self.on_their_way.clone(),
+            pauses: Arc::default(),
+        };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (queue.to_owned(), client.deadline());
         if let Some(orders) = tasks.get(&key).and_then(mpsc::WeakUnboundedSender::upgrade) {
@@ -131,7 +139,8 @@ impl Settler {
 
     fn order(&self, verdict: Verdict, claim: Arc<Claim>, done: Option<oneshot::Sender<Result<(), Error>>>) {
         let span = spans::settle(verdict.name(), &self.queue, &claim.sent);
-        let entry = Entry { claim, span, _on_its_way: self.on_their_way.token(), done };
+        let pause = claim.is_at_risk.then(|| self.pauses.begin());
+        let entry = Entry { claim, span, _on_its_way: self.on_their_way.token(), _pause: pause, done };
         // The task is gone only if the runtime is; then the settlement says so.
         let _ = self.orders.send(Order::Settle { verdict, entry });
     }

@@ -90,7 +90,7 @@ impl SubscribeBuilder {
     }
 
     /// How many messages you work on at once. If this process dies, the attempt counts for no more than these; by default for all
-    /// that it held.
+    /// that it held. Set it in a BY_KEY queue with `max_attempts`: there, a message that crashes you would use up the attempts of others.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.request.concurrency = messages;
         self
@@ -229,6 +229,7 @@ impl Subscription {
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+        ready!(self.origin.settler().pauses.poll_over(cx));
         loop {
             return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
                 None => None,

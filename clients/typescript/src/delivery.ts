@@ -40,12 +40,13 @@ export class Delivery {
   #cancelled: BbqError | undefined;
   #lost = false;
 
-  /** @internal `release` is told when the lease need not be kept any more. */
+  /** @internal `release` is told when the lease need not be kept any more. `pause` holds back other messages until a settlement ends. */
   constructor(
     wire: WireDelivery,
     private readonly client: Client,
     private readonly settler: Settler,
     private readonly release?: (receipt: string) => void,
+    private readonly pause?: (settlement: Promise<void>) => void,
   ) {
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
@@ -160,6 +161,7 @@ export class Delivery {
     const span = settle(how, this);
     const settlement = span.endsWith(begin(span));
     this.#settlement = settlement;
+    if (this.attempt > 1 || this.lastAttempt) this.pause?.(settlement);
     // The lease is kept until the settlement is answered, and after one that failed.
     settlement.then(
       () => this.abandon(),

@@ -75,6 +75,8 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   #stream = new AbortController();
   #isReading = false;
   #waiting: Delivery[] = [];
+  /** The settlements that hold back what waits. */
+  #pauses = 0;
   #state: "open" | "closing" | "returned" | "ended" = "open";
   #error: BbqError | undefined;
   #changed: (() => void)[] = [];
@@ -119,7 +121,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   /** @internal The same for a worker, whose handler has a span of its own. */
   async take(): Promise<IteratorResult<Delivery>> {
     for (;;) {
-      const delivery = this.#waiting.shift();
+      const delivery = this.#pauses === 0 ? this.#waiting.shift() : undefined;
       if (delivery !== undefined) {
         this.#notify();
         // Without a receipt it was settled when it was sent, and nobody else gets it.
@@ -250,7 +252,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
     if (this.#state !== "open" || deliveries.length === 0) return;
     const { client, settler } = this.#ground;
     for (const wire of deliveries) {
-      const delivery = new Delivery(wire, client, settler, this.#release);
+      const delivery = new Delivery(wire, client, settler, this.#release, this.#pause);
       if (wire.receipt !== "") this.#leases.hold(wire.receipt, delivery, wire.leaseRemaining && durationMs(wire.leaseRemaining));
       this.#waiting.push(delivery);
     }
@@ -263,6 +265,16 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   readonly #release = (receipt: string): void => {
     this.#leases.release(receipt);
     this.#endIfIdle();
+  };
+
+  /** If the next message crashed the process first, the attempt would count for a message that is done, again and again. */
+  readonly #pause = (settlement: Promise<void>): void => {
+    const resume = () => {
+      this.#pauses -= 1;
+      this.#notify();
+    };
+    this.#pauses += 1;
+    settlement.then(resume, resume);
   };
 
   /** The server has given back what was not in the application's hands. */

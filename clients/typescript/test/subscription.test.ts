@@ -36,6 +36,14 @@ async function take(subscription: Subscription) {
   return next.value;
 }
 
+test("nothing is handed out before the ack of a redelivered message is answered", TIMEOUT, async (context) => {
+  const { subscription, stream, acked } = await subscribed(context);
+  stream.send({ deliveries: ["r1", "r2"].map((receipt) => ({ receipt, attempt: 2 })) });
+  void (await take(subscription)).ack();
+  await take(subscription);
+  assert.deepEqual(acked, ["r1"]);
+});
+
 test("after its stream is lost a subscription keeps what it has", TIMEOUT, async (context) => {
   const { subscription, streams, stream, acked } = await subscribed(context, { maxInFlight: 7, concurrency: 2 });
   assert.deepEqual([stream.request.receipts, stream.request.maxInFlight, stream.request.concurrency], [[], 7, 2]);

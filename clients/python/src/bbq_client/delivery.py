@@ -103,7 +103,7 @@ class AsyncDelivery(Received):
     A subscription extends the lease until the delivery is settled, unless that was switched off.
     """
 
-    __slots__ = ("_cancel", "_client", "_release", "_settlement", "_until", "_verdict", "is_lost")
+    __slots__ = ("_cancel", "_client", "_pause", "_release", "_settlement", "_until", "_verdict", "is_lost")
 
     def __init__(
         self, queue: str, wire: proto.Delivery, client: AsyncClient, release: Callable[[AsyncDelivery], None] | None
@@ -116,6 +116,8 @@ class AsyncDelivery(Received):
         self._until = 0.0
         # Whether somebody else has the message, or will have it: what is done with it here counts for nothing.
         self.is_lost = False
+        # Has the subscription hand out nothing until a settlement is answered.
+        self._pause: Callable[[asyncio.Future[None]], None] | None = None
         # Stops the handler that works on it.
         self._cancel: Callable[[], object] | None = None
 
@@ -136,7 +138,7 @@ class AsyncDelivery(Received):
         """Acks without waiting for the server. The acks of a loop then share calls, which is several times faster.
 
         A failure is logged, and the message may come again. It also comes again if the process ends before the ack has left.
-        Closing the subscription or the client waits for such acks, for 2 s at most.
+        Closing the subscription or the client waits for such acks, for a few seconds at most.
         """
         self._settle_later(None)
 
@@ -202,6 +204,8 @@ class AsyncDelivery(Received):
             span.last_until(settlement)
             # The lease is kept until the settlement is answered.
             settlement.add_done_callback(self._answered)
+            if self._pause is not None and (self.attempt > 1 or self.last_attempt):
+                self._pause(settlement)
         return settlement
 
     def _answered(self, settlement: asyncio.Future[None]) -> None:

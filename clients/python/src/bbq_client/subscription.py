@@ -39,6 +39,10 @@ WARN_EVERY = 60.0
 IN_FLIGHT_DEFAULT = 100
 # How long closing waits for the server to take back what nobody began.
 CLOSING = 2.0
+# A loop that finds each message waiting never suspends. After so many seconds, acks and pings get their turn.
+BUSY_MAX = 0.005
+# An ack needs so many turns of the event loop to leave.
+TURNS = 3
 
 
 class ConsumerOptions(TypedDict, total=False):
@@ -58,7 +62,8 @@ class SubscribeOptions(ConsumerOptions, total=False):
 
     # Whether leases are extended until their messages are settled; they are, unless this is False.
     auto_extend: bool
-    # How many messages are worked on at once: if this process dies, only so many attempts count.
+    # How many messages are worked on at once: if this process dies, only so many attempts count. The default is 1.
+    # With 0 all attempts count, and the server sends several messages of one order ahead.
     concurrency: int
 
 
@@ -80,7 +85,7 @@ class AsyncSubscription:
             max_in_flight_bytes=options.get("max_in_flight_bytes", 0),
             lease_duration=duration(lease),
             consumer_name=options.get("consumer_name") or client._consumer_name,
-            concurrency=options.get("concurrency", 0),
+            concurrency=options.get("concurrency", 1),
             session=secrets.token_hex(16),
         )
         # All that is not settled, by sequence; the first of them are the oldest.
@@ -92,6 +97,9 @@ class AsyncSubscription:
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._leases = Leases(client, queue, self._held, seconds(lease or 0), self._lose_unextended)
         self._extends = options.get("auto_extend", True)
+        # The settlements that hold back what is ready.
+        self._pauses = 0
+        self._busy_until = 0.0
         self._error: BaseException | None = None
         self._closed = False
         # Whether nothing comes any more: the stream ends with the last message that is worked on.
@@ -103,6 +111,10 @@ class AsyncSubscription:
         return self
 
     async def __anext__(self) -> AsyncDelivery:
+        if self._ready and self._loop.time() > self._busy_until:
+            for _ in range(TURNS):
+                await asyncio.sleep(0)
+            self._busy_until = self._loop.time() + BUSY_MAX
         delivery = await self._take_next()
         if delivery is None:
             raise StopAsyncIteration
@@ -128,7 +140,7 @@ class AsyncSubscription:
 
     def _next(self) -> AsyncDelivery | None:
         now = self._loop.time()
-        while self._ready and (self._stands.is_set() or not self._ready[0].receipt):
+        while self._ready and not self._pauses and (self._stands.is_set() or not self._ready[0].receipt):
             delivery = self._ready.popleft()
             if len(self._ready) <= self._ready_max:
                 self._room.set()
@@ -139,6 +151,15 @@ class AsyncSubscription:
                 continue
             return delivery
         return None
+
+    def _pause(self, settlement: asyncio.Future[None]) -> None:
+        """If the next message crashed the process first, the attempt would count for a message that is done, again and again."""
+        self._pauses += 1
+        settlement.add_done_callback(self._resume)
+
+    def _resume(self, _: asyncio.Future[None]) -> None:
+        self._pauses -= 1
+        self._wake(len(self._ready))
 
     def _wake(self, count: int) -> None:
         while count > 0 and self._waiting:
@@ -273,6 +294,7 @@ class AsyncSubscription:
                     # It comes again, so the server has taken it back from whoever works on it here.
                     before._lose()
                 held[wire.sequence] = delivery
+                delivery._pause = self._pause
             self._ready.append(delivery)
             count += 1
         if self._extends:

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bbq_client::{
     Error, ReceiptFailure, Transport,
-    proto::{Delivery, ExtendResponse, ReceiptFailureReason},
+    proto::{AckResponse, Delivery, ExtendResponse, ReceiptFailureReason},
 };
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -120,6 +121,21 @@ async fn a_refused_extension_lets_no_message_overtake_another() {
     call.answer(Ok(ExtendResponse { failures }));
     within(in_hand.lost().cancelled()).await;
     assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 2);
+}
+
+#[tokio::test]
+async fn nothing_is_handed_out_before_the_ack_of_a_redelivered_message_is_answered() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http3).await;
+    let mut subscription = within(client.subscribe("q").auto_extend(false).start()).await.unwrap();
+    let feed = fake.feed().await;
+    feed.send(vec![Delivery { attempt: 2, ..delivery(1) }, delivery(2)]).await;
+    within(subscription.next()).await.unwrap().unwrap().ack_later();
+    let ack = fake.ack().await;
+    let mut next = Box::pin(subscription.next());
+    assert!((&mut next).now_or_never().is_none());
+    ack.answer(Ok(AckResponse::default()));
+    assert_eq!(within(next).await.unwrap().unwrap().sequence(), 2);
 }
 
 /// A lease is kept while its ack is on its way.

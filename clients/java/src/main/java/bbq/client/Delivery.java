@@ -248,6 +248,9 @@ public final class Delivery {
       span.endWith(begun);
       settlement = begun;
     }
+    if (subscription != null && (attempt() > 1 || isLastAttempt())) {
+      subscription.pauseUntil(begun);
+    }
     // The lease is kept until the settlement is answered.
     begun.whenComplete((done, error) -> release());
     return begun;

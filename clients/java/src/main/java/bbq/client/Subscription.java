@@ -16,7 +16,6 @@ import java.util.ArrayList;
 import java.util.Deque;
 import java.util.Iterator;
 import java.util.List;
-import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -65,6 +64,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** The stream whose messages the latest one is to take over; the server ends it, or it is cancelled then. */
   private Stream before;
   private CallException error;
+  /** The settlements that hold back what is ready. */
+  private int pauses;
   /** Whether it waits for a server that it has not reached yet. */
   private boolean isPatient;
 
@@ -121,7 +122,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   synchronized Optional<Delivery> take(Duration timeout) {
     long end = System.nanoTime() + timeout.toNanos();
     while (true) {
-      Delivery delivery = ready.poll();
+      Delivery delivery = pauses == 0 ? ready.poll() : null;
       if (delivery != null) {
         if (stream != null) {
           stream.ask();
@@ -149,27 +150,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** Goes on until the subscription ends. Leaving the loop does not end it: {@link #close} does. */
   @Override
   public Iterator<Delivery> iterator() {
-    return new Iterator<>() {
-      private Optional<Delivery> next = Optional.empty();
-
-      @Override
-      public boolean hasNext() {
-        if (next.isEmpty()) {
-          next = Subscription.this.next();
-        }
-        return next.isPresent();
-      }
-
-      @Override
-      public Delivery next() {
-        if (!hasNext()) {
-          throw new NoSuchElementException();
-        }
-        Delivery delivery = next.get();
-        next = Optional.empty();
-        return delivery;
-      }
-    };
+    return java.util.stream.Stream.generate(this::next).takeWhile(Optional::isPresent).map(Optional::get).iterator();
   }
 
   /** Ends the subscription at once. The server gives back all that it held, also what was handed out. */
@@ -234,6 +215,17 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       }
     }
     stopTaking();
+  }
+
+  /** If the next message crashed the process first, the attempt would count for a message that is done, again and again. */
+  void pauseUntil(CompletableFuture<Void> settlement) {
+    addPauses(1);
+    settlement.whenComplete((done, failed) -> addPauses(-1));
+  }
+
+  private synchronized void addPauses(int count) {
+    pauses += count;
+    notifyAll();
   }
 
   /** A message was settled. */

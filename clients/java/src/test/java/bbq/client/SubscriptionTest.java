@@ -6,9 +6,11 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import bbq.client.Server.Feed;
 import bbq.v1.NackRequest;
 import bbq.v1.SubscribeRequest;
+import bbq.v1.SubscribeResponse;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
@@ -32,6 +34,20 @@ class SubscriptionTest {
       assertTrue(lost.await(60, TimeUnit.SECONDS));
       feed.deliver("r3");
       assertEquals("r3", subscription.next(BOUND).orElseThrow().text());
+    }
+  }
+
+  @Test
+  void nothingIsHandedOutBeforeTheAckOfARedeliveredMessageIsAnswered() throws Exception {
+    try (Server server = Server.scripted(); Client client = server.client()) {
+      Subscription subscription = client.subscribe("q");
+      Server.soon(server.feeds).answer().onNext(SubscribeResponse.newBuilder()
+          .addDeliveries(Server.delivery("r1", BOUND).toBuilder().setAttempt(2))
+          .addDeliveries(Server.delivery("r2", BOUND))
+          .build());
+      CompletableFuture<Void> acked = subscription.next(BOUND).orElseThrow().ackAsync();
+      subscription.next(BOUND).orElseThrow();
+      assertTrue(acked.isDone());
     }
   }
 
