@@ -176,6 +176,7 @@ impl Error {
         if let Self::Unavailable(refusal)
         | Self::DeadlineExceeded(refusal)
         | Self::Cancelled(refusal)
+        | Self::Unimplemented(refusal)
         | Self::Internal(refusal) = &mut self
         {
             refusal.message += if unprocessed {

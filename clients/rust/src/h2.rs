@@ -37,6 +37,7 @@ use crate::{
     connect::Unsent,
     error::{Refusal, root},
     gather::gathering,
+    retry::after_doubt,
     target::Target,
     tcp::Socket,
 };
@@ -119,7 +120,10 @@ impl Link {
         let body = stream::poll_fn(move |cx| match ready!(poll_frame(&mut frames, cx)) {
             // The server has answered before it had the whole request.
             Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => Poll::Ready(None),
-            frame => Poll::Ready(frame.map_err(|error| loss.error(&error).into_status()).transpose()),
+            // A server that has begun to answer has taken the call, whatever it says now.
+            frame => {
+                Poll::Ready(frame.map_err(|error| after_doubt(loss.error(&error)).into_status()).transpose())
+            }
         });
         Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
     }
@@ -133,6 +137,9 @@ impl Link {
 
 impl Loss {
     fn why(&self, error: &h2::Error) -> String {
+        if error.reason() == Some(Reason::NO_ERROR) {
+            return "the server closed it".to_owned();
+        }
         self.cause.get().filter(|_| error.is_io()).cloned().unwrap_or_else(|| root(error))
     }
 
@@ -152,7 +159,7 @@ impl Loss {
             Some(Reason::INTERNAL_ERROR) => {
                 Error::unavailable("the server, or a proxy before it, broke the call off")
             }
-            _ => Error::internal(format!("the call broke off: {error}")),
+            _ => Error::internal(format!("the call broke off: {}", self.why(error))),
         }
     }
 }

@@ -121,6 +121,7 @@ pub(crate) fn after_doubt(mut error: Error) -> Error {
     }
     if let Error::Unavailable(refusal)
     | Error::DeadlineExceeded(refusal)
+    | Error::Unimplemented(refusal)
     | Error::Unauthenticated(refusal)
     | Error::PermissionDenied(refusal) = &mut error
     {

@@ -135,6 +135,24 @@ async fn a_stream_that_a_proxy_resets_may_have_had_its_effect() {
 }
 
 #[tokio::test]
+async fn a_call_that_is_refused_after_its_headers_may_have_had_its_effect() {
+    let (listener, url) = listening().await;
+    let client = Client::connect_lazily(&Profile::new(url)).unwrap();
+    let call = receive(&client, "jobs");
+    let mut connection = accept(&listener).await;
+    let mut pings = connection.ping_pong().unwrap();
+    let mut calls = calls_of(connection);
+    let (_request, mut respond) = next(&mut calls, "jobs").await;
+    let mut body = respond.send_response(Response::new(()), false).unwrap();
+    // A reset would overtake headers that have not left.
+    for _ in 0..2 {
+        within(pings.ping(h2::Ping::opaque())).await.unwrap();
+    }
+    body.send_reset(Reason::REFUSED_STREAM);
+    assert!(!within(call).await.unwrap().unwrap_err().is_unprocessed());
+}
+
+#[tokio::test]
 async fn a_server_that_answers_no_ping_counts_as_dead() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
