@@ -43,7 +43,7 @@ pub(super) struct Subscribe {
     queue: String,
     /// End after so many messages
     ///
-    /// Killed before that, it leaves what it holds to the leases' deadlines; without --count that comes back at once.
+    /// Killed before that, it leaves what it holds to the leases' deadlines; without --count that comes back when the server notices.
     #[arg(long, value_name = "COUNT", value_parser = whole::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
     count: Option<u64>,
     /// Settle nothing: the messages stay leased until the end, which gives them back

@@ -25,7 +25,8 @@ pub(super) struct Figures {
 impl Figures {
     /// A number and its unit.
     pub(super) fn add(&mut self, name: &str, value: f64, unit: &str) {
-        let shown = if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
+        let is_count = unit.is_empty() && value.fract() == 0.0;
+        let shown = if is_count || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
         self.people.push((name.replace('_', " "), format!("{shown} {unit}")));
         let exact = (value * 1000.0).round() / 1000.0;
         self.scripts.insert(name.to_owned(), json!(exact));

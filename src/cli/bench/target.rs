@@ -38,7 +38,12 @@ impl BenchServer {
             (None, global.profile.clone())
         };
         let mut profile = Profile::find(path.as_deref())?;
-        profile.transport = if global.http2 { Transport::Http2 } else { Transport::Http3 };
+        // A fallback to HTTP/2 would measure something else than the reader thinks.
+        if global.http2 {
+            profile.transport = Transport::Http2;
+        } else if profile.transport == Transport::Auto && profile.url.starts_with("https:") {
+            profile.transport = Transport::Http3;
+        }
         Ok(Self { profile, own, durability: at.durability })
     }
 
