@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::raw::{Raw, refusal};
 use crate::support::{Server, eventually, within};
-use bbq_client::{Client, Nack, proto};
+use bbq_client::{Client, Message, Nack, Profile, Transport, proto};
 use serde_json::json;
 use tonic::Code;
 
@@ -270,4 +270,46 @@ async fn redrive(client: &Client, source: &str, mut meanwhile: impl AsyncFnMut()
         meanwhile().await;
     }
     moved
+}
+
+/// Acks without waiting, and crashes at the poison: its runtime ends with all acks that have not left. Says whether that was the last attempt.
+fn consume_until_poison(profile: Profile) -> bool {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(within("the poison", async {
+        let client = Client::connect(profile).await.unwrap();
+        let mut jobs = client.subscribe("keyed").concurrency(1).start().await.unwrap();
+        loop {
+            let job = jobs.next().await.unwrap().unwrap();
+            if job.body().as_ref() == b"poison" {
+                return job.last_attempt();
+            }
+            job.ack_later();
+        }
+    }))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_crashes_its_consumer_takes_no_finished_ones_to_the_dead_letters() {
+    let server = server().await;
+    let settings = ["--ordering", "by-key", "--max-attempts", "2", "--dead-letter-queue", "dead"];
+    server.run(&[&["queue", "create", "keyed"], &settings[..]].concat()).await.ok();
+    let client = server.client().await;
+    for body in ["a", "b", "c", "poison"] {
+        client.publish("keyed", Message::new(body).ordering_key(body)).await.unwrap();
+    }
+    let profile = Profile { transport: Transport::Http2, ..server.profile() };
+    for _ in 0..20 {
+        let profile = profile.clone();
+        let was_last = tokio::task::spawn_blocking(|| consume_until_poison(profile)).await.unwrap();
+        eventually("the crash is noticed", async || {
+            (depth(&client, "keyed").await.leased == 0).then_some(())
+        })
+        .await;
+        if was_last {
+            break;
+        }
+    }
+    server.until_counts("keyed", 0, 0).await;
+    let first = server.run(&["subscribe", "dead", "--count", "1", "--json"]).await.json();
+    assert_eq!(first[0]["body"], "poison");
 }
