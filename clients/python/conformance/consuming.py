@@ -41,7 +41,7 @@ async def cancel(world: World) -> None:
     async def consume() -> None:
         # What is in the application's hands goes back when its client is closed.
         async with AsyncClient.connect(world.profile) as client:
-            first = client.subscribe(world.queue, lease=LONG_LEASE)
+            first = client.subscribe(world.queue, lease=LONG_LEASE, concurrency=10, max_in_flight=10)
             for delivery in (await take(first, 10))[:3]:
                 await delivery.ack()
             took_all.set_result(None)
