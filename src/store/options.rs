@@ -59,7 +59,7 @@ impl Default for StoreOptions {
             overlay_tracked_max: 200_000,
             overlay_publish_bytes_max: 512 << 20,
             overlay_grant_bytes_max: 640 << 20,
-            sled_cache_bytes: 32 << 20,
+            sled_cache_bytes: 64 << 20,
             compaction_bytes: 128 << 20,
             compaction_interval_ms: 60_000,
             reserve_bytes: 64 << 20,

@@ -47,7 +47,7 @@ async fn a_server_without_flags_is_where_the_pages_say() {
     assert_eq!(config["limits"]["request_bytes"].as_integer(), Some(16 << 20));
     assert_eq!(config["store"]["checkpoint_journal_bytes"].as_integer(), Some(64 << 20));
     assert_eq!(config["store"]["checkpoint_interval_ms"].as_integer(), Some(5000));
-    assert_eq!(config["store"]["sled_cache_bytes"].as_integer(), Some(32 << 20));
+    assert_eq!(config["store"]["sled_cache_bytes"].as_integer(), Some(64 << 20));
 }
 
 #[tokio::test(flavor = "multi_thread")]
