@@ -27,17 +27,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Its files are in the binary.
     println!("cargo:rerun-if-changed=web");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    if env::var("CARGO_CFG_TARGET_OS")? == "linux" {
-        println!("cargo:rerun-if-changed=src/store/fsync.c");
-        cc::Build::new()
-            .file("src/store/fsync.c")
-            .define("_GNU_SOURCE", None)
-            .cargo_metadata(false)
-            .compile("bbq_fsync");
-        println!("cargo:rustc-link-search=native={}", out.display());
-        // Whole: otherwise the linker takes the C library's function.
-        println!("cargo:rustc-link-lib=static:+whole-archive=bbq_fsync");
-    }
     println!("cargo:rerun-if-changed=src/service/autoscaler.proto");
     let scaler = protox::compile(["autoscaler.proto"], ["src/service"])?;
     tonic_prost_build::configure().build_client(false).compile_fds(scaler)?;

@@ -13,12 +13,11 @@ mod support;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, proto};
+use load::{body, clients, create, each, of_process, rate, rss_kib, rss_mib};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::Instant;
-
-use load::{body, clients, create, each, of_process, rate, rss_kib, rss_mib};
 use support::{Server, eventually, within};
+use tokio::time::Instant;
 
 /// Messages to a call.
 const BATCH: usize = 100;

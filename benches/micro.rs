@@ -9,11 +9,10 @@ mod round;
 
 use std::hint::black_box;
 
-use bbq::store::inspect;
-use bbq::types::{Content, Sequence, StoredMessage, Timestamp};
+use bbq_store::inspect;
+use bbq_types::{Content, Sequence, StoredMessage, Timestamp};
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-
 use round::Inside;
 
 const BATCH: usize = 256;

@@ -12,10 +12,9 @@ mod support;
 mod load;
 
 use bbq_client::Subscription;
-use tokio::time::Instant;
-
 use load::{body, clients, create, each, name, rate, rss_mib};
 use support::{Server, within};
+use tokio::time::Instant;
 
 /// Subscriptions share connections by the hundred.
 const SUBSCRIPTIONS_PER_CONNECTION: usize = 100;

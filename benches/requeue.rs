@@ -13,9 +13,8 @@ use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Subscription, Transport, proto};
 use hdrhistogram::Histogram;
-use tokio::time::Instant;
-
 use support::{Server, eventually, within};
+use tokio::time::Instant;
 
 const QUEUE: &str = "jobs";
 const HELD: u32 = 10;

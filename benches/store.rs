@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bbq::store::{Awaited, EntryBuilder, Journal, Opened, Store, StoreEvent, StoreOptions, open};
-use bbq::types::{
+use bbq_store::{Awaited, EntryBuilder, Journal, Opened, Store, StoreEvent, StoreOptions, open};
+use bbq_types::{
     Attempt, Change, Command, Content, EngineRecord, Epoch, Lane, Lanes, LogId, Priority, Publication,
     QueueId, QueueRecord, QueueSettings, Sequence, Timestamp, Track, TrackState,
 };
@@ -126,7 +126,7 @@ impl Run {
         self.store.apply(changes);
         self.checkpoint_if(self.store.checkpoint_due());
         while self.journal.last().index - self.journal.durable() >= 3
-            || self.store.pressure() != bbq::store::Pressure::None
+            || self.store.pressure() != bbq_store::Pressure::None
         {
             self.handle();
         }
@@ -210,12 +210,12 @@ fn backlog(path: &Path, messages: u64, size: usize) {
         };
         let leased = |sequence| Change::Tracked { queue: QUEUE, sequence, track: track.clone() };
         run.entry(
-            &Command::StartEpoch { limit: 9, grace: bbq::types::Duration::default() },
+            &Command::StartEpoch { limit: 9, grace: bbq_types::Duration::default() },
             sequences.clone().map(leased).collect(),
         );
         let settled = |sequence| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence };
         run.entry(
-            &Command::StartEpoch { limit: 9, grace: bbq::types::Duration::default() },
+            &Command::StartEpoch { limit: 9, grace: bbq_types::Duration::default() },
             sequences.map(settled).collect(),
         );
     }

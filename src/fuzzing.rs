@@ -3,25 +3,25 @@
 //!
 //! `make fuzz` runs them under libFuzzer. `tests/corpora.rs` runs them over the inputs found so far.
 
-use crate::{config, service, store, transport, types};
+use crate::{config, service, transport};
 
 pub type FuzzTarget = fn(&[u8]);
 
 /// All targets by name, which is also that of their corpus in `fuzz/corpus/`.
 pub const TARGETS: [(&str, FuzzTarget); 14] = [
-    ("backup", store::fuzzing::backup),
-    ("chunks", store::fuzzing::chunks),
+    ("backup", bbq_store::fuzzing::backup),
+    ("chunks", bbq_store::fuzzing::chunks),
     ("config", config::fuzzing::config),
     ("control", transport::fuzzing::control),
-    ("entries", store::fuzzing::entries),
+    ("entries", bbq_store::fuzzing::entries),
     ("frames", transport::fuzzing::frames),
     ("headers", transport::fuzzing::headers),
-    ("journal", store::fuzzing::journal),
-    ("keys", store::fuzzing::keys),
+    ("journal", bbq_store::fuzzing::journal),
+    ("keys", bbq_store::fuzzing::keys),
     ("messages", service::fuzzing::messages),
-    ("names", types::fuzzing::names),
-    ("receipts", types::fuzzing::receipts),
-    ("records", store::fuzzing::records),
+    ("names", bbq_types::fuzzing::names),
+    ("receipts", bbq_types::fuzzing::receipts),
+    ("records", bbq_store::fuzzing::records),
     ("requests", service::fuzzing::requests),
 ];
 

@@ -8,17 +8,14 @@ pub mod broker;
 pub mod cli;
 pub mod cluster;
 pub mod config;
-pub mod consensus;
-pub mod engine;
-#[doc(hidden)]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod leader;
+pub mod limits;
 pub mod middleware;
-pub mod replica;
+pub mod raft;
 pub mod server;
 pub mod service;
-pub mod store;
 pub mod telemetry;
 pub mod transport;
-pub mod types;
 pub mod web;

@@ -13,14 +13,14 @@ use std::time::Duration;
 use bbq_client::{Profile, Transport};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tokio::io::AsyncReadExt as _;
+use tokio::process::Command;
+use tokio::task::JoinSet;
 
 use crate::history::Event;
 use crate::rig::{self, Rig};
 use crate::support::{Process, variable};
 use crate::workload::{self, Remote, Tally, Workload};
-use tokio::io::AsyncReadExt as _;
-use tokio::process::Command;
-use tokio::task::JoinSet;
 
 /// Kills between one drain with its check and the next: the history of a run is kept in memory.
 const ROUNDS_A_RUN: u64 = 10;

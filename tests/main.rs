@@ -4,7 +4,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
 
-mod architecture;
 mod clients;
 mod corpora;
 mod hostile;

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use bbq::engine::{Effects, Engine, Outcome};
-use bbq::store::{EntryBuilder, Lookup, Store, StoreOptions, open};
-use bbq::types::{
+use bbq_engine::{Effects, Engine, Outcome};
+use bbq_store::{EntryBuilder, Lookup, Store, StoreOptions, open};
+use bbq_types::{
     Attempt, Claim, Command, Consumer, Content, Duration, Holder, HolderId, Offer, Pick, Priority,
     Publication, QueueId, QueueSettings, Sequence, Timestamp,
 };
@@ -41,7 +41,7 @@ impl Inside {
         inside.act(Command::StartEpoch { limit: u32::MAX, grace: Duration::default() });
         let created = inside
             .act(Command::CreateQueue { name: "bench".parse().unwrap(), settings: QueueSettings::default() });
-        let Outcome::Created(bbq::engine::Created::New(queue)) = created else { panic!("{created:?}") };
+        let Outcome::Created(bbq_engine::Created::New(queue)) = created else { panic!("{created:?}") };
         inside.queue = queue;
         inside
     }

@@ -14,7 +14,6 @@ use bbq::transport::h2::{self, H2Settings};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-
 use bbq::transport::{Drain, Unobserved, bind_pair};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{Request, Response};

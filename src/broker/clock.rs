@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use bbq_types::{ClockOffset, Duration, EngineRecord, Timestamp, WallTime};
 use tokio::time::Instant;
-
-use crate::types::{ClockOffset, Duration, EngineRecord, Timestamp, WallTime};
 
 /// Tells the wall clock's time, in microseconds since the Unix epoch.
 pub type Wall = Box<dyn Fn() -> u64 + Send>;

@@ -5,22 +5,22 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
+use bbq_engine::Depth;
+use bbq_types::{
+    Attributes, CallId, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, Lanes,
+    QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry,
+    RetryBackoff, RoutingKey, RoutingPattern, Sequence, Timestamp, TopicName,
+};
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
 use super::handle::{Handle, HandleState};
 use super::queue_metrics::QueueMetrics;
 use super::watch::StatsCopier;
-use crate::engine::Depth;
 use crate::leader::calls::publish_call::{Address, PublishCall, Target};
 use crate::leader::calls::request::{NamedBinding, QueueView, Request, Settlement, Terms, TopicRequest};
 use crate::leader::inbox::Entrance;
 use crate::leader::upkeep::dead_letters::came_from;
-use crate::types::{
-    Attributes, CallId, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, Lanes,
-    QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry,
-    RetryBackoff, RoutingKey, RoutingPattern, Sequence, Timestamp, TopicName,
-};
 
 /// The most of an answer.
 const ANSWER_BYTES: u64 = 4 << 20;

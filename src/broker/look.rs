@@ -1,8 +1,8 @@
 //! The cluster as one node sees it: for `bbq cluster status`, and for metrics.
 
-use crate::consensus::{Charter, Member, MemberReport};
 use crate::leader::gauges;
-use crate::replica::Replica;
+use crate::raft::replica::Replica;
+use crate::raft::{Charter, Member, MemberReport};
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]

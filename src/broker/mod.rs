@@ -12,6 +12,7 @@
 
 mod ages;
 mod clock;
+#[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod handle;
 mod look;
@@ -25,7 +26,21 @@ mod task;
 mod voters;
 mod watch;
 
-pub use crate::engine::Depth;
+pub use ages::read_ages;
+pub use bbq_engine::Depth;
+pub use bbq_store::Backup;
+pub use bbq_types::Credit;
+pub use clock::{ClockView, Wall, wall as wall_clock};
+pub use handle::Handle;
+pub use look::{ClusterView, KnownNode};
+pub use node::{NodeError, NodeHandle, NodeTask, Office, Parting};
+pub use queue_metrics::QueueMetrics;
+pub use recovery::{start, start_by};
+pub use seat::{Mail, NodeOrder, Post};
+pub use subscription::{Handout, Subscription};
+pub use task::Broker;
+pub use watch::{Stats, Watch};
+
 pub(crate) use crate::leader::attributes::value as attribute;
 pub use crate::leader::calls::error::{BrokerError, Stopped};
 pub use crate::leader::calls::obstacle::{Asked, Obstacle};
@@ -40,20 +55,7 @@ pub use crate::leader::calls::request::{
 pub use crate::leader::core::stats::{Activity, StatsRow};
 pub use crate::leader::settings::BrokerSettings;
 pub(crate) use crate::leader::upkeep::dead_letters::came_from;
-pub use crate::replica::RecoveryError;
-pub use crate::store::Backup;
-pub use crate::types::Credit;
-pub use ages::read_ages;
-pub use clock::{ClockView, Wall, wall as wall_clock};
-pub use handle::Handle;
-pub use look::{ClusterView, KnownNode};
-pub use node::{NodeError, NodeHandle, NodeTask, Office, Parting};
-pub use queue_metrics::QueueMetrics;
-pub use recovery::{start, start_by};
-pub use seat::{Mail, NodeOrder, Post};
-pub use subscription::{Handout, Subscription};
-pub use task::Broker;
-pub use watch::{Stats, Watch};
+pub use crate::raft::replica::RecoveryError;
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use bbq_store::{Opened, StoreEvent};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -12,12 +13,11 @@ use super::handle::Handle;
 use super::recovery::{open_office, recover};
 use super::seat::{Heard, Mail, MemberView, NodeOrder, Seat};
 use super::task::BrokerEnd;
-use crate::consensus::{Charter, Member, Participant, Standing};
 use crate::leader::calls::error::Stopped;
 use crate::leader::gauges;
 use crate::leader::settings::BrokerSettings;
-use crate::replica::{RecoveryError, Replica};
-use crate::store::{Opened, StoreEvent};
+use crate::raft::replica::{RecoveryError, Replica};
+use crate::raft::{Charter, Member, Participant, Standing};
 
 /// The node that answers callers.
 #[derive(Clone)]
@@ -179,5 +179,5 @@ pub enum NodeError {
     Recovery(#[from] RecoveryError),
     /// It can't take part in its cluster.
     #[error(transparent)]
-    Consensus(#[from] crate::consensus::ConsensusError),
+    Consensus(#[from] crate::raft::ConsensusError),
 }

@@ -6,13 +6,13 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bbq_engine::Queue;
+use bbq_types::{Overflow, QueueId, QueueName, Sequence, Timestamp};
 use tokio::sync::watch;
 
 use super::clock::ClockView;
-use crate::engine::Queue;
 use crate::leader::core::Core;
 use crate::leader::core::stats::StatsRow;
-use crate::types::{Overflow, QueueId, QueueName, Sequence, Timestamp};
 
 /// The first queues by name. Clones are the same one.
 #[derive(Clone, Debug)]

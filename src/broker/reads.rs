@@ -2,6 +2,8 @@
 //!
 //! Each read ends in one notice, also if it fails: the leader waits for it.
 
+use bbq_store::{ReadError, Reader, Store};
+use bbq_types::{LaneId, QueueId, StoredMessage};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::leader::batch::Batch;
@@ -9,8 +11,6 @@ use crate::leader::calls::notice::Notice;
 use crate::leader::calls::read::DiskRead;
 use crate::leader::prefetch::read_ahead::{Loaded, Wanted};
 use crate::leader::prefetch::sizes::SizesRead;
-use crate::store::{ReadError, Reader, Store};
-use crate::types::{LaneId, QueueId, StoredMessage};
 
 pub(super) struct Reads {
     notices: UnboundedSender<Notice>,

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
+use bbq_store::{Opened, StoreEvent};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use super::clock::{Clock, Wall, wall_us};
@@ -14,8 +15,7 @@ use super::watch::StatsCopier;
 use crate::leader::gauges;
 use crate::leader::inbox::{Entrance, Inbox};
 use crate::leader::settings::BrokerSettings;
-use crate::replica::{RecoveryError, Replica};
-use crate::store::{Opened, StoreEvent};
+use crate::raft::replica::{RecoveryError, Replica};
 
 /// Replays what the checkpoint lacks and gives the broker, to be run, and the way to it.
 ///

@@ -5,19 +5,19 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_store::{Awaited, BackupOrder, EntryBuilder, Store, StoreEvent};
+use bbq_types::{LogId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
 use super::look::{self, ClusterView};
 use super::voters::{self, best, ready_learners};
-use crate::consensus::{
-    ChangeRefused, Charter, CharterChange, ConsensusError, LEVEL, Letter, Member, Participant, Standing,
-};
 use crate::leader::calls::error::Stopped;
 use crate::leader::core::ClusterRoom;
-use crate::replica::Replica;
-use crate::store::{Awaited, BackupOrder, EntryBuilder, Store, StoreEvent};
-use crate::types::{LogId, Timestamp};
+use crate::raft::replica::Replica;
+use crate::raft::{
+    ChangeRefused, Charter, CharterChange, ConsensusError, LEVEL, Letter, Member, Participant, Standing,
+};
 
 /// How often a member is told that time passes. A leader lets others hear of it each time.
 const TICK: Duration = Duration::from_millis(100);

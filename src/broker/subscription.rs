@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bbq_types::HolderId;
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
@@ -10,7 +11,6 @@ use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::notice::Notice;
 use crate::leader::calls::parcel::{Delivery, Load, UnsentAnswer};
 use crate::leader::calls::request::{Feed, SubscriptionEvent};
-use crate::types::HolderId;
 
 /// A consumer's messages. A drop requeues them, unless they are kept.
 pub struct Handout {

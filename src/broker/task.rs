@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bbq_store::{Awaited, StoreEvent};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::clock::Clock;
@@ -25,8 +26,7 @@ use crate::leader::inbox::admission::Admission;
 use crate::leader::outbox::{Mark, Outbox};
 use crate::leader::settings::BrokerSettings;
 use crate::leader::upkeep::disk::DiskWatch;
-use crate::replica::Replica;
-use crate::store::{Awaited, StoreEvent};
+use crate::raft::replica::Replica;
 
 /// A checkpoint that runs longer than this hangs: the largest take seconds, and minutes on a disk that is busy with other things.
 const CHECKPOINT_MAX: Duration = Duration::from_secs(600);

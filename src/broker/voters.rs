@@ -1,7 +1,7 @@
 //! Decides which nodes of a cluster should vote, and which should lead.
 
-use crate::consensus::{Member, Node, Role};
 use crate::leader::core::ClusterRoom;
+use crate::raft::{Member, Node, Role};
 
 /// A learner may vote when it lacks no more entries than this.
 const LEARNER_LACKS_MAX: u64 = 1000;

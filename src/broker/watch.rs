@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bbq_types::{QueueName, Timestamp};
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::core::Core;
 use crate::leader::core::stats::StatsRow;
-use crate::types::{QueueName, Timestamp};
 
 /// The least time between the beginnings of two passes: the shortest interval of a watcher.
 const SPACING: Duration = Duration::from_millis(100);

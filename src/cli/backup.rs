@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
+use bbq_store::{Restored, StoreOptions, restore, verify};
 use clap::Args;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,6 @@ use super::connection::{stop_signal, with_client};
 use super::output::Output;
 use super::progress::bar;
 use super::record::{counted, time};
-use crate::store::{Restored, StoreOptions, restore, verify};
 
 /// Read and written by its owner, as what is in the data directory.
 const OWNER_ONLY: u32 = 0o600;

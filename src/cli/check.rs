@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
+use bbq_store::check::{Finding, Findings, Report, check};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -11,7 +12,6 @@ use super::output::Output;
 use super::progress::bar;
 use super::record::counted;
 use crate::server;
-use crate::store::check::{Finding, Findings, Report, check};
 
 #[derive(Debug, Args)]
 pub(super) struct Check {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bbq_client::proto::{self, NodeRole};
+use bbq_store::StoreOptions;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -18,7 +19,6 @@ use super::record::{object, wire_time};
 use super::table::Column;
 use super::terminal::tell;
 use crate::server;
-use crate::store::StoreOptions;
 
 /// How often the status is looked at while somebody waits.
 const PAUSE: Duration = Duration::from_millis(200);

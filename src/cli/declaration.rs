@@ -16,11 +16,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::proto;
+use bbq_types::{QueueName, RoutingPattern, TopicName};
 use serde::Deserialize;
 
 use super::settings::SettingsArgs;
 use crate::config::read_toml;
-use crate::types::{QueueName, RoutingPattern, TopicName};
 
 /// The declared queues and topics, in an order in which they can be created.
 #[derive(Debug)]

@@ -41,9 +41,8 @@ mod web;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::{Args, Parser, Subcommand};
-
 pub use apply::Differs;
+use clap::{Args, Parser, Subcommand};
 pub use output::OutputClosed;
 pub use terminal::tell;
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use bbq_client::{Client, proto};
+use bbq_types::SettingsField;
 use clap::{ArgGroup, Args, Subcommand};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -16,7 +17,6 @@ use super::record::{counted, none_of, object, wire_time, word_of};
 use super::settings::{SettingsArgs, as_flags, keep_backoff, settings};
 use super::table::Column::{self, Number, Text};
 use super::terminal::tell;
-use crate::types::SettingsField;
 
 /// The columns of a list. The last counts are shown only if some queue has such messages.
 const COLUMNS: [Column; 10] = [

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{CHANGE_MAX, CallRoute, Cluster, FIRST, Membership, Ticket, opening, wall};
 use crate::broker::{ClusterView, NodeOrder, wall_clock};
-use crate::consensus::{self, Charter, CharterChange, Role};
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
+use crate::raft::{self, Charter, CharterChange, Role};
 use crate::service::{self, ClusterError, ClusterReply, proto};
 use crate::transport::tls;
 
@@ -79,7 +79,7 @@ impl Administration {
         let address = cluster.home.address().map_err(|error| ClusterError::NotNow(error.to_string()))?;
         match &charter.nodes[..] {
             [node] if node.address != address => {
-                let node = consensus::Node { number: node.number, address };
+                let node = raft::Node { number: node.number, address };
                 cluster.change(&CharterChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
@@ -142,7 +142,7 @@ impl Administration {
         let made = tls::issue(&cluster.data_dir(), &names)
             .map_err(|error| ClusterError::NotNow(error.to_string()))?;
         let number = charter.next;
-        let node = consensus::Node { number, address };
+        let node = raft::Node { number, address };
         cluster.change(&CharterChange::Members(vec![(node, Some(Role::Learner))])).await?;
         Ok(proto::JoinClusterResponse {
             cluster: charter.cluster,
@@ -217,7 +217,7 @@ impl service::ClusterControl for Administration {
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse> {
         Box::pin(async {
             let look = self.0.look().await?;
-            let node = |node: &consensus::Node| {
+            let node = |node: &raft::Node| {
                 let leads = look.leader == Some(node.number);
                 let known = look.known(node.number);
                 let role = match (leads, look.charter.voters.contains(&node.number)) {

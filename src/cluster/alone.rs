@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use bbq_store::{self as store, StoreOptions};
 
 use super::Membership;
-use crate::consensus;
-use crate::store::{self, StoreOptions};
+use crate::raft;
 
 /// The node that goes on alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub fn go_alone(directory: &Path, options: &StoreOptions) -> anyhow::Result<Alon
     // The other nodes don't know this cluster: if one of them comes back, the two leave each other alone.
     let membership = membership.alone(cluster);
     membership.save(directory).with_context(|| format!("{shown} can't be written"))?;
-    let known = consensus::Node { number: node, address: membership.address };
-    consensus::go_alone(&opened.journal, cluster, known)
+    let known = raft::Node { number: node, address: membership.address };
+    raft::go_alone(&opened.journal, cluster, known)
         .with_context(|| format!("the journal in {shown} can't be changed"))?;
     Ok(Alone { node, last })
 }

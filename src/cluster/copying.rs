@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use bbq_store::{self as store, BackupOrder};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::sync::{oneshot, watch};
@@ -18,9 +19,8 @@ use super::links::{Links, REMOVED};
 use super::membership::Membership;
 use super::opening::{self, Home, Started};
 use super::{Cluster, NodeOrder, Office};
-use crate::consensus::{Charter, Standing};
+use crate::raft::{Charter, Standing};
 use crate::service;
-use crate::store::{self, BackupOrder};
 use crate::transport::nodes::Frames;
 
 /// Where the copy goes until its rows are.

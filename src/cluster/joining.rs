@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::bail;
 use bbq_client::proto::JoinClusterRequest;
 use bbq_client::{Client, PROFILE_VARIABLE, Pem, Profile};
+use bbq_store as store;
 
 use super::copying;
 use super::links::Links;
@@ -12,7 +13,6 @@ use super::membership::Membership;
 use super::opening::{Home, Started, open};
 use super::ticket::Ticket;
 use super::wall;
-use crate::store;
 use crate::transport::tls::{self, CertificateSet};
 
 /// Lets this server join a cluster. Once this returns, its data directory says that it is a member.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::Post;
-use crate::consensus::{Charter, Letter};
+use crate::raft::{Charter, Letter};
 use crate::transport::nodes::{Dialer, Frames};
 
 /// Letters that may wait for a link.

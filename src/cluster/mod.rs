@@ -1,6 +1,6 @@
 //! The cluster: how nodes find each other, how one joins, and where a call goes that this node can't answer.
 //!
-//! [`consensus`](crate::consensus) decides what the nodes agree upon. A single server has all of this too, and uses none of it.
+//! [`consensus`](crate::raft) decides what the nodes agree upon. A single server has all of this too, and uses none of it.
 
 mod administration;
 mod alone;
@@ -19,7 +19,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub use administration::Administration;
+use administration::Joins;
+pub use alone::{Alone, go_alone};
+use bbq_types::WallTime;
+use forward::Forwarder;
+pub use front::{CallRoute, Front, Stack};
 use http::HeaderValue;
+pub use joining::{join, start};
+pub use links::Links;
+pub use membership::Membership;
+pub use opening::{Home, Started};
+pub use ticket::{NoTicket, Ticket};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -27,23 +38,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::broker::{
     BrokerError, ClusterView, Handle, NodeHandle, NodeOrder, Office, Parting, Stopped, wall_clock,
 };
-use crate::consensus::{self, ChangeRefused, Charter, CharterChange};
 use crate::middleware::authenticator::Authenticator;
 use crate::middleware::tokens::Replicate;
+use crate::raft::{self, ChangeRefused, Charter, CharterChange};
 use crate::service::ClusterError;
 use crate::transport::nodes::OnFrames;
-use crate::types::WallTime;
-
-pub use administration::Administration;
-use administration::Joins;
-pub use alone::{Alone, go_alone};
-use forward::Forwarder;
-pub use front::{CallRoute, Front, Stack};
-pub use joining::{join, start};
-pub use links::Links;
-pub use membership::Membership;
-pub use opening::{Home, Started};
-pub use ticket::{NoTicket, Ticket};
 
 /// How long a change of the members may take.
 const CHANGE_MAX: Duration = Duration::from_secs(5);
@@ -137,7 +136,7 @@ impl Cluster {
         let Ok(look) = self.look().await else {
             return "this server is ending".into();
         };
-        let is_silent = |node: &&consensus::Node| {
+        let is_silent = |node: &&raft::Node| {
             look.charter.voters.contains(&node.number)
                 && look.known(node.number).is_some_and(|node| !node.is_heard_of)
         };

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bbq_store::{self as store, OpenError};
 
 use super::links::{Links, Sender};
 use super::membership::Membership;
 use crate::broker::{Mail, NodeHandle, NodeTask};
 use crate::config::Config;
-use crate::consensus::{self, Charter, Participant};
-use crate::store::{self, OpenError};
+use crate::raft::{self, Charter, Participant};
 
 /// How long whoever reads from the last node's files may take to let go.
 const LOCKED_MAX: Duration = Duration::from_secs(30);
@@ -45,12 +45,12 @@ impl Home {
 /// Builds this node's [`Participant`]. `tokens` are those of the first node, which begins with them.
 pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> Participant {
     let Membership { cluster, node, address, .. } = membership.clone();
-    let charter = Charter::of(cluster, vec![consensus::Node { number: node, address }]);
+    let charter = Charter::of(cluster, vec![raft::Node { number: node, address }]);
     Participant {
         node,
         charter: Charter { tokens: tokens.into(), ..charter },
         luck: rand::random(),
-        level: consensus::LEVEL,
+        level: raft::LEVEL,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bbq_types::Owner;
 use http::request::Parts;
 use hyper::client::conn::http2::SendRequest;
 use tokio::time::Instant;
@@ -10,7 +11,6 @@ use tonic::body::Body;
 
 use crate::middleware::authenticator::Authenticator;
 use crate::transport::PeerInfo;
-use crate::types::Owner;
 
 /// The most connections. Beyond that, the one that was used longest ago takes no more calls.
 const WAYS_MAX: usize = 256;

@@ -4,10 +4,9 @@
 
 use std::ops::Range;
 
+use bbq_types::Attributes;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
-
-use crate::types::Attributes;
 
 /// Numbers of fields of `bbq.v1.Message`.
 const ATTRIBUTES: u32 = 2;

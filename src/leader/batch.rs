@@ -1,11 +1,12 @@
 //! A batch: the commands of one journal entry, and what came of them.
 
+use bbq_engine::{Effects, Engine, Outcome};
+use bbq_store::EntryBuilder;
+use bbq_types::{Change, Command, Timestamp};
+
 use super::calls::notice::Notice;
 use super::calls::read::DiskRead;
 use super::outbox::Outgoing;
-use crate::engine::{Effects, Engine, Outcome};
-use crate::store::EntryBuilder;
-use crate::types::{Change, Command, Timestamp};
 
 /// How much one entry does, in changes to messages: some 5 to 15 ms.
 const WORK_MAX: usize = 2048;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use bbq_engine::{Depth, Engine};
+use bbq_store::{Compacted, Store, StoreEvent};
+
 use super::settings::BrokerSettings;
-use crate::engine::{Depth, Engine};
 use crate::leader::core::consumers::Consumers;
-use crate::store::{Compacted, Store, StoreEvent};
 
 /// No step of the broker should take longer.
 const STEP_MAX: Duration = Duration::from_millis(100);

@@ -17,12 +17,10 @@ pub(crate) mod prefetch;
 pub(crate) mod publish;
 pub(crate) mod requests;
 pub(crate) mod settings;
-pub(crate) mod shares;
 pub(crate) mod upkeep;
 
-use self::core::Core;
-use crate::types::{ClockOffset, Command, Duration, Timestamp};
 use batch::{Batch, PART, Stage};
+use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 use calls::error::{BrokerError, Stopped};
 use calls::notice::Notice;
 use calls::publish_call::PublishCall;
@@ -36,11 +34,13 @@ use requests::leases::{end_due, next_deadline, settle};
 use requests::queues::{create, delete, list, relocate, update};
 use requests::single_messages::{bring_forward, delete_messages};
 use requests::topics::on_topic_request;
-use shares::room::CallerName;
 use upkeep::backup::Backups;
 use upkeep::dead_letters::{DeadLetters, note_all_dead};
 use upkeep::expiry::Expiry;
 use upkeep::purges::Purges;
+
+use self::core::Core;
+use crate::limits::room::CallerName;
 
 /// The most deduplication ids that one entry forgets for their age.
 const FORGET_LIMIT: u32 = 10_000;

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use bbq_store::Reader;
+use bbq_types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::{Feed, MessageState, Page, Peeked, Reply};
-use crate::store::Reader;
-use crate::types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track};
 
 /// An answer or a delivery that waits for the journal.
 pub(crate) enum Outgoing {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use bbq_engine::Queue;
+use bbq_store::{Lookup, ReadError, Reader, Store};
+use bbq_types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track, TrackState};
+
 use super::outbox::{PeekHit, PeekJob};
-use crate::engine::Queue;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::{LeaseView, MessageState, Page, Peeked, Reply, Window};
-use crate::store::{Lookup, ReadError, Reader, Store};
-use crate::types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track, TrackState};
 
 /// The most tracked messages that one look passes over, so that a search for rare ones does not hold up the broker.
 const LOOK_MAX: usize = 16_384;

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use bbq_types::NamespaceQuota;
 use serde::{Deserialize, Serialize};
-
-use crate::types::NamespaceQuota;
 
 /// The broker's bounds.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_types::Owner;
 use futures_util::future::{BoxFuture, Either};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
@@ -16,7 +17,6 @@ use super::authenticator::{Authenticator, Recognised};
 use super::identity::Identity;
 use super::peer::Peer;
 use super::refusal::Refusable;
-use crate::types::Owner;
 
 /// Lets in only calls with a valid token.
 #[derive(Clone)]

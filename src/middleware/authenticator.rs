@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use bbq_types::{CertificateNames, Owner};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
@@ -12,7 +13,6 @@ use super::identity::Identity;
 use super::jwt::Jwts;
 use super::refusal::Refusal;
 use super::tokens::TokenTable;
-use crate::types::{CertificateNames, Owner};
 
 /// Knows which tokens are valid now.
 pub struct Authenticator {

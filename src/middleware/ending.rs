@@ -108,12 +108,12 @@ fn until_told(inner: Body, notice: EndNotice) -> Body {
 mod tests {
     use std::convert::Infallible;
 
+    use http_body::Body as _;
     use http_body_util::BodyExt as _;
     use tokio::sync::oneshot;
 
     use super::super::testing::{Owning, endless, ok, read};
     use super::*;
-    use http_body::Body as _;
 
     type Answer = Result<Response<Body>, Infallible>;
 

@@ -6,12 +6,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bbq_types::Owner;
+pub use bbq_types::Permission;
 use serde::{Deserialize, Serialize};
 
 use super::ending::EndNotice;
 use super::refusal::Refusal;
-use crate::types::Owner;
-pub use crate::types::Permission;
 
 /// The queues that a grant applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

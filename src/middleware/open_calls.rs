@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_types::Owner;
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -15,7 +16,7 @@ use super::held::Held;
 use super::identity::Identity;
 use super::peer::Peer;
 use super::refusal::{Refusable, Refusal, SharedLimit};
-use crate::types::{Owner, Place, Places};
+use crate::limits::{Place, Places};
 
 /// Bounds the calls that nobody has authenticated for.
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bbq_types::{CertificateNames, Owner};
 use http::{Request, Response};
 use pin_project_lite::pin_project;
 use tonic::body::Body;
@@ -14,7 +15,6 @@ use tower::{Layer, Service};
 use tracing::Span;
 
 use crate::body;
-use crate::types::{CertificateNames, Owner};
 
 /// The other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_types::{OTHERS, Owner, Shares, TokenQuota};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -13,7 +14,7 @@ use tower::{Layer, Service};
 use super::held::Held;
 use super::identity::Identity;
 use super::refusal::{Refusable, Refusal};
-use crate::types::{OTHERS, Owner, Pool, Share, Shares, TokenQuota};
+use crate::limits::{Pool, Share};
 
 /// Refuses calls beyond their caller's quota.
 #[derive(Clone, Debug)]

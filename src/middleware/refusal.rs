@@ -8,13 +8,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bbq_types::{CertificateNames, Owner, Permission};
 use http::{HeaderMap, Response};
 use pin_project_lite::pin_project;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::types::{CertificateNames, NoRoom, Owner, Permission};
+use crate::limits::NoRoom;
 
 /// The domain of every reason.
 pub const DOMAIN: &str = "bbq.v1";

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_types::{Owner, Shares};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -16,7 +17,7 @@ use tower::{Layer, Service};
 use super::held::Held;
 use super::identity::Identity;
 use super::refusal::{Refusable, Refusal, SharedLimit};
-use crate::types::{Owner, Pool, Share, Shares};
+use crate::limits::{Pool, Share};
 
 /// Bounds the calls in flight over all services and connections made through it.
 #[derive(Clone, Debug)]

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_types::Owner;
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
@@ -15,7 +16,6 @@ use tower::{Service, service_fn};
 
 use super::identity::{Grant, Identity, Permission, QueuePattern};
 use super::peer::Peer;
-use crate::types::Owner;
 
 pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))

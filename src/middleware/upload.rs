@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bbq_types::{Owner, Shares};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
@@ -20,7 +21,7 @@ use super::identity::Identity;
 use super::peer::Peer;
 use super::refusal::{Refusal, SharedLimit};
 use crate::body;
-use crate::types::{NoRoom, Owner, Pool, Share, Shares};
+use crate::limits::{NoRoom, Pool, Share};
 
 /// Bounds the bytes of requests over all services and connections made through it.
 #[derive(Clone, Debug)]
@@ -137,14 +138,14 @@ fn counted(request: Body, received: Received, idle: Duration) -> Body {
 
 #[cfg(test)]
 mod tests {
-    use http_body::Frame;
     use std::convert::Infallible;
-    use tokio::time::Instant;
-    use tonic::Status;
 
     use futures_util::{FutureExt as _, StreamExt as _};
+    use http_body::Frame;
     use http_body_util::{BodyExt as _, StreamBody};
+    use tokio::time::Instant;
     use tonic::Code;
+    use tonic::Status;
     use tower::{ServiceExt as _, service_fn};
 
     use super::super::identity::Permission::Publish;

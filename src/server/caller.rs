@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bbq_types::Owner;
 use http::Request;
 use tonic::body::Body;
 
@@ -12,7 +13,6 @@ use crate::middleware::peer::Peer;
 use crate::middleware::refusal::{Refusal, SharedLimit};
 use crate::service::Caller;
 use crate::transport::{ConnectionPlace, PeerInfo};
-use crate::types::Owner;
 
 /// The other end of the connection, as the middleware calls it.
 pub(super) fn peer(request: &Request<Body>) -> Option<Peer> {

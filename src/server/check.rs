@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use bbq_client::Profile;
+use bbq_store::check::{Finding, Report};
 
 use super::first_start::{PROFILE, TOKENS};
 use crate::middleware::tokens::{TokenFileError, TokenTable};
-use crate::store::check::{Finding, Report};
 use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
 const PROFILE_ADVICE: &str = "correct it, or put a copy of it back";

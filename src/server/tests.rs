@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bbq_store as store;
+use bbq_types::{Content, QueueSettings};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -17,9 +19,7 @@ use crate::config::Config;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
 use crate::service::{ClusterServer, Services, proto};
-use crate::store;
 use crate::transport::{PeerInfo, Transport};
-use crate::types::{Content, QueueSettings};
 
 struct Rig {
     stack: Stack,

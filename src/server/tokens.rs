@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
 
+use bbq_types::{CertificatePattern, Duration, Owner, Permission, WallTime};
 use futures_util::future::BoxFuture;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
@@ -16,7 +17,6 @@ use crate::middleware::identity::{self, Grant, Identity, QueuePattern};
 use crate::middleware::jwt::Jwts;
 use crate::middleware::tokens::{CreateError, RevokeError, RotateError, Secret, Token, TokenTable};
 use crate::service::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, Tokens};
-use crate::types::{CertificatePattern, Duration, Owner, Permission, WallTime};
 
 /// The table behind the service.
 pub(super) struct ServedTokens {

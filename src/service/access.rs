@@ -3,13 +3,13 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+pub(super) use bbq_types::Permission;
+use bbq_types::QueueName;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::status;
 use super::tokens::Authority;
-pub(super) use crate::types::Permission;
-use crate::types::QueueName;
 
 /// More of a name is not noted.
 const NAME_CHARS_MAX: usize = 300;

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use bbq_types::{QueueName, WallTime};
 use futures_util::Stream;
 use tonic::{Request, Response, Status};
 
@@ -14,7 +15,6 @@ use super::token_calls::blocking;
 use super::update::run;
 use super::{Services, check, proto, queue_settings, time, topics, wire};
 use crate::broker::{BrokerError, Window};
-use crate::types::{QueueName, WallTime};
 
 /// A stream of answers.
 pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

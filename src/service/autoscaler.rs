@@ -6,20 +6,19 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bbq_types::QueueName;
 use futures_util::stream::try_unfold;
 use tonic::{Request, Response, Status};
-
-use super::access::SEE;
-use super::admin::Answers;
-use super::status::{self, Invalid};
-use super::{Services, check};
-use crate::types::QueueName;
-
 use wire::external_scaler_server::{ExternalScaler, ExternalScalerServer};
 use wire::{
     GetMetricSpecResponse, GetMetricsRequest, GetMetricsResponse, IsActiveResponse, MetricSpec, MetricValue,
     ScaledObjectRef,
 };
+
+use super::access::SEE;
+use super::admin::Answers;
+use super::status::{self, Invalid};
+use super::{Services, check};
 
 mod wire {
     #![allow(clippy::all, clippy::pedantic, reason = "generated code")]

@@ -3,6 +3,10 @@
 use std::collections::HashMap;
 use std::time::Duration as StdDuration;
 
+use bbq_types::{
+    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, Few, LEASE_MAX, LEASE_MIN,
+    OrderingKey, Priority, QueueName, Receipt, ReceiptFailure, Sequence,
+};
 use bytes::Bytes;
 use prost::Message as _;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
@@ -10,10 +14,6 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::settings::RequestLimits;
 use super::status::Invalid;
 use crate::broker::Window;
-use crate::types::{
-    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, Few, LEASE_MAX, LEASE_MIN,
-    OrderingKey, Priority, QueueName, Receipt, ReceiptFailure, Sequence,
-};
 
 /// The most rows of a page, and how many there are by default.
 pub(super) const PAGE_MAX: u32 = 1000;
@@ -60,7 +60,7 @@ struct Checked {
 
 /// A queue's name.
 pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, Invalid> {
-    name.parse().map_err(|error: crate::types::NameError| Invalid::new(field, error.to_string()))
+    name.parse().map_err(|error: bbq_types::NameError| Invalid::new(field, error.to_string()))
 }
 
 /// Messages as they are stored, and the attributes of each. Feeds `hasher` with what they say.

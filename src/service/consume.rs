@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
+use bbq_types::{Consumer, Duration, SessionId};
 use futures_util::Stream;
 use tokio::time::{Sleep, sleep_until};
 use tonic::{Response, Status};
@@ -25,7 +26,6 @@ use super::{check, retry, status, wire};
 use crate::broker::{
     ANSWER_BYTES, ClockView, Credit, DELIVERY_OVERHEAD, Settlement, Subscription, SubscriptionEvent, Terms,
 };
-use crate::types::{Consumer, Duration, SessionId};
 
 /// The most messages that a stream holds unless it says otherwise.
 const IN_FLIGHT_MESSAGES: u32 = 100;

@@ -1,10 +1,10 @@
 //! Why a message is not delivered, in a sentence for people.
 
+use bbq_types::{Duration, Holder, Lease, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
 use super::{Services, proto};
 use crate::broker::{Asked, ClockView, Obstacle};
-use crate::types::{Duration, Holder, Lease, QueueName, Sequence, Timestamp};
 
 struct Said {
     obstacle: proto::Obstacle,

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use bbq_types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -22,7 +23,6 @@ use super::{
     Authority, Caller, NewToken, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, Tokens,
 };
 use crate::broker::fuzzing::{ConfiguredBounds, listen};
-use crate::types::{CertificatePattern, Duration, Permission, QueueName, WallTime};
 
 /// Every call; a request's first byte is its place here.
 const CALLS: [&str; 31] = [

@@ -11,7 +11,7 @@ use tonic::body::Body;
 
 use crate::body;
 use crate::broker::Handout;
-use crate::types::Share;
+use crate::limits::Share;
 
 /// Room for a large answer, until all of it has left.
 pub(super) type AnswerShare = Arc<Share<Arc<str>>>;

@@ -13,6 +13,7 @@ mod cluster_server;
 mod codec;
 mod consume;
 mod explain;
+#[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod handover;
 mod heartbeat;
@@ -37,23 +38,23 @@ mod visible;
 mod watch;
 mod wire;
 
+use std::sync::Arc;
+
 pub use access::{About, Caller};
 pub use backup::pieces;
+use bbq_types::Shares;
 pub use cluster::{ClusterControl, ClusterError, ClusterReply};
 pub use cluster_server::ClusterServer;
 pub use handover::hand_over;
-pub use settings::RequestLimits;
-pub use tokens::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, Tokens};
-
-use std::sync::Arc;
-
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
+pub use settings::RequestLimits;
+pub use tokens::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, Tokens};
 use tonic::{Request, Response, Status};
 
 use self::handover::AnswerShare;
 use crate::broker::Handle;
-use crate::types::{Pool, Shares};
+use crate::limits::Pool;
 
 /// Large answers under way at once, for all callers: of some 16 MiB each while they are made.
 const READS_MAX: u64 = 32;

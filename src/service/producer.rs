@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use bbq_types::{OPEN_CALLS_MAX, ProducerCall, ProducerName};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::access::Caller;
 use super::proto::PublishRequest;
 use super::status::Invalid;
-use crate::types::{OPEN_CALLS_MAX, ProducerCall, ProducerName};
 
 /// The longest id of a producer.
 const PRODUCER_ID_MAX: usize = 64;

@@ -1,5 +1,6 @@
 //! Publish: checks the call, and reads each message once.
 
+use bbq_types::{CallId, ProducerCall};
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -9,7 +10,6 @@ use super::proto::{PublishRequest, PublishResponse, PublishResult};
 use super::status::Invalid;
 use super::{RequestLimits, Services, check, producer, topics};
 use crate::broker::{Part, PartResult, Submission, Target};
-use crate::types::{CallId, ProducerCall};
 
 impl Services {
     pub(super) async fn publish_all(

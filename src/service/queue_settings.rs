@@ -1,14 +1,15 @@
 //! A queue's settings, as they come and go over the wire. What passes is valid for every layer below.
 
+use bbq_types::{
+    DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN, Ordering,
+    Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
+};
+
 use super::check::{duration, queue_name};
 use super::proto;
 use super::retry;
 use super::status::Invalid;
 use super::time;
-use crate::types::{
-    DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN, Ordering,
-    Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
-};
 
 /// A setting as a message has it. Unset means the default.
 trait OnWire: Sized {

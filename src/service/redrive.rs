@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bbq_types::{QueueName, Sequence};
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
 
@@ -16,7 +17,6 @@ use super::admin::Answers;
 use super::status::{self, Invalid};
 use super::{Services, check, proto};
 use crate::broker::{BrokerError, MessageState, MoveResult, Page, Peeked, Relocation, Window, came_from};
-use crate::types::{QueueName, Sequence};
 
 /// The most messages and bytes of a step.
 const STEP: usize = 256;

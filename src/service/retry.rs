@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use bbq_types::{Duration, RETRY_DELAY_MAX, Retry, RetryBackoff};
+
 use super::check::duration;
 use super::proto;
 use super::status::Invalid;
 use crate::broker::Settlement;
-use crate::types::{Duration, RETRY_DELAY_MAX, Retry, RetryBackoff};
 
 /// The longest reason that a consumer may give.
 const REASON_MAX: usize = 1 << 10;

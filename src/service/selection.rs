@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 
+use bbq_types::{Attributes, QueueName, Sequence};
 use tonic::Status;
 
 use super::check::{PAGE_BYTES, PAGE_MAX};
 use super::status::Invalid;
 use super::{Services, check, proto, wire};
 use crate::broker::{Chosen, MessageState, Page, Peeked, Window, attribute};
-use crate::types::{Attributes, QueueName, Sequence};
 
 /// How many empty parts of a queue one call goes through.
 const PARTS_MAX: usize = 10;

@@ -6,13 +6,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bbq_types::{QueueName, ReceiptFailure, SettingsError};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::cluster::ClusterError;
 use super::tokens::TokenError;
 use crate::broker::BrokerError;
-use crate::types::{QueueName, ReceiptFailure, SettingsError};
 
 /// The domain of all reasons.
 pub const DOMAIN: &str = "bbq.v1";

@@ -1,8 +1,7 @@
 //! Times and durations, as they go over the wire.
 
+use bbq_types::{Duration, WallTime};
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
-
-use crate::types::{Duration, WallTime};
 
 pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);

@@ -1,5 +1,6 @@
 //! The calls that make, rotate and list tokens. The caller is an admin.
 
+use bbq_types::{CertificatePattern, Duration, Permission};
 use tonic::Status;
 
 use super::access::Caller;
@@ -7,7 +8,6 @@ use super::check::{PAGE, PAGE_MAX};
 use super::status::{self, Invalid};
 use super::tokens::{TokenGrant, TokenRecord};
 use super::{Services, check, proto, wire};
-use crate::types::{CertificatePattern, Duration, Permission};
 
 /// How long a rotated token lasts, unless the caller says.
 const OVERLAP: Duration = Duration(3_600_000);

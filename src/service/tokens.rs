@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use bbq_types::{CertificatePattern, Duration, Permission, WallTime};
 use futures_util::future::BoxFuture;
-
-use crate::types::{CertificatePattern, Duration, Permission, WallTime};
 
 /// One permission on some queues: a name, or a prefix followed by `*`; empty for all.
 #[derive(Clone, Debug, PartialEq, Eq)]

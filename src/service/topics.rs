@@ -1,5 +1,6 @@
 //! Topics: made, bound, listed, and published to.
 
+use bbq_types::{Attributes, RoutingKey, RoutingPattern, TopicName};
 use prost::Message as _;
 use tonic::Status;
 
@@ -8,7 +9,6 @@ use super::check::{PAGE, PAGE_BYTES, PAGE_MAX};
 use super::status::Invalid;
 use super::{Services, check, proto, time};
 use crate::broker::{ClockView, NamedBinding, TopicResult, TopicView, Window};
-use crate::types::{Attributes, RoutingKey, RoutingPattern, TopicName};
 
 /// How many topics one look at the broker lists.
 const LIST_STEP: usize = 100;
@@ -101,12 +101,12 @@ fn wanted(attributes: std::collections::HashMap<String, String>) -> Result<Attri
 
 /// A topic's name.
 pub(super) fn topic_name(field: &str, name: &str) -> Result<TopicName, Invalid> {
-    name.parse().map_err(|error: crate::types::NameError| Invalid::new(field, error.to_string()))
+    name.parse().map_err(|error: bbq_types::NameError| Invalid::new(field, error.to_string()))
 }
 
 /// Parses a routing key.
 pub(super) fn key(field: &str, key: &str) -> Result<RoutingKey, Invalid> {
-    key.parse().map_err(|error: crate::types::RoutingError| Invalid::new(field, error.to_string()))
+    key.parse().map_err(|error: bbq_types::RoutingError| Invalid::new(field, error.to_string()))
 }
 
 /// Where a message went, as far as the caller may know.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bbq_types::{CallId, Few, TransactionId, TransactionName};
 use prost::Message as _;
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
@@ -11,7 +12,6 @@ use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse
 use super::status::{self, Invalid};
 use super::{Services, check, producer, publish};
 use crate::broker::{BrokerError, Part, Receipts, Submission, Target};
-use crate::types::{CallId, Few, TransactionId, TransactionName};
 
 /// The longest id of a transaction.
 const TRANSACTION_ID_MAX: usize = 256;
@@ -135,7 +135,7 @@ impl Namespace {
 }
 
 fn halves(hash: u128) -> [u64; 2] {
-    crate::types::DeduplicationId::from(hash).0
+    bbq_types::DeduplicationId::from(hash).0
 }
 
 /// An error with the receipt that it is about, as it was sent.

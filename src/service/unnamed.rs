@@ -3,12 +3,12 @@
 //! A call about one queue can meet others: those bound to a topic, those whose dead letters go there. The error still says what is wrong,
 //! and its reason is the same.
 
+use bbq_types::QueueName;
 use tonic::Status;
 
 use super::access::Caller;
 use super::status;
 use crate::broker::{BrokerError, Routed};
-use crate::types::QueueName;
 
 impl Caller {
     /// An error as this caller may know it.

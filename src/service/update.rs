@@ -2,13 +2,13 @@
 
 use std::str::FromStr;
 
+use bbq_types::{QueueName, QueueSettings, SettingsField};
 use tonic::Status;
 
 use super::access::{Caller, Permission};
 use super::status::Invalid;
 use super::{Services, check, proto, queue_settings, wire};
 use crate::broker::{Patch, RunMode};
-use crate::types::{QueueName, QueueSettings, SettingsField};
 
 /// A setting as a mask names it.
 struct Path(SettingsField);

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bbq_types::{Duration, QueueId, QueueName, Timestamp};
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 use tokio::time::Instant;
@@ -16,7 +17,6 @@ use super::status::Invalid;
 use super::visible::Names;
 use super::{Services, check, proto, time, wire};
 use crate::broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
-use crate::types::{Duration, QueueId, QueueName, Timestamp};
 
 /// How often reports may come.
 const INTERVAL_MIN: Duration = Duration(100);

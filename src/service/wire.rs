@@ -1,11 +1,12 @@
 //! The broker's words as protobuf messages.
 
+use bbq_types::{Holder, Receipt, ReceiptFailure, Sequence};
+
 use super::access::Permission;
 use super::time::{duration, timestamp};
 use super::tokens::{TokenGrant, TokenRecord};
 use super::{proto, queue_settings};
 use crate::broker::{ClockView, Delivery, Depth, LeaseView, MessageState, Peeked, QueueView, RefusedReceipt};
-use crate::types::{Holder, Receipt, ReceiptFailure, Sequence};
 
 /// As long as receipts are as a rule; a few are longer.
 const RECEIPT_BYTES: usize = 24;

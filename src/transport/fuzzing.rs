@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
-use bbq_client::http3::{Chunks, Failure, FrameHead, FrameReader, admits, fields};
+use bbq_http3::{Chunks, Failure, FrameHead, FrameReader, admits, fields};
 use bytes::Bytes;
 use h3::error::Code;
 

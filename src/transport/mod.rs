@@ -32,6 +32,7 @@ pub mod browsers;
 pub mod descriptors;
 pub mod drain;
 mod early_cancels;
+#[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod grpc;
 pub mod h2;

@@ -8,13 +8,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use bbq_types::{CertificateNames, CertificatePattern};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::peer::{PeerInfo, Transport};
-use crate::types::{CertificateNames, CertificatePattern};
 
 const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const ORIGIN: HeaderName = HeaderName::from_static("bbq-origin");

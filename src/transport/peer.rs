@@ -7,10 +7,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bbq_types::CertificateNames;
 use tokio::time::Instant;
 use tonic::transport::server::TcpConnectInfo;
-
-use crate::types::CertificateNames;
 
 /// How a call came in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,7 +1,7 @@
 //! Places of connections: how many may stand, whose they are, and which goes when there is none left.
 //!
 //! A connection counts for its address until its first call with a token, and for that token's name from then on. One without such
-//! a call ends when a newcomer needs its place: see [`Places`](crate::types::Places).
+//! a call ends when a newcomer needs its place: see [`Places`](bbq_types::Places).
 //!
 //! Always true: at most `taken_max` are taken. A newcomer waits until the one that ends for it is gone, which takes no longer than
 //! a close.
@@ -10,10 +10,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bbq_types::Owner;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::types::{NoRoom, Owner, Place, Places};
+use crate::limits::{NoRoom, Place, Places};
 
 /// Connections that each token name may have however many others there are. One would do: calls share it.
 const LEAST: u64 = 4;

@@ -20,15 +20,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use call::Translator;
+pub use guard::Guard;
 use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use tonic::body::Body;
 use tower_service::Service;
-
-use call::Translator;
-pub use guard::Guard;
 
 /// The page loads nothing from elsewhere, runs no inline script, and is never a part of another page.
 const HEADERS: [(HeaderName, &str); 6] = [

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use tokio::process::Command;
+
 use super::collector::Collector;
 use super::{Language, matrix, root, runner};
 use crate::support::Server;
 use crate::support::notices::notice;
-use futures_util::future::join_all;
-use tokio::process::Command;
 
 /// How long one example, one package or one run of buf may take.
 const BOUND: Duration = Duration::from_secs(600);

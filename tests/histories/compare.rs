@@ -1,7 +1,7 @@
 //! Is an engine as the model says?
 
-use bbq::engine::Engine;
-use bbq::types::{
+use bbq_engine::Engine;
+use bbq_types::{
     DeliveryMode, Durability, Duration, Holder, Lane, Ordering, Overflow, Priority, QueueSettings,
     RetryBackoff, Sequence, TrackState,
 };

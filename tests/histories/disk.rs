@@ -10,18 +10,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bbq::store::inspect::inspect;
-use bbq::store::{
+use bbq_engine::{Effects, Engine};
+use bbq_store::inspect::inspect;
+use bbq_store::{
     self, Awaited, EntryBuilder, Journal, Lookup, Opened, Snapshot, Store, StoreEvent, StoreOptions,
 };
-use bbq::types::{
+use bbq_types::{
     Change, Command, Dirty, EngineRecord, Lane, LaneId, LaneRecord, Sequence, StoredMessage, Timestamp,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use crate::engine::{Effects, Engine};
 use crate::shadow::{Keep, Shadow, digest};
 
 /// What all disks did together: a history that never reads from the state files proves little.
@@ -118,7 +118,7 @@ impl Disk {
     /// Opens the directory and brings back the engine.
     fn reopen(&mut self) -> Engine {
         let Opened { journal, mut store, snapshot, replay, events } =
-            store::open(&self.path(), &options()).expect("it opens");
+            bbq_store::open(&self.path(), &options()).expect("it opens");
         let Snapshot {
             applied,
             engine,

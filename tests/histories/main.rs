@@ -25,7 +25,7 @@ mod transactions;
 
 use std::sync::atomic::Ordering;
 
-use bbq::{engine, leader, types};
+use bbq::leader;
 use disk::{Disk, TALLY, Tally};
 use random_history::{History, Sizes};
 use shadow::Shadow;

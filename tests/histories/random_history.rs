@@ -637,5 +637,5 @@ fn backoff_word(backoff: Option<(u64, u64, u64)>) -> String {
 }
 
 fn time(ms: u64) -> String {
-    show(bbq::types::Duration(ms))
+    show(bbq_types::Duration(ms))
 }

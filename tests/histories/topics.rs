@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq::engine::Engine;
+use bbq_engine::Engine;
 use rand::RngExt;
 
 use super::model::{Coming, Model, list};

@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use bbq_client::{Client, Transport};
+
 use crate::support::server::Server;
 use crate::support::waiting::eventually;
-use bbq_client::{Client, Transport};
 
 /// After so many the server has grown as far as it should.
 const WARM: usize = 10_000;

@@ -25,12 +25,12 @@ mod streams;
 use std::sync::LazyLock;
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
+use meter::Meter;
 use tokio::sync::Mutex;
 
 use crate::support::raw::Raw;
 use crate::support::vitals::Vitals;
 use crate::support::{Server, Setup, eventually};
-use meter::Meter;
 
 /// One attack at a time: they would measure one another.
 static ALONE: LazyLock<Mutex<()>> = LazyLock::new(|| Mutex::new(()));

@@ -1,10 +1,9 @@
 //! The operations listener: whoever reaches it can neither stay nor keep operators out.
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use super::{attack, attack_on, scale};
 use crate::support::{Server, Setup, within};

@@ -15,15 +15,16 @@ use std::os::unix::fs::FileExt as _;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use crate::support::process::has_panicked;
-use crate::support::{Setup, variable};
-use crate::workload::Tally;
 use disk::Disk;
 use fault::{Call, Fault, Plant, Which};
 use fuser::Errno;
 use futures_util::FutureExt as _;
 use mount::Mounted;
 use run::{ROUNDS_A_RUN, Run, is_a_finding, mounting_is_allowed};
+
+use crate::support::process::has_panicked;
+use crate::support::{Setup, variable};
+use crate::workload::Tally;
 
 /// Seeds that found something once. They found it in the checker; what was found in the server needed a broken disk too.
 const BITTEN: [u64; 1] = [1031];

@@ -1,9 +1,10 @@
 //! `bbq apply` and `bbq queue create --from`: what a file declares is there, and a second time nothing happens.
 
-use crate::support::Server;
-use crate::support::command::Cli;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::support::Server;
+use crate::support::command::Cli;
 
 const FILE: &str = r#"
 [queues.jobs]

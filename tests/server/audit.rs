@@ -1,8 +1,9 @@
 //! The audit log says who did what, and nothing that is secret.
 
-use crate::support::Setup;
 use bbq_client::{Client, Transport, proto};
 use serde_json::{Value, json};
+
+use crate::support::Setup;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_audit_log_has_each_administrative_call_and_each_refusal() {

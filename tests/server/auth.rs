@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::{Server, within};
 use bbq_client::proto::{self, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, Nack, PageRequest, Transport};
+
+use crate::support::{Server, within};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 

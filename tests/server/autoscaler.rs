@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::pages::tool;
-use crate::support::{Server, within};
 use bbq_client::proto::{Grant, Permission, QueueSettings};
 use serde_json::{Value, json};
 use tokio::process::Command;
+
+use crate::support::pages::tool;
+use crate::support::{Server, within};
 
 /// Calls the scaler as KEDA does; what it answered, or the error.
 async fn ask(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {

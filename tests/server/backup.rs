@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::command::Cli;
-use crate::support::{Server, Setup, within};
 use bbq_client::{Client, Error, Message, PageRequest, proto};
 use proto::{Permission, QueueSettings};
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
+
+use crate::support::command::Cli;
+use crate::support::{Server, Setup, within};
 
 /// Publishes to both queues and settles from one until it is told to stop: what was confirmed, and what acked.
 fn load(client: Client, stop: Arc<AtomicBool>) -> JoinHandle<(HashSet<String>, HashSet<String>)> {

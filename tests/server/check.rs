@@ -4,11 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::command::{Cli, Output};
-use crate::support::{Server, within};
 use bbq_client::{Client, Message, proto};
 use proto::QueueSettings;
 use serde_json::Value;
+
+use crate::support::command::{Cli, Output};
+use crate::support::{Server, within};
 
 /// A pattern that nothing compresses and that stands nowhere else.
 fn pattern(length: usize) -> Vec<u8> {

@@ -1,12 +1,13 @@
 //! The command line, end to end: what each command does, and the shape of what it prints with `--json`.
 
-use crate::support::command::Cli;
-use crate::support::process::Process;
-use crate::support::{Server, eventually, within};
 use bbq_client::Transport;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
+
+use crate::support::command::Cli;
+use crate::support::process::Process;
+use crate::support::{Server, eventually, within};
 
 async fn server_with_queue() -> Server {
     let server = Server::start().await;

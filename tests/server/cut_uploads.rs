@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::support::{Server, within};
 use bbq_client::Client;
 use bbq_client::proto::{Message, PublishRequest, QueueSettings, publish_request::Target};
 use prost::Message as _;
@@ -11,6 +10,8 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::support::{Server, within};
 
 const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
 

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::raw::{Raw, refusal};
-use crate::support::{Server, eventually, within};
 use bbq_client::{Client, Message, Nack, Profile, Transport, proto};
 use serde_json::json;
 use tonic::Code;
+
+use crate::support::raw::{Raw, refusal};
+use crate::support::{Server, eventually, within};
 
 /// A queue that gives up after two attempts, and the queue that takes what it gave up.
 async fn server() -> Server {

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use crate::support::{Server, within};
-use crate::wire_h3::{Raw, message};
 use bbq_client::{Transport, proto};
 use bytes::{Buf as _, Bytes};
 use futures_util::StreamExt as _;
@@ -18,6 +16,9 @@ use proto::QueueSettings;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::net::TcpStream;
+
+use crate::support::{Server, within};
+use crate::wire_h3::{Raw, message};
 
 const DEADLINE_EXCEEDED: &str = "4";
 const OK: &str = "0";

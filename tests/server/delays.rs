@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::raw::{Raw, refusal};
-use crate::support::{Server, within};
 use bbq_client::proto::{self, publish_request::Target};
 use serde_json::Value;
 use tonic::Code;
+
+use crate::support::raw::{Raw, refusal};
+use crate::support::{Server, within};
 
 fn message(body: &'static str, seconds: i64) -> proto::Message {
     let delay = (seconds > 0).then_some(prost_types::Duration { seconds, nanos: 0 });

@@ -188,7 +188,7 @@ async fn a_stop_leaves_nothing_to_replay() {
     let (mut server, client) = server(Setup::new()).await;
     client.publish_all(QUEUE, vec!["a".into(), "b".into()]).await.unwrap();
     assert_eq!(server.stop().await.code(), Some(0));
-    let inspection = bbq::store::inspect::inspect(Path::new(&server.data())).unwrap();
+    let inspection = bbq_store::inspect::inspect(Path::new(&server.data())).unwrap();
     assert_eq!(inspection.replay.count(), 0);
     assert_eq!(inspection.queues[0].messages, 2);
 }

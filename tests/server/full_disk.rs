@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Server, Setup, eventually, within};
 use bbq_client::{Client, Error, Message, Transport, proto};
 use tempfile::TempDir;
+
+use crate::support::{Server, Setup, eventually, within};
 
 /// Small files and a small reserve, so that the server fits on a small disk.
 const SMALL: [&str; 8] = [

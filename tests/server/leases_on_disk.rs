@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Server, Setup, eventually, within};
-use bbq::store::inspect::inspect;
-use bbq::types::{Holder, Sequence, Track};
 use bbq_client::{Client, Delivery, Subscription, proto};
+use bbq_store::inspect::inspect;
+use bbq_types::{Holder, Sequence, Track};
+
+use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "jobs";
 const HOUR: Duration = Duration::from_secs(3600);

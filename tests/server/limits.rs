@@ -1,11 +1,11 @@
 //! What a queue may hold and what it remembers, end to end: limits with both kinds of overflow, and deduplication.
 
-use crate::support::Server;
-use crate::support::raw::{Raw, refusal};
+use bbq_client::proto::{self, publish_request::Target};
 use serde_json::json;
 use tonic::Code;
 
-use bbq_client::proto::{self, publish_request::Target};
+use crate::support::Server;
+use crate::support::raw::{Raw, refusal};
 
 fn request(bodies: &[&'static str], id: &str) -> proto::PublishRequest {
     let message = |body: &&'static str| proto::Message {

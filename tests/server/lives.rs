@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
 use crate::support::Server;
 use crate::support::waiting::eventually;
-use serde_json::{Value, json};
 
 async fn shown(server: &Server, queue: &str) -> Value {
     server.run(&["queue", "show", queue, "--json"]).await.json().remove(0)

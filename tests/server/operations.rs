@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::support::raw::channel;
-use crate::support::{Server, Setup, eventually, within};
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Pem, Profile, Transport};
 use rustix::process::Signal;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus};
+
+use crate::support::raw::channel;
+use crate::support::{Server, Setup, eventually, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_serves_is_healthy_and_ready() {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{Server, eventually, within};
 use bbq_client::{Client, Delivery, Nack, Subscription};
 use serde_json::json;
 use tokio::sync::Mutex;
+
+use crate::support::{Server, eventually, within};
 
 const QUEUE: &str = "q";
 

@@ -1,8 +1,9 @@
 //! The commands that the pages print, run as they are printed. Only addresses are replaced: each test has its own server.
 
+use tokio::process::Command;
+
 use crate::support::pages::{Reader, block, blocks, page, tool};
 use crate::support::{Cli, Process};
-use tokio::process::Command;
 
 /// Pages whose commands need nothing but a server, in the order in which they stand.
 const PAGES: [&str; 4] = ["queues", "operations", "security", "performance"];

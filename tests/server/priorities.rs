@@ -1,8 +1,9 @@
 //! Priorities, end to end: what is urgent goes first, also after a kill.
 
-use crate::support::Server;
 use bbq_client::Message;
 use serde_json::json;
+
+use crate::support::Server;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_urgent_goes_first_also_after_a_kill() {

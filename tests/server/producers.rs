@@ -5,8 +5,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::raw::{self, Raw, refusal, refuses_field};
-use crate::support::{Server, Setup, eventually, within};
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Durability, Grant, Permission, PublishRequest, QueueSettings};
 use bbq_client::{Client, PageRequest};
@@ -17,6 +15,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;
+
+use crate::support::raw::{self, Raw, refusal, refuses_field};
+use crate::support::{Server, Setup, eventually, within};
 
 /// Call `call` of a producer that still waits for `open` and what follows.
 fn publish(producer: &str, call: u64, open: u64, target: Target, body: &str) -> PublishRequest {

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use crate::support::command::Cli;
-use crate::support::raw::{Raw, refusal};
-use crate::support::{Server, eventually};
 use bbq_client::proto::{self, publish_request::Target};
 use bbq_client::{Error, Nack, Profile, ReceiptFailure, Transport};
 use tonic::Code;
+
+use crate::support::command::Cli;
+use crate::support::raw::{Raw, refusal};
+use crate::support::{Server, eventually};
 
 /// A server with a queue that holds one message.
 async fn server_with_message() -> Server {

@@ -1,11 +1,12 @@
 //! What becomes of the messages that a worker has when something breaks: the server, its stream, or the worker itself.
 
-use crate::support::raw::Raw;
-use crate::support::{Server, Setup, eventually, within};
 use bbq_client::proto::{Delivery, ReceiptFailureReason, SubscribeRequest, SubscribeResponse};
 use bbq_client::{Message, proto};
 use prost_types::Duration;
 use tonic::{Code, Streaming};
+
+use crate::support::raw::Raw;
+use crate::support::{Server, Setup, eventually, within};
 
 const QUEUE: &str = "q";
 

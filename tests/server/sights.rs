@@ -1,7 +1,8 @@
 //! What people see: tables, facts and sentences; and what they are told beside them.
 
-use crate::support::Server;
 use serde_json::json;
+
+use crate::support::Server;
 
 async fn server_with_queue() -> Server {
     let server = Server::start().await;

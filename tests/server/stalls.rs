@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::notices::notice;
-use crate::support::raw::Raw;
-use crate::support::{Server, Setup, within};
 use bbq_client::{Client, Delivery, Error, Message, proto};
 use rustix::process::Signal;
 use tempfile::TempDir;
+
+use crate::support::notices::notice;
+use crate::support::raw::Raw;
+use crate::support::{Server, Setup, within};
 
 const LEASE: Duration = Duration::from_secs(2);
 const HOUR: i64 = 3600;

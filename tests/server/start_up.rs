@@ -3,9 +3,10 @@
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use tempfile::TempDir;
+
 use crate::support::ports::lasting_address;
 use crate::support::{Output, Server, Setup};
-use tempfile::TempDir;
 
 /// One line on standard error that says why, exit code 1, and no greeting.
 #[track_caller]

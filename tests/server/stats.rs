@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::raw::{Raw, refuses_field};
-use crate::support::{Server, eventually, within};
 use bbq_client::{Client, Error, Message, Profile, Transport, proto};
 use proto::{Permission, QueueReport, QueueSettings, WatchStatsRequest, WatchStatsResponse};
 use rustix::process::Signal;
+
+use crate::support::raw::{Raw, refuses_field};
+use crate::support::{Server, eventually, within};
 
 type Reports = bbq_client::Responses<WatchStatsResponse>;
 

@@ -1,10 +1,11 @@
 //! What is out of bounds is refused by name: no field is taken and ignored.
 
-use crate::support::raw::{Raw, refusal, refuses_field};
-use crate::support::{Server, within};
 use bbq_client::proto::{self, publish_request::Target};
 use prost_types::Duration;
 use tonic::Code;
+
+use crate::support::raw::{Raw, refusal, refuses_field};
+use crate::support::{Server, within};
 
 async fn server_with_queue() -> (Server, Raw) {
     let server = Server::start().await;

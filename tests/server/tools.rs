@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use crate::support::pages::{Block, Reader, blocks, page};
 use serde_json::Value;
+
+use crate::support::pages::{Block, Reader, blocks, page};
 
 /// The methods that the session calls, `package.Service/Method`.
 fn calls() -> Vec<String> {

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 
-use crate::support::raw::{Raw, refusal, refuses_field};
-use crate::support::{Server, within};
 use bbq_client::proto::{self, Binding, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, PageRequest, Transport};
 use serde_json::json;
 use tonic::Code;
+
+use crate::support::raw::{Raw, refusal, refuses_field};
+use crate::support::{Server, within};
 
 fn bound(queue: &str, pattern: &str) -> Binding {
     Binding { queue: queue.to_owned(), pattern: pattern.to_owned(), attributes: HashMap::new() }

@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::raw::{Raw, refusal, refuses_field};
-use crate::support::{Server, Setup, within};
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, PageRequest, Profile, Transport};
@@ -15,6 +13,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic_types::StatusExt as _;
+
+use crate::support::raw::{Raw, refusal, refuses_field};
+use crate::support::{Server, Setup, within};
 
 fn ack(queue: &str, receipts: &[&str]) -> proto::AckRequest {
     let receipts = receipts.iter().map(|&receipt| receipt.to_owned()).collect();

@@ -3,11 +3,12 @@
 use std::fs::OpenOptions;
 use std::path::PathBuf;
 
-use crate::support::process::Process;
-use crate::support::{Server, eventually};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::support::process::Process;
+use crate::support::{Server, eventually};
 
 /// Commands that tell when they have begun and go on when they are let go.
 struct Gate {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bbq::broker::{BrokerError, Credit, Handle, Terms};
-use bbq::types;
+use bbq_types as types;
 use rand::RngExt as _;
 
 use super::clocks::Clocks;
@@ -52,7 +52,7 @@ impl Crowd {
 
 pub fn terms(messages: u32, lease_ms: u64) -> Terms {
     let credit = Credit { messages, bytes: 1 << 20 };
-    let lease_duration = Some(types::Duration(lease_ms));
+    let lease_duration = Some(bbq_types::Duration(lease_ms));
     Terms { credit, lease_duration, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
 }
 

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use bbq::store::{self, Awaited, EntryBuilder, Journal, Opened, StoreEvent, StoreOptions};
-use bbq::types::{Command, Content, LogId, Publication, QueueId, Timestamp};
+use bbq_store::{self as store, Awaited, EntryBuilder, Journal, Opened, StoreEvent, StoreOptions};
+use bbq_types::{Command, Content, LogId, Publication, QueueId, Timestamp};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc::UnboundedReceiver;

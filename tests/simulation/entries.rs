@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bbq::engine::{Effects, Engine, Outcome, Queue};
-use bbq::replica::Replica;
-use bbq::store::{EntryBuilder, Lookup};
-use bbq::types::{
+use bbq::raft::replica::Replica;
+use bbq_engine::{Effects, Engine, Outcome, Queue};
+use bbq_store::{EntryBuilder, Lookup};
+use bbq_types::{
     Claim, Command, Consumer, Content, DeduplicationId, Duration, Envelope, Few, Holder, HolderId, Lane,
     LaneId, LogId, Offer, Pick, Priority, Publication, Published, QueueId, QueueSettings, Retry, Sequence,
     Timestamp,
@@ -143,7 +143,7 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
     let (number, tracked) = (queue.record().id, queue.tracked());
     let claims = || {
         let leased = tracked.filter(|(_, track)| track.lease().is_some());
-        let claim = |(&sequence, track): (&Sequence, &bbq::types::Track)| Claim {
+        let claim = |(&sequence, track): (&Sequence, &bbq_types::Track)| Claim {
             sequence,
             attempt: track.attempt,
             epoch: track.epoch,

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq::broker::{BrokerError, Delivery, Settlement};
-use bbq::types::{self, QueueName, QueueSettings};
+use bbq_types::{self as types, QueueName, QueueSettings};
 use rand::RngExt as _;
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ impl Client {
     async fn extend_all(&self, queue: &QueueName, taken: &[Delivery]) -> Result<Option<End>, BrokerError> {
         let (longer, before) = (self.some_time(), Instant::now());
         let receipts = taken.iter().map(|delivery| Ok(delivery.receipt)).collect();
-        let what = Settlement::Extend(Some(types::Duration(longer)));
+        let what = Settlement::Extend(Some(bbq_types::Duration(longer)));
         let refused = self.handle.settle(queue.clone(), receipts, what).await?;
         Ok(refused.is_empty().then(|| End::of(longer, before)))
     }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq::broker::{self, BrokerSettings};
-use bbq::store::host::Host;
-use bbq::store::{self, StoreOptions};
+use bbq_store::host::Host;
+use bbq_store::{self as store, StoreOptions};
 
 use super::clients::{Client, Crowd};
 use super::clocks::Clocks;

@@ -7,12 +7,12 @@ use bbq::broker::{
     BrokerError, Delivery, MessageState, NamedBinding, Part, PartResult, Patch, Peeked, Relocation,
     Settlement, Submission, Subscription, Target, Window,
 };
-use bbq::types::{
+use bbq_client::{Message, proto};
+use bbq_types::{
     self, Attributes, CallId, Content, DeduplicationId, Envelope, OrderingKey, Priority, ProducerCall,
     ProducerId, ProducerName, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
     TransactionId, TransactionName,
 };
-use bbq_client::{Message, proto};
 use futures_util::StreamExt as _;
 use prost::Message as _;
 use rand::RngExt as _;
@@ -262,7 +262,7 @@ impl Link for Client {
     }
 
     async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> Answer<bool> {
-        self.is_accepted(queue, *receipt, Settlement::Extend(Some(types::Duration(lease)))).await
+        self.is_accepted(queue, *receipt, Settlement::Extend(Some(bbq_types::Duration(lease)))).await
     }
 }
 
@@ -273,7 +273,7 @@ fn part(target: Target, messages: Vec<Message>) -> Part {
 
 /// The workload's keys and ids are numbers, so they need no hash.
 fn encode(message: Message) -> Content {
-    let time = |time: Duration| types::Duration(time.as_millis().try_into().unwrap());
+    let time = |time: Duration| bbq_types::Duration(time.as_millis().try_into().unwrap());
     let envelope = Envelope {
         key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),
         deduplication: message.deduplication_id.parse().ok().map(|id| DeduplicationId([1, id])),

@@ -7,10 +7,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
-use bbq::consensus::{self, Charter, LEVEL, Letter, Member, Participant};
-use bbq::replica::Replica;
-use bbq::store::{self, Awaited, Opened, StoreEvent, StoreOptions};
-use bbq::types::LogId;
+use bbq::raft::replica::Replica;
+use bbq::raft::{self, Charter, LEVEL, Letter, Member, Participant};
+use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
+use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -298,7 +298,7 @@ impl Node {
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
             .map_err(|error| format!("node {number} does not recover: {error}"))?;
-        let node = |number| consensus::Node { number, address: String::new() };
+        let node = |number| raft::Node { number, address: String::new() };
         let charter = Charter::of(1, (1..=world.images.len() as u64).map(node).collect());
         let part = Participant { node: number, charter, luck: world.rng.next_u64(), level: LEVEL };
         let member = Member::new(part, &mut replica, checkpoint).map_err(|error| error.to_string())?;

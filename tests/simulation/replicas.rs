@@ -3,9 +3,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use bbq::replica::Replica;
-use bbq::store::{self, Awaited, Opened, StoreEvent, StoreOptions};
-use bbq::types::LogId;
+use bbq::raft::replica::Replica;
+use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
+use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc::UnboundedReceiver;

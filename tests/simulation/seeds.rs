@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::cuts;
 use super::members::{self, Wrong};
 use super::platter::Fault;
 use super::replicas;
 use super::world::{Plants, Tally, World};
 use crate::support::variable;
-use tokio::time::Instant;
 
 /// How many seeds `make test` runs: about 10 s in a debug build on two cores.
 const ROUNDS: u64 = 40;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbq::broker::{BrokerError, Chosen, Peeked, Settlement, Window};
-use bbq::types::{
+use bbq_types::{
     self, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
 };
 use rand::RngExt as _;
@@ -38,7 +38,7 @@ impl Client {
             let none = Envelope::default();
             let envelope = match queue {
                 "remembered" => Envelope { deduplication: Some(DeduplicationId([1, id])), ..none },
-                "tried" => Envelope { delay: types::Duration(delay), ..none },
+                "tried" => Envelope { delay: bbq_types::Duration(delay), ..none },
                 _ => Envelope { priority: Priority::new(priority).unwrap_or_default(), ..none },
             };
             let mut messages = self.nameless(count);
@@ -70,7 +70,7 @@ impl Client {
             let what = self.draw(|rng| match rng.random_range(0..4) {
                 0 => Settlement::Nack { retry: Retry::Backoff, reason: "no".into() },
                 1 => Settlement::Nack { retry: Retry::Never, reason: "never".into() },
-                2 => Settlement::Extend(Some(types::Duration(2000))),
+                2 => Settlement::Extend(Some(bbq_types::Duration(2000))),
                 _ => Settlement::Ack,
             });
             let settling = self.handle.settle(name(queue), receipts, what);
@@ -143,7 +143,7 @@ fn other_settings(queue: &str) -> QueueSettings {
             QueueSettings { max_messages: 30, max_bytes: 20_000, overflow: Overflow::DropOldest, ..plain }
         }
         "remembered" => QueueSettings {
-            deduplication_window: types::Duration(2000),
+            deduplication_window: bbq_types::Duration(2000),
             single_active_consumer: true,
             ..plain
         },

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bbq::broker::BrokerSettings;
-use bbq::store::{self, StoreOptions};
+use bbq_store::{self as store, StoreOptions};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Transport};
+use lines::Panel;
+use plateau::{Allowance, Trend, trend};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -18,8 +20,6 @@ use crate::rig;
 use crate::support::vitals::Vitals;
 use crate::support::{LONG, Server, Setup, eventually, variable};
 use crate::workload::{self, Actor, Pace, Remote, Tally, Wave, Workload};
-use lines::Panel;
-use plateau::{Allowance, Trend, trend};
 
 /// A run: how long, under what churn, and what counts as growth.
 struct Soak {

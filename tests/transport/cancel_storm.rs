@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
 
+use bbq::transport::h3::H3Settings;
+
 use crate::support::client::Raw;
 use crate::support::frames;
 use crate::support::{Server, Setup, eventually, resident_kib, within};
-use bbq::transport::h3::H3Settings;
 
 const WARM_UP: usize = 10_000;
 const TOTAL: usize = 100_000;

@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
+use bbq::transport::h2::H2Settings;
+use bbq::transport::h3::H3Settings;
+
 use crate::support::client::{Client, Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA};
 use crate::support::probe::{Event, LONG_ANSWER, until};
 use crate::support::relay::Relay;
 use crate::support::{Server, Setup, within};
-use bbq::transport::h2::H2Settings;
-use bbq::transport::h3::H3Settings;
 
 const NO_ERROR: u64 = 0x100;
 const REQUEST_REJECTED: u64 = 0x10b;

@@ -7,8 +7,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::support::probe::{Event, next, until};
-use crate::support::{Counts, Probe, Server, Setup, eventually, within};
 use bbq::transport::h2::{self, H2Settings, PlainListener};
 use bbq::transport::{BindError, Drain};
 use bytes::Bytes;
@@ -24,6 +22,9 @@ use tokio_stream::StreamExt as _;
 use tonic::body::Body;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tower::ServiceExt as _;
+
+use crate::support::probe::{Event, next, until};
+use crate::support::{Counts, Probe, Server, Setup, eventually, within};
 
 async fn channel(server: &Server) -> Channel {
     let ca = std::fs::read(server.directory.path().join("ca.pem")).unwrap();

@@ -2,14 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
 
+use bbq::transport::quic::QuicSettings;
+use bytes::Buf as _;
+use http::Request;
+
 use crate::support::client::{Client, Raw, endpoint, reset_code, response_frames};
 use crate::support::frames::{self, HEADERS};
 use crate::support::probe::{Event, until};
 use crate::support::relay::Relay;
 use crate::support::{Server, Setup, within};
-use bbq::transport::quic::QuicSettings;
-use bytes::Buf as _;
-use http::Request;
 
 const NO_ERROR: u64 = 0x100;
 const INTERNAL_ERROR: u64 = 0x102;

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
+use bbq::transport::h3::H3Settings;
+use bbq::transport::quic::QuicSettings;
+
 use crate::support::client::Raw;
 use crate::support::frames;
 use crate::support::probe::{Event, next, until};
 use crate::support::{Server, Setup, eventually, within};
-use bbq::transport::h3::H3Settings;
-use bbq::transport::quic::QuicSettings;
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 

@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
 
+use bbq::transport::h3::H3Settings;
+
 use crate::support::client::{Client, Raw, reset_code};
 use crate::support::frames::{self, DATA, HEADERS, head};
 use crate::support::{Server, Setup, eventually, within};
-use bbq::transport::h3::H3Settings;
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 const REQUEST_REJECTED: u64 = 0x10b;

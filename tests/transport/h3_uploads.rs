@@ -2,11 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
 
+use tonic::Code;
+
 use crate::support::client::{Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA, HEADERS, head};
 use crate::support::probe::{Event, next};
 use crate::support::{Server, within};
-use tonic::Code;
 
 const FRAME_UNEXPECTED: u64 = 0x105;
 const REQUEST_INCOMPLETE: u64 = 0x10d;

@@ -4,15 +4,16 @@
 
 use std::net::SocketAddr;
 
-use crate::support::client::{Client, Identity};
-use crate::support::probe::{Event, until};
-use crate::support::{Server, Setup, within};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::generate_if_absent;
 use bbq::transport::{bind, bind_pair};
 use rcgen::{CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::support::client::{Client, Identity};
+use crate::support::probe::{Event, until};
+use crate::support::{Server, Setup, within};
 
 fn shown(connection: &quinn::Connection) -> CertificateDer<'static> {
     let chain = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();

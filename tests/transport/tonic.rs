@@ -4,9 +4,6 @@
 
 use std::sync::Arc;
 
-use crate::support::client::{Raw, response_frames};
-use crate::support::frames::{self, DATA};
-use crate::support::{Server, within};
 use bbq::transport::h2::{self, H2Settings, PlainListener};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
@@ -16,6 +13,10 @@ use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
+
+use crate::support::client::{Raw, response_frames};
+use crate::support::frames::{self, DATA};
+use crate::support::{Server, within};
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";

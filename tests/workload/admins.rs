@@ -1,7 +1,7 @@
 //! Admins create, purge, pause and delete queues, redrive dead letters, and take backups.
 
-use bbq::types::{Duration, QueueSettings};
 use bbq_client::Message;
+use bbq_types::{Duration, QueueSettings};
 
 use super::actor::Actor;
 use super::link::{Answer, Link};

@@ -1,7 +1,7 @@
 //! The calls of the workload. A link makes them over sockets, or at a simulated broker.
 
-use bbq::types::QueueSettings;
 use bbq_client::Message;
+use bbq_types::QueueSettings;
 use rand::rngs::SmallRng;
 
 pub type Answer<T> = Result<T, Failure>;

@@ -16,12 +16,11 @@ mod remote;
 mod tally;
 mod transactions;
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
-
 pub use actor::{Actor, Workload};
 pub use admins::{create_queues, deleted_but_there, find_all};
 pub use consumers::drain;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use link::Link;
 pub use pace::{Pace, Wave};
 use queues::{DEAD, ORDERS, PAUSED, PURGED, is_fed};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bbq::types::{self, DeliveryMode, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff};
+use bbq_types::{self as types, DeliveryMode, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use bbq::types::{self, QueueSettings};
 use bbq_client::proto::publish_request::Target;
 use bbq_client::{
     Client, Delivery, Error, Message, Nack, PageRequest, Profile, Publisher, Subscription, Transport, proto,
 };
+use bbq_types::{self as types, QueueSettings};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

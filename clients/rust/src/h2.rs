@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use bbq_http3::gather::gathering;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
 use h2::{
@@ -36,7 +37,6 @@ use crate::{
     alert::client_certificate_refused,
     connect::Unsent,
     error::{Refusal, root},
-    gather::gathering,
     retry::after_doubt,
     target::Target,
     tcp::Socket,

@@ -15,6 +15,9 @@ use std::{
     time::Duration,
 };
 
+use bbq_http3::{
+    self as http3, ControlStreams, Failure, FieldLimit, FrameHead, FrameReader, FrameWriter, fields, packets,
+};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use h3::{ConnectionState as _, client::SendRequest, error::Code};
@@ -28,9 +31,6 @@ use crate::{
     Error,
     connect::Unsent,
     error::{Refusal, root},
-    http3::{
-        self, ControlStreams, Failure, FieldLimit, FrameHead, FrameReader, FrameWriter, fields, packets,
-    },
     target::{Target, bracketed},
 };
 

@@ -41,12 +41,8 @@ mod delivery;
 mod ensure;
 mod error;
 mod failure;
-#[doc(hidden)]
-pub mod gather;
 mod h2;
 mod h3;
-#[doc(hidden)]
-pub mod http3;
 mod leases;
 mod message;
 mod nodes;

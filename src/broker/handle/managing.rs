@@ -1,11 +1,12 @@
 //! Managing queues and topics.
 
+use bbq_types::{QueueName, QueueSettings, TopicName};
+
 use super::Handle;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::{
     NamedBinding, Page, Patch, QueueView, Request, RunMode, TopicRequest, TopicView, Window,
 };
-use crate::types::{QueueName, QueueSettings, TopicName};
 
 impl Handle {
     /// Makes a queue. Safe to repeat.

@@ -1,11 +1,11 @@
 //! Publishing: the only way by which messages come in.
 
+use bbq_types::{Content, Few, Published, QueueName};
 use tokio::sync::oneshot;
 
 use super::Handle;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::publish_call::{Address, Part, PartResult, PublishCall, Submission, Target};
-use crate::types::{Content, Few, Published, QueueName};
 
 impl Handle {
     /// Stores messages in a queue, all or none, and says how they were numbered. See [`Handle::submit`].

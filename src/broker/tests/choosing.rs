@@ -1,7 +1,8 @@
 //! Messages that somebody found, and wants to be gone, while others do the same.
 
+use bbq_types::Lane;
+
 use super::*;
-use crate::types::Lane;
 
 /// A delayed message is not stored with the others of its priority.
 #[tokio::test]

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bbq_types::{Timestamp, WallTime};
+
 use super::*;
-use crate::types::{Timestamp, WallTime};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Some day in 2026.

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;
-use crate::consensus::{self, Charter, ConsensusError, LEVEL, Letter, Participant, Standing};
+use crate::raft::{self, Charter, ConsensusError, LEVEL, Letter, Participant, Standing};
 
 type Lines = Arc<Mutex<Vec<Option<mpsc::Sender<Letter>>>>>;
 
@@ -36,8 +36,8 @@ struct Cluster {
     level: u32,
 }
 
-fn node(number: u64) -> consensus::Node {
-    consensus::Node { number, address: String::new() }
+fn node(number: u64) -> raft::Node {
+    raft::Node { number, address: String::new() }
 }
 
 impl Cluster {

@@ -1,10 +1,11 @@
 //! Dead letters, over a real store: in memory or on disk, with or without a queue to go to, over a restart.
 
+use bbq_types::Attributes;
+use bbq_types::SettingsField;
+
 use super::*;
 use crate::leader::attributes;
 use crate::leader::upkeep::dead_letters::anew;
-use crate::types::Attributes;
-use crate::types::SettingsField;
 
 fn dead() -> QueueName {
     "dead".parse().unwrap()
@@ -113,7 +114,7 @@ async fn dead_letters_go_on_after_a_restart() {
 
     let rig = Rig::open(dir.path());
     let patch = Patch {
-        fields: vec![crate::types::SettingsField::DeadLetterQueue],
+        fields: vec![bbq_types::SettingsField::DeadLetterQueue],
         settings: QueueSettings { dead_letter_queue: Some(other.clone()), ..QueueSettings::default() },
     };
     rig.handle.update(queue.clone(), patch).await.unwrap();

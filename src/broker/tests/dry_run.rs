@@ -1,7 +1,8 @@
 //! A dry run answers what the real run would, and changes nothing.
 
+use bbq_types::SettingsField;
+
 use super::*;
-use crate::types::SettingsField;
 
 fn to(dead: &str) -> QueueSettings {
     QueueSettings { dead_letter_queue: Some(dead.parse().unwrap()), ..QueueSettings::default() }
@@ -38,7 +39,7 @@ async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
         assert_eq!(all(&rig).await, before, "{name}");
         assert_eq!(dry, told(rig.handle.create(name, settings).await));
     }
-    let fifo = QueueSettings { ordering: crate::types::Ordering::Fifo, ..QueueSettings::default() };
+    let fifo = QueueSettings { ordering: bbq_types::Ordering::Fifo, ..QueueSettings::default() };
     for (name, field, settings) in [
         ("jobs", SettingsField::DeadLetterQueue, to("new")),
         ("jobs", SettingsField::Ordering, fifo),

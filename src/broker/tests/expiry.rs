@@ -110,7 +110,7 @@ async fn what_lies_on_disk_goes_too_and_leaves_what_has_time() {
     let small = BrokerSettings { read_ahead_bytes: 3000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     let patch = |paused, time_to_live| Patch {
-        fields: vec![crate::types::SettingsField::Paused, crate::types::SettingsField::TimeToLive],
+        fields: vec![bbq_types::SettingsField::Paused, bbq_types::SettingsField::TimeToLive],
         settings: QueueSettings { paused, time_to_live, ..QueueSettings::default() },
     };
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.messages(), 1502);
@@ -138,7 +138,7 @@ async fn a_backlog_on_disk_goes_by_itself_after_a_restart() {
 
     let small = BrokerSettings { read_ahead_bytes: 2000, entry_bytes: 4000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
-    let fields = vec![crate::types::SettingsField::TimeToLive];
+    let fields = vec![bbq_types::SettingsField::TimeToLive];
     rig.handle.update(queue.clone(), Patch { fields, settings: lasting(1) }).await.unwrap();
     rig.until_messages(&queue, 0).await;
     rig.until_messages(&dead, 700).await;
@@ -161,7 +161,7 @@ async fn a_consumer_gets_what_has_time_and_nothing_else() {
     let timed: Vec<_> = (0..2000).map(|n| (names[n].as_str(), 0, (n % 2 == 1).then_some(1))).collect();
     rig.publish_timed(&queue, &timed).await;
     tokio::time::sleep(StdDuration::from_millis(5)).await;
-    let fields = vec![crate::types::SettingsField::Paused];
+    let fields = vec![bbq_types::SettingsField::Paused];
     let mut stream = rig.subscribe(&queue, 10_000).await;
     rig.handle.update(queue.clone(), Patch { fields, settings: QueueSettings::default() }).await.unwrap();
     let mut got = Vec::new();

@@ -1,7 +1,8 @@
 //! A disk that says it is nearly full: what brings in data is refused, what frees room goes on.
 
+use bbq_types::{Attributes, Few, Lane, Published, RoutingKey, TopicName};
+
 use super::*;
-use crate::types::{Attributes, Few, Lane, Published, RoutingKey, TopicName};
 
 const RESERVE: u64 = 64 << 20;
 

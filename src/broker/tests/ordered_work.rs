@@ -1,7 +1,8 @@
 //! Workers, which work on several messages at once, where messages have an order: they get the next when they have settled the one before.
 
+use bbq_types::Ordering;
+
 use super::*;
-use crate::types::Ordering;
 
 impl Rig {
     async fn worker(&self, queue: &QueueName) -> Subscription {

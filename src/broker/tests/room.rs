@@ -1,7 +1,8 @@
 //! Room, over a real store: in a queue, in a transaction's and a topic's queues, and among what is known one by one.
 
+use bbq_types::{Attributes, Ordering, RoutingKey, SettingsField, TopicName};
+
 use super::*;
-use crate::types::{Attributes, Ordering, RoutingKey, SettingsField, TopicName};
 
 /// Messages without attributes.
 fn plain(target: Target, bodies: usize) -> Part {

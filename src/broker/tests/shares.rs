@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use bbq_types::{Attributes, TopicName};
+
 use super::*;
-use crate::types::{Attributes, TopicName};
 
 /// More queues than halves of anything.
 const QUEUES: usize = 25;

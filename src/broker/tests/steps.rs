@@ -1,7 +1,7 @@
 //! Steps: whatever is asked, the broker does no more at once than others can wait for. It checks that itself in a debug build, after
 //! each entry.
 
-use crate::types::{Attributes, Command, TopicName};
+use bbq_types::{Attributes, Command, TopicName};
 
 use super::*;
 

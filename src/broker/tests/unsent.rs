@@ -102,7 +102,7 @@ async fn a_stream_that_ends_has_begun_only_what_was_sent() {
 async fn in_a_fifo_queue_what_was_not_sent_comes_back_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let settings = QueueSettings { ordering: crate::types::Ordering::Fifo, ..once() };
+    let settings = QueueSettings { ordering: bbq_types::Ordering::Fifo, ..once() };
     let queue = rig.create(settings).await;
     let stalled = rig.hasty(&queue, 100).await;
     for body in ["a", "b", "c"] {

@@ -13,10 +13,10 @@ mod workload;
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
+use workload::Workload;
 
 use super::Global;
 use super::output::Output;
-use workload::Workload;
 
 /// How fast a server is.
 #[derive(Debug, Args)]

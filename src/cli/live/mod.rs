@@ -14,10 +14,9 @@ use bbq_client::Client;
 use crossterm::event::{Event, EventStream, KeyEventKind};
 use futures_util::StreamExt as _;
 use ratatui::DefaultTerminal;
-use tokio_util::sync::CancellationToken;
-
 use screen::{Act, Screen};
 use source::ScreenSource;
+use tokio_util::sync::CancellationToken;
 
 /// Shows all queues, or those with a prefix, or one of them, until the user has seen enough.
 pub(super) async fn run(

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::leader::shares::quotas::QuotaExceeded;
-use crate::types::{
+use bbq_types::{
     Attributes, BINDINGS_BYTES_MAX, Duration, Full, QueueName, ReceiptFailure, RoutingPattern, SettingsError,
     SettingsField, TopicName,
 };
+
+use crate::limits::quotas::QuotaExceeded;
 
 /// Damage comes with its own advice, and may have lost messages.
 fn store_advice(why: &str) -> &'static str {

@@ -1,10 +1,10 @@
 //! Notices: consumers and the broker's own readers send them to the broker.
 
+use bbq_types::{HolderId, QueueId};
 use tokio::sync::oneshot;
 
 use crate::leader::prefetch::read_ahead::Loaded;
 use crate::leader::prefetch::sizes::SizesRead;
-use crate::types::{HolderId, QueueId};
 
 /// It can't be refused, so it has a channel of its own. Each holder sends one `Left`, and one `Taken` for each time that it got nothing
 /// more, at most. A notice may overtake a request, so a request whose asker is gone is skipped.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::engine::Depth;
-use crate::types::{Lease, OrderingKey, Priority, QueueName, Sequence, Timestamp};
+use bbq_engine::Depth;
+use bbq_types::{Lease, OrderingKey, Priority, QueueName, Sequence, Timestamp};
 
 /// A message that is asked about, with what the engine does not keep of it.
 #[derive(Clone, Copy, Debug)]

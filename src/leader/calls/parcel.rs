@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use bbq_types::{Claim, Credit, Receipt, StoredMessage, Timestamp};
+
 use crate::leader::dispatch::Unsent;
-use crate::types::{Claim, Credit, Receipt, StoredMessage, Timestamp};
 
 /// An answer takes no more deliveries beyond this size, so that it stays below the 4 MiB of stock clients.
 pub const ANSWER_BYTES: u64 = (4 << 20) - (64 << 10);

@@ -1,13 +1,13 @@
 //! Calls that publish and settle, on their way to the broker with their share of the inbox.
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::request::Reply;
-use crate::leader::shares::room::Room;
-use crate::types::{
+use bbq_types::{
     Attributes, CallId, Content, Few, Published, QueueName, Receipt, ReceiptFailure, RoutingKey, Sequence,
     TopicName,
 };
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::request::Reply;
+use crate::limits::room::Room;
 
 /// Receipts of a queue, as they were read.
 pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);

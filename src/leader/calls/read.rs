@@ -1,8 +1,9 @@
 //! The leader never reads the disk. It asks the broker to, and gets a notice with the result.
 
+use bbq_types::{LaneId, QueueId, Sequence};
+
 use super::notice::Notice;
 use crate::leader::prefetch::read_ahead::{Loaded, Wanted};
-use crate::types::{LaneId, QueueId, Sequence};
 
 pub(crate) enum DiskRead {
     /// `notice` says which part of the leader gets the messages.

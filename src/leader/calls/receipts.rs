@@ -1,7 +1,8 @@
 //! Sorts the receipts of a call: those that may count go to the engine as claims, and each refusal finds its place in the call again.
 
+use bbq_types::{Claim, QueueId, Receipt, ReceiptFailure};
+
 use super::request::RefusedReceipt;
-use crate::types::{Claim, QueueId, Receipt, ReceiptFailure};
 
 /// The claim that a receipt makes on a message of this queue, if it may count.
 pub(crate) fn claim(

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use bbq_engine::Depth;
+use bbq_store::{Backup, ReadError};
+use bbq_types::{
+    Attributes, Consumer, Content, Credit, Duration, HolderId, Lane, Lease, QueueName, QueueRecord,
+    QueueSettings, Receipt, ReceiptFailure, Retry, RoutingPattern, Sequence, SettingsField, StoredMessage,
+    Timestamp, TopicName, Track,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use super::error::BrokerError;
 use super::obstacle::{Asked, Obstacle};
 use super::parcel::{Delivery, Parcel};
-use crate::engine::Depth;
-use crate::store::{Backup, ReadError};
-use crate::types::{
-    Attributes, Consumer, Content, Credit, Duration, HolderId, Lane, Lease, QueueName, QueueRecord,
-    QueueSettings, Receipt, ReceiptFailure, Retry, RoutingPattern, Sequence, SettingsField, StoredMessage,
-    Timestamp, TopicName, Track,
-};
 
 /// A reply's way back to who asked.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;

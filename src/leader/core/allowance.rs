@@ -1,12 +1,13 @@
 //! Says how much more a queue or a caller may have. Each token name may have as much as it leaves free for others.
 
+use bbq_engine::{Queue, Sifted};
+use bbq_types::{QueueId, Timestamp, TopicName, room, room_in_queue};
+
 use super::Core;
-use crate::engine::{Queue, Sifted};
 use crate::leader::calls::error::BrokerError;
-use crate::leader::shares::caller_shares::{CallerShares, tracked};
-use crate::leader::shares::name_shares::NameShares;
-use crate::leader::shares::room::CallerName;
-use crate::types::{QueueId, Timestamp, TopicName, room, room_in_queue};
+use crate::limits::caller_shares::{CallerShares, tracked};
+use crate::limits::name_shares::NameShares;
+use crate::limits::room::CallerName;
 
 /// How many more messages of a queue may be known one by one, and how many more may wait behind others of their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::engine::{Depth, Engine, Queue};
-use crate::types::QueueId;
+use bbq_engine::{Depth, Engine, Queue};
+use bbq_types::QueueId;
 
 /// Queues that one step counts, at most: less than a millisecond's work.
 const PART: usize = 4096;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bbq_types::{Consumer as Who, Credit, Duration, Holder, HolderId, Offer, QueueId, SessionId};
 use tokio::sync::mpsc;
 
 use super::unsettled::Unsettled;
@@ -12,8 +13,7 @@ use crate::leader::calls::parcel::Parcel;
 use crate::leader::calls::request::{Feed, Reply};
 use crate::leader::dispatch::{Dispatch, Unsent};
 use crate::leader::prefetch::read_ahead::{ReadAhead, Total};
-use crate::leader::shares::room::CallerName;
-use crate::types::{Consumer as Who, Credit, Duration, Holder, HolderId, Offer, QueueId, SessionId};
+use crate::limits::room::CallerName;
 
 /// One consumer.
 pub(crate) struct ConnectedConsumer {

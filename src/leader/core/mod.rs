@@ -15,20 +15,9 @@ pub(crate) mod unsettled;
 
 use std::collections::BTreeMap;
 
-use super::batch::Batch;
-use super::outbox::Outgoing;
-use super::settings::BrokerSettings;
-use crate::consensus::LEVEL;
-use crate::engine::{Effects, Freed, LeaseEnd, Outcome, Queue};
-use crate::leader::calls::error::{BrokerError, Stopped};
-use crate::leader::calls::request::{Feed, QueueView};
-use crate::leader::prefetch::read_ahead::{Loaded, ReadKind};
-use crate::leader::shares::caller_shares::CallerShares;
-use crate::leader::shares::quotas::NamespaceUse;
-use crate::leader::shares::room::CallerName;
-use crate::replica::Replica;
-use crate::store::{DiskRoom, Lookup};
-use crate::types::{
+use bbq_engine::{Effects, Freed, LeaseEnd, Outcome, Queue};
+use bbq_store::{DiskRoom, Lookup};
+use bbq_types::{
     Change, Command, HolderId, LaneId, QueueId, QueueName, ReceiptFailure, Sequence, TrackState,
 };
 use census::Census;
@@ -38,6 +27,18 @@ use parcels::Parcels;
 use stats::{Activities, StatsRow};
 use to_dispatch::ToDispatch;
 use turns::Turns;
+
+use super::batch::Batch;
+use super::outbox::Outgoing;
+use super::settings::BrokerSettings;
+use crate::leader::calls::error::{BrokerError, Stopped};
+use crate::leader::calls::request::{Feed, QueueView};
+use crate::leader::prefetch::read_ahead::{Loaded, ReadKind};
+use crate::limits::caller_shares::CallerShares;
+use crate::limits::quotas::NamespaceUse;
+use crate::limits::room::CallerName;
+use crate::raft::LEVEL;
+use crate::raft::replica::Replica;
 
 pub(crate) struct Core {
     pub(crate) replica: Replica,
@@ -216,8 +217,8 @@ impl Core {
     /// Notes what a queue has that counts for the caller that consumes from it.
     fn count_queue(&mut self, id: QueueId) {
         let queue = self.replica.engine.queue(id);
-        let (known, blocked) = queue
-            .map_or((0, 0), |queue| (crate::leader::shares::caller_shares::tracked(queue), queue.blocked()));
+        let (known, blocked) =
+            queue.map_or((0, 0), |queue| (crate::limits::caller_shares::tracked(queue), queue.blocked()));
         let caller = || self.consumers.of_queue(id).map(|group| group.caller.clone()).unwrap_or_default();
         self.shares.tracked.set(id, known, caller);
         self.shares.blocked.set(id, blocked, caller);

@@ -2,8 +2,9 @@
 //!
 //! They take turns to go on once there is room again, and nothing looks at the others.
 
+use bbq_types::{QueueId, Timestamp};
+
 use super::turns::Turns;
-use crate::types::{QueueId, Timestamp};
 
 /// How often the log says that queues had to stop, at most.
 const WARNING_MS: u64 = 60_000;

@@ -9,9 +9,10 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use bbq_types::{Claim, HolderId, QueueId, Timestamp};
+
 use crate::leader::calls::parcel::{Delivery, Fate, Parcel, answers};
 use crate::leader::dispatch::Unsent;
-use crate::types::{Claim, HolderId, QueueId, Timestamp};
 
 /// Streams below which nobody looks for those that have sent everything.
 const STREAMS_MIN: usize = 1024;

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 
+use bbq_engine::{Depth, Queue};
+use bbq_store::{Lookup, Store};
+use bbq_types::{Lane, LaneId, QueueId, QueueName, Sequence, Timestamp};
+
 use super::consumers::Consumers;
-use crate::engine::{Depth, Queue};
-use crate::store::{Lookup, Store};
-use crate::types::{Lane, LaneId, QueueId, QueueName, Sequence, Timestamp};
 
 /// Counts since this node began to lead, or since the queue was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use bbq_types::QueueId;
+
 use super::turns::Turns;
-use crate::types::QueueId;
 
 #[derive(Debug, Default)]
 pub(crate) struct ToDispatch {

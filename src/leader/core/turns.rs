@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use crate::types::QueueId;
+use bbq_types::QueueId;
 
 /// Queues that wait for their turn.
 #[derive(Debug, Default)]

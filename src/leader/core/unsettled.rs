@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::{Engine, Queue};
-use crate::types::{Attempt, Charged, HolderId, QueueId, Sequence};
+use bbq_engine::{Engine, Queue};
+use bbq_types::{Attempt, Charged, HolderId, QueueId, Sequence};
 
 /// Messages below which nobody looks for those that are settled.
 const KNOWN_MIN: usize = 64;

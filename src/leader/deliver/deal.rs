@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use crate::engine::Queue;
+use bbq_engine::Queue;
+use bbq_store::Store;
+use bbq_types::{Dropped, Epoch, HolderId, Lane, OrderingKey, Pick, StoredMessage, Timestamp};
+
 use crate::leader::core::consumers::QueueConsumers;
 use crate::leader::dispatch::Dealer;
 use crate::leader::prefetch::walk::{self, Go, Step};
 use crate::leader::upkeep::expiry::is_over;
-use crate::store::Store;
-use crate::types::{Dropped, Epoch, HolderId, Lane, OrderingKey, Pick, StoredMessage, Timestamp};
 
 /// The most messages that one pass hands out, so that an entry stays small.
 pub(crate) const PICKS_MAX: usize = 2048;

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use bbq_engine::{Granted, Outcome};
+use bbq_store::Pressure;
+use bbq_types::{Attempt, Command, HolderId, Lane, Offer, QueueId, Receipt, Sequence, Track};
+
 use super::deal::{self, Deal, PICKS_MAX};
 use super::keyed;
 use super::wanted::wanted;
-use crate::engine::{Granted, Outcome};
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::Stopped;
 use crate::leader::calls::notice::Notice;
@@ -21,8 +24,6 @@ use crate::leader::gauges;
 use crate::leader::outbox::Outgoing;
 use crate::leader::prefetch::read_ahead::Loaded;
 use crate::leader::upkeep::expiry::{Expiry, expire};
-use crate::store::Pressure;
-use crate::types::{Attempt, Command, HolderId, Lane, Offer, QueueId, Receipt, Sequence, Track};
 
 /// Reads after which a Receive call that has waited long enough is answered, whatever else there is to read.
 const LAST_READS: u64 = 16;

@@ -5,16 +5,17 @@
 
 use std::collections::HashMap;
 
+use bbq_engine::{Queue, Turn};
+use bbq_store::{Lookup, Store};
+use bbq_types::{
+    Dropped, Epoch, HolderId, Lane, LaneId, OrderingKey, Priority, Sequence, StoredMessage, Timestamp,
+};
+
 use super::deal::{Deal, PICKS_MAX};
-use crate::engine::{Queue, Turn};
 use crate::leader::core::consumers::QueueConsumers;
 use crate::leader::dispatch::{Dealer, Dispatch};
 use crate::leader::prefetch::walk::{self, Go, Step};
 use crate::leader::upkeep::expiry::is_over;
-use crate::store::{Lookup, Store};
-use crate::types::{
-    Dropped, Epoch, HolderId, Lane, LaneId, OrderingKey, Priority, Sequence, StoredMessage, Timestamp,
-};
 
 /// The most messages of one key that follow its first within a pass.
 pub(crate) const RUN_MAX: usize = 64;

@@ -4,15 +4,14 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use crate::engine::{Outcome, Queue, Resumed};
+use bbq_engine::{Outcome, Queue, Resumed};
+use bbq_types::{Attempt, Command, Consumer, Credit, Holder, HolderId, Offer, QueueId, Sequence, Timestamp};
+
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::receipts::Sorted;
 use crate::leader::calls::request::{RefusedReceipt, Terms};
 use crate::leader::core::Core;
-use crate::types::{
-    Attempt, Command, Consumer, Credit, Holder, HolderId, Offer, QueueId, Sequence, Timestamp,
-};
 
 /// Streams that the server ended, and until when their messages wait.
 #[derive(Debug, Default)]

@@ -5,10 +5,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use bbq_engine::Queue;
+use bbq_types::{Charged, Command, Duration, Holder, HolderId, QueueId, QueueName, Retry, Timestamp};
 use tokio::sync::{mpsc, oneshot};
 
 use super::sessions::{Absent, ResumedLeases, may_return, resume};
-use crate::engine::Queue;
 use crate::leader::batch::{Batch, PART};
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::parcel::Parcel;
@@ -19,8 +20,7 @@ use crate::leader::core::parcels::Withdrawn;
 use crate::leader::core::unsettled::Unsettled;
 use crate::leader::dispatch::UnsentShares;
 use crate::leader::outbox::Outgoing;
-use crate::leader::shares::room::CallerName;
-use crate::types::{Charged, Command, Duration, Holder, HolderId, QueueId, QueueName, Retry, Timestamp};
+use crate::limits::room::CallerName;
 
 /// The most streams that are looked at in one step: most of them have sent everything.
 const LOOKS_MAX: usize = 8192;

@@ -2,13 +2,14 @@
 //!
 //! It changes nothing. It picks one kind at a time: returned messages before untracked ones, the highest priority first.
 
+use bbq_engine::Queue;
+use bbq_store::{Lookup, Store};
+use bbq_types::{Lane, LaneId, Priority, Sequence};
+
 use super::keyed;
-use crate::engine::Queue;
 use crate::leader::core::consumers::QueueConsumers;
 use crate::leader::prefetch::read_ahead::{ReadAhead, Wanted};
 use crate::leader::prefetch::walk;
-use crate::store::{Lookup, Store};
-use crate::types::{Lane, LaneId, Priority, Sequence};
 
 /// The most messages that came back which one read fetches.
 const RETURNED_MAX: usize = 256;

@@ -1,8 +1,9 @@
 //! Dealing: one pass over a queue, whose order may leave the next message to one consumer alone.
 
+use bbq_engine::{Queue, Turn};
+use bbq_types::{Epoch, HolderId, Timestamp};
+
 use super::{Among, Dispatch};
-use crate::engine::{Queue, Turn};
-use crate::types::{Epoch, HolderId, Timestamp};
 
 /// Deals the messages of one pass over a queue, one after the other.
 #[derive(Clone, Copy, Debug)]

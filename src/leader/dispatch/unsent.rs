@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-use crate::types::{Credit, room};
+use bbq_types::{Credit, room};
 
 /// Messages and bytes that were dealt to a consumer and that its transport has not taken.
 #[derive(Debug, Default)]

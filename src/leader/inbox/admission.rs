@@ -3,15 +3,16 @@
 //! A publish to a topic with thousands of queues takes tens of milliseconds, and is done as a whole. So it begins when all entries before
 //! it are durable: those who wait for one of them are told first. Other publishes wait behind it, to keep their order; that is one fsync.
 
+use bbq_store::DiskRoom;
+
 use super::Entrance;
 use crate::leader::batch::Batch;
 use crate::leader::calls::publish_call::{Address, PublishCall, Target};
 use crate::leader::core::Core;
 use crate::leader::publish::publishing::Publishing;
 use crate::leader::publish::routes::copies;
-use crate::leader::shares::room::CallerName;
-use crate::leader::shares::unsaved::Unsaved;
-use crate::store::DiskRoom;
+use crate::limits::room::CallerName;
+use crate::limits::unsaved::Unsaved;
 
 /// A publish that stores more copies than this is large.
 const SMALL_MAX: u64 = 4096;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::leader::shares::room::{CallerName, Closed};
+use crate::limits::room::{CallerName, Closed};
 
 /// The queue.
 pub(crate) struct FairQueue<T> {

@@ -7,13 +7,13 @@ pub(crate) mod fair_queue;
 
 use std::sync::Arc;
 
+use fair_queue::FairQueue;
 use tokio::sync::mpsc;
 
 use crate::leader::calls::notice::Notice;
 use crate::leader::calls::publish_call::PublishCall;
 use crate::leader::calls::request::Request;
-use crate::leader::shares::room::{CallerName, Closed, Room, Rooms};
-use fair_queue::FairQueue;
+use crate::limits::room::{CallerName, Closed, Room, Rooms};
 
 /// The callers' side of the inbox, with the room for their calls.
 pub(crate) struct Entrance {

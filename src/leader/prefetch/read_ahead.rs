@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::types::{Lane, QueueId, Sequence, StoredMessage};
+use bbq_types::{Lane, QueueId, Sequence, StoredMessage};
 
 /// Bytes that all queues together have fetched or are fetching.
 pub(crate) type Total = Arc<AtomicUsize>;

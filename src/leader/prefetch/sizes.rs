@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::engine::Engine;
-use crate::types::{LaneId, Sequence};
+use bbq_engine::Engine;
+use bbq_types::{LaneId, Sequence};
 
 /// The known sizes, by lane.
 #[derive(Default)]

@@ -3,10 +3,11 @@
 //! Messages of a lane that are in the state files come before those that are in memory. Where the next one of them was not read
 //! yet, the walk ends: it must not step over a message.
 
+use bbq_engine::Queue;
+use bbq_store::{Lookup, Store};
+use bbq_types::{Lane, LaneId, Priority, Sequence, StoredMessage};
+
 use super::read_ahead::ReadAhead;
-use crate::engine::Queue;
-use crate::store::{Lookup, Store};
-use crate::types::{Lane, LaneId, Priority, Sequence, StoredMessage};
 
 /// One step of a walk over a queue.
 pub(crate) enum Step {

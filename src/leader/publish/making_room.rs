@@ -2,7 +2,12 @@
 //!
 //! The broker names what goes, with its size, in the same entry. If a size is on disk only, whatever wants room waits until it was read.
 
-use crate::engine::{Queue, Removals};
+use bbq_engine::{Queue, Removals};
+use bbq_types::{
+    CallId, Command, Content, Copies, Dropped, Duration, Excess, Lane, LaneId, Overflow, Priority,
+    Publication, QueueId, Sequence, TRANSACTION_ENTRIES_MAX,
+};
+
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::notice::Notice;
@@ -10,12 +15,8 @@ use crate::leader::calls::read::DiskRead;
 use crate::leader::core::Core;
 use crate::leader::core::allowance::has_memory;
 use crate::leader::prefetch::sizes::Sizes;
-use crate::leader::shares::quotas::NamespaceChange;
-use crate::leader::shares::room::CallerName;
-use crate::types::{
-    CallId, Command, Content, Copies, Dropped, Duration, Excess, Lane, LaneId, Overflow, Priority,
-    Publication, QueueId, Sequence, TRANSACTION_ENTRIES_MAX,
-};
+use crate::limits::quotas::NamespaceChange;
+use crate::limits::room::CallerName;
 
 /// The most messages that go in one step because their queue holds more than it may.
 const TRIM_MAX: usize = 4096;

@@ -1,12 +1,13 @@
 //! Says what became of a call that published: in the order in which it asked, and with the names that it used.
 
-use crate::engine::{Recalled, Stale, Unpublished};
+use bbq_engine::{Recalled, Stale, Unpublished};
+use bbq_types::{CallId, Copies, Durability, Few, Published};
+
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::publish_call::{
     Address, PartResult, PublishCall, Receipts, Routed, Target, TopicResult,
 };
 use crate::leader::core::Core;
-use crate::types::{CallId, Copies, Durability, Few, Published};
 
 /// The durability that the call's confirm promises: the strictest among its queues.
 pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Copies]) -> Durability {

@@ -4,17 +4,18 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use bbq_engine::{Outcome, Recalled};
+use bbq_types::{CallId, Command, Copies, Durability, Few, Publication, Published, QueueId};
+
 use super::making_room::{Unready, make_room};
 use super::outcomes::{durability, not_again, refusal, results, stale_receipt};
 use super::routes::{claims, copies};
-use crate::engine::{Outcome, Recalled};
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::{BrokerError, Stopped};
 use crate::leader::calls::publish_call::{PartResult, PublishCall};
 use crate::leader::core::Core;
 use crate::leader::outbox::Outgoing;
 use crate::leader::prefetch::sizes::{Sizes, SizesRead};
-use crate::types::{CallId, Command, Copies, Durability, Few, Publication, Published, QueueId};
 
 /// Publishes that wait for room, by the queue that has none.
 #[derive(Default)]

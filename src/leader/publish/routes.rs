@@ -2,15 +2,16 @@
 //!
 //! It is decided here, against the state as the batch has it; the command that follows names queues.
 
+use bbq_engine::{COMPARISONS_MAX, NoRoute, Queue, RouteBudget, Stale};
+use bbq_types::{
+    Claim, Content, Copies, Duration, Few, Priority, QueueId, QueueName, Receipt, ReceiptFailure,
+};
+
 use super::outcomes::stale_receipt;
-use crate::engine::{COMPARISONS_MAX, NoRoute, Queue, RouteBudget, Stale};
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::publish_call::{Address, PublishCall, Target};
 use crate::leader::calls::receipts;
 use crate::leader::core::Core;
-use crate::types::{
-    Claim, Content, Copies, Duration, Few, Priority, QueueId, QueueName, Receipt, ReceiptFailure,
-};
 
 /// Routes the messages to their queues. Fails if that costs more than one call may.
 pub(crate) fn copies(core: &Core, call: &PublishCall) -> Result<Few<Copies>, BrokerError> {

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::engine::Queue;
+use bbq_engine::Queue;
+use bbq_store::Pressure;
+use bbq_types::{Priority, QueueName, Sequence, TrackState};
+
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::obstacle::{Asked, Obstacle};
 use crate::leader::core::Core;
 use crate::leader::core::allowance::room_for;
 use crate::leader::dispatch::Dealer;
-use crate::store::Pressure;
-use crate::types::{Priority, QueueName, Sequence, TrackState};
 
 pub(crate) fn explain(
     core: &Core,

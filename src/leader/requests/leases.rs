@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::Outcome;
+use bbq_engine::Outcome;
+use bbq_types::{
+    Charged, Claim, Command, HolderId, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp,
+};
+
 use crate::leader::batch::{Batch, PART};
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::receipts::Sorted;
@@ -10,9 +14,6 @@ use crate::leader::calls::request::{Feed, RefusedReceipt, Settlement};
 use crate::leader::core::Core;
 use crate::leader::core::consumers::DeliveryChannel;
 use crate::leader::outbox::Outgoing;
-use crate::types::{
-    Charged, Claim, Command, HolderId, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp,
-};
 
 /// Settles or extends what receipts name; which of them did nothing.
 pub(crate) fn settle(

@@ -5,21 +5,22 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bbq_engine::{Created, Depth, Outcome, Queue, Removals, Updated};
+use bbq_store::Pressure;
+use bbq_types::{
+    self, Attributes, Command, Full, Measure, MovedContent, Moving, Overflow, QueueId, QueueName,
+    QueueRecord, QueueSettings, SettingsField,
+};
+
 use super::single_messages::{is_there, may_choose};
-use crate::engine::{Created, Depth, Outcome, Queue, Removals, Updated};
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::{MoveResult, Page, Patch, QueueView, Relocation, RunMode, Window};
 use crate::leader::core::Core;
 use crate::leader::core::allowance::may_make_queue;
-use crate::leader::shares::quotas::NamespaceChange;
-use crate::leader::shares::room::CallerName;
 use crate::leader::upkeep::dead_letters::anew;
-use crate::store::Pressure;
-use crate::types::{
-    self, Attributes, Command, Full, Measure, MovedContent, Moving, Overflow, QueueId, QueueName,
-    QueueRecord, QueueSettings, SettingsField,
-};
+use crate::limits::quotas::NamespaceChange;
+use crate::limits::room::CallerName;
 
 /// The amount that a move adds to a queue.
 #[derive(Debug, Default)]
@@ -147,7 +148,7 @@ pub(crate) fn relocate(
             break;
         }
         let to = Some(MovedContent { queue: id, content });
-        moves.push(types::Moved { sequence, size, priority: lane.priority(), key: None, to });
+        moves.push(bbq_types::Moved { sequence, size, priority: lane.priority(), key: None, to });
     }
     if moves.is_empty() {
         return Ok(MoveResult { messages: 0, full });

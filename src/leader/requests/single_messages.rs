@@ -3,13 +3,14 @@
 //! A deleted message that nobody ever got stays on disk until its queue has passed it, and is known one by one until then. So there is a
 //! limit, which it shares with messages that are leased or delayed.
 
-use crate::engine::{Outcome, Queue};
+use bbq_engine::{Outcome, Queue};
+use bbq_types::{Command, Dropped, Lane, QueueName, Sequence};
+
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::Chosen;
 use crate::leader::core::Core;
 use crate::leader::core::allowance::room_for;
-use crate::types::{Command, Dropped, Lane, QueueName, Sequence};
 
 /// Since this level nodes know the commands for it.
 const LEVEL: u32 = 2;

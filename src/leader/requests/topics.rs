@@ -1,14 +1,15 @@
 //! Topics: made, bound, listed and deleted.
 
-use crate::engine::{Outcome, Topic, TopicOutcome};
+use bbq_engine::{Outcome, Topic, TopicOutcome};
+use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, TopicCommand, TopicName};
+
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::{NamedBinding, Page, TopicRequest, TopicView, Window};
 use crate::leader::core::Core;
 use crate::leader::core::allowance::{count_topic, may_add_to};
 use crate::leader::outbox::Outgoing;
-use crate::leader::shares::room::CallerName;
-use crate::types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, TopicCommand, TopicName};
+use crate::limits::room::CallerName;
 
 /// A page of topics ends once its bindings are so many bytes.
 const LISTED_BYTES: usize = 1 << 20;

@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Weak};
 
+use bbq_store::{Backup, BackupOrder, ReadError, Store};
+use bbq_types::WallTime;
 use tokio::sync::oneshot;
 
 use crate::leader::calls::error::BrokerError;
-use crate::store::{Backup, BackupOrder, ReadError, Store};
-use crate::types::WallTime;
 
 /// The backup that is under way, if one is.
 #[derive(Default)]

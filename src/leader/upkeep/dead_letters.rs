@@ -5,7 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine::{Outcome, Queue};
+use bbq_engine::{Outcome, Queue};
+use bbq_store::{Lookup, Pressure};
+use bbq_types::{
+    Attributes, Command, Content, Envelope, Lane, LaneId, Moved, MovedContent, Moving, QueueId, QueueName,
+    Sequence, StoredMessage, Track, TrackState,
+};
+
 use crate::leader::attributes;
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::Stopped;
@@ -14,11 +20,6 @@ use crate::leader::calls::read::DiskRead;
 use crate::leader::core::Core;
 use crate::leader::core::turns::Turns;
 use crate::leader::prefetch::read_ahead::{Loaded, Wanted};
-use crate::store::{Lookup, Pressure};
-use crate::types::{
-    Attributes, Command, Content, Envelope, Lane, LaneId, Moved, MovedContent, Moving, QueueId, QueueName,
-    Sequence, StoredMessage, Track, TrackState,
-};
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const PREFIX: &str = "bbq-dead-letter-";

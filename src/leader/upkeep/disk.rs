@@ -1,8 +1,9 @@
 //! A disk that is nearly full: what adds messages is refused, what frees room goes on, and the log says when that begins and ends.
 
+use bbq_store::{DiskRoom, Store};
+
 use crate::leader::core::ClusterRoom;
 use crate::leader::gauges;
-use crate::store::{DiskRoom, Store};
 
 /// The state of the disk that was last reported.
 #[derive(Debug, Default)]

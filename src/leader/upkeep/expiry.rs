@@ -9,17 +9,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::engine::{Outcome, Queue};
+use bbq_engine::{Outcome, Queue};
+use bbq_store::{Lookup, Pressure};
+use bbq_types::{
+    Command, Dropped, Duration, Lane, LaneId, Priority, QueueId, Sequence, StoredMessage, Timestamp,
+};
+
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::Stopped;
 use crate::leader::calls::notice::Notice;
 use crate::leader::calls::read::DiskRead;
 use crate::leader::core::Core;
 use crate::leader::prefetch::read_ahead::{Loaded, ReadKind, Wanted};
-use crate::store::{Lookup, Pressure};
-use crate::types::{
-    Command, Dropped, Duration, Lane, LaneId, Priority, QueueId, Sequence, StoredMessage, Timestamp,
-};
 
 /// The most messages of one queue that expire in one step.
 const EXPIRED_MAX: usize = 4096;

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::{Outcome, Queue};
+use bbq_engine::{Outcome, Queue};
+use bbq_types::{Command, QueueId, QueueName, Sequence};
+
 use crate::leader::batch::{Batch, PART};
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::request::Reply;
 use crate::leader::core::Core;
 use crate::leader::outbox::Outgoing;
-use crate::types::{Command, QueueId, QueueName, Sequence};
 
 /// Purges that are under way.
 #[derive(Default)]

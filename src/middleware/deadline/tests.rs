@@ -1,14 +1,14 @@
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
+use http_body::{Body as _, Frame};
 use tokio::sync::oneshot::error::TryRecvError;
 use tonic::{Code, Status};
 use tower::{ServiceExt as _, service_fn};
 
 use super::super::testing::{Alive, Owning, answering, call, endless, ok, read};
 use super::*;
-use bytes::Bytes;
-use http_body::{Body as _, Frame};
 
 fn timeout_of(value: &str) -> Result<Option<Duration>, Refusal> {
     let mut headers = HeaderMap::new();

@@ -3,10 +3,10 @@ mod issuer;
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use issuer::JwtIssuer;
 use serde_json::{Value, json};
 
 use super::*;
-use issuer::JwtIssuer;
 
 fn at(seconds: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds)

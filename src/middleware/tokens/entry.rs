@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bbq_types::CertificatePattern;
+
 use super::super::identity::Identity;
 use super::Token;
 use super::secret::SecretHash;
-use crate::types::CertificatePattern;
 
 /// By id.
 pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;

@@ -22,6 +22,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bbq_types::CertificatePattern;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -29,7 +30,6 @@ use super::super::identity::Grant;
 use super::entry::{TokenEntry, TokensById};
 use super::secret::{SecretHash, is_id};
 use super::{Token, TokenFileError};
-use crate::types::CertificatePattern;
 
 const VERSION: u32 = 2;
 /// The end of the year 9999, the last time that the API can say.

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_client::gather::gathering;
+use bbq_http3::gather::gathering;
 use http::{HeaderValue, Request, Response};
 use hyper::rt::Executor;
 use hyper::server::conn::http2;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bbq_client::http3::{ControlStreams, FrameReader, FrameWriter, close};
+use bbq_http3::{ControlStreams, FrameReader, FrameWriter, close};
 use bytes::Bytes;
 use h3::error::Code;
 use h3::quic::StreamId;

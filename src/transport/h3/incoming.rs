@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use bbq_client::http3::{Failure, FrameHead, FrameReader};
+use bbq_http3::{Failure, FrameHead, FrameReader};
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use h3::error::Code;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use bbq_client::http3::{Failure, FieldLimit, FrameReader, FrameWriter, close, fields};
+use bbq_http3::{Failure, FieldLimit, FrameReader, FrameWriter, close, fields};
 use futures_util::FutureExt as _;
 use h3::error::Code;
 use http::{HeaderMap, Request, Response};

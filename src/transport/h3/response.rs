@@ -1,7 +1,7 @@
 //! The headers and trailers of a response. They fail if they are larger than the client accepts.
 
-use bbq_client::http3::fields::{self, TooLarge};
-use bbq_client::http3::{FieldLimit, FrameWriter};
+use bbq_http3::fields::{self, TooLarge};
+use bbq_http3::{FieldLimit, FrameWriter};
 use http::{HeaderMap, HeaderName, response};
 use tonic::Status;
 

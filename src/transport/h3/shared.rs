@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_client::http3::FieldLimit;
+use bbq_http3::FieldLimit;
 use tokio::time::Instant;
 
 use super::H3Settings;

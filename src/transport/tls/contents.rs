@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
+use bbq_types::CertificateNames;
 use rustls::pki_types::CertificateRevocationListDer;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName, X509Certificate};
-
-use crate::types::CertificateNames;
 
 /// The last second in which it is valid, since the Unix epoch.
 pub(super) fn ends_at(certificate: &[u8]) -> Option<u64> {

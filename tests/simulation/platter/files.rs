@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
-use bbq::store::host::{Disk, DiskFile};
+use bbq_store::host::{Disk, DiskFile};
 use rand::{Rng as _, RngExt as _};
 
 use super::{BODIES, Fault, Inode, Kind, Platter, State, Target};

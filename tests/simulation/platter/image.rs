@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use rand::RngExt as _;
+
 use super::inode::{Inode, draw_share};
 use super::{End, State, Trees, carry_out};
-use rand::RngExt as _;
 
 /// What survives: after a kill with all that the kernel has still to write.
 #[derive(Clone, Debug, Default)]

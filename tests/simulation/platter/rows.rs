@@ -4,7 +4,7 @@ use std::collections::btree_map::Range;
 use std::io;
 use std::ops::Bound;
 
-use bbq::store::host::{Row, RowChange, Rows, Spool};
+use bbq_store::host::{Row, RowChange, Rows, Spool};
 use rand::RngExt as _;
 
 use super::spool::Copy;

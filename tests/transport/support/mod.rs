@@ -19,12 +19,11 @@ use bbq::transport::h3::H3Settings;
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{CertificateFiles, ClientAuth, ClientFiles, ServerIdentity, generate_if_absent};
 use bbq::transport::{Drain, Transport, TransportObserver, bind_pair, h2, h3};
+pub use probe::{Event, Events, Probe};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-
-pub use probe::{Event, Events, Probe};
 
 /// Nothing that works takes so long; it is only how a broken test ends.
 pub const LONG: Duration = Duration::from_secs(20);

@@ -1,6 +1,6 @@
 //! The consumer that gets nothing new for a while, because a message waits that goes alone.
 
-use crate::types::{Duration, HolderId, Timestamp};
+use bbq_types::{Duration, HolderId, Timestamp};
 
 /// How long it is kept free.
 pub(super) const KEPT_FREE: Duration = Duration::seconds(30);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{Duration, HolderId, Sequence, Timestamp};
+use bbq_types::{Duration, HolderId, Sequence, Timestamp};
 
 /// How long such a consumer gets nothing. By then both transports have given up a peer that is dead.
 pub(super) const SILENT: Duration = Duration::seconds(11);

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use bbq_types::Credit;
+
 use crate::leader::dispatch::Unsent;
-use crate::types::Credit;
 
 #[derive(Debug)]
 pub(super) struct Taker {

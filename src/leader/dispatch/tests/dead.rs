@@ -1,8 +1,9 @@
 //! Dead letters: they move to the dead-letter queue, and a redrive brings them back.
 
+use bbq_engine::{Outcome, Queue};
+use bbq_types::{Command, Dropped, Moved, MovedContent, Moving, QueueId, Sequence, TrackState};
+
 use super::{Keep, Published, Reply, Script, fact, list};
-use crate::engine::{Outcome, Queue};
-use crate::types::{Command, Dropped, Moved, MovedContent, Moving, QueueId, Sequence, TrackState};
 
 impl<K: Keep> Script<K> {
     pub(super) fn why(&mut self, message: &str) -> Reply {

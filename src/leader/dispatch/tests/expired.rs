@@ -1,8 +1,9 @@
 //! Messages that expire.
 
+use bbq_engine::Outcome;
+use bbq_types::{Command, Dropped, Lane, Priority, QueueId};
+
 use super::{Keep, Pick, Reply, Script, fact, list, pick};
-use crate::engine::Outcome;
-use crate::types::{Command, Dropped, Lane, Priority, QueueId};
 
 impl<K: Keep> Script<K> {
     /// Whether the time of a message is over, as the broker sees it.

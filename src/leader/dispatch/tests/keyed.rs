@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use bbq_engine::Turn;
+use bbq_types::{HolderId, Lane, Pick, Priority, QueueId, Sequence};
+
 use super::{Keep, Script, pick};
-use crate::engine::Turn;
-use crate::types::{HolderId, Lane, Pick, Priority, QueueId, Sequence};
 
 impl<K: Keep> Script<K> {
     /// Up to `count` messages that `holder` gets from a BY_KEY queue, plus the blocked messages before the last of them.

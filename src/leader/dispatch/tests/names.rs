@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::engine::Granted;
-use crate::types::{
-    Attempt, Claim, Content, Epoch, HolderId, Lane, OrderingKey, QueueId, Sequence, Timestamp,
-};
+use bbq_engine::Granted;
+use bbq_types::{Attempt, Claim, Content, Epoch, HolderId, Lane, OrderingKey, QueueId, Sequence, Timestamp};
 
 /// The names of a script.
 #[derive(Debug, Default)]

@@ -2,9 +2,10 @@
 
 use std::str::FromStr;
 
+use bbq_engine::{Effects, Engine};
+use bbq_types::{Command, Duration, QueueName, QueueSettings, Timestamp};
+
 use super::script::check;
-use crate::engine::{Effects, Engine};
-use crate::types::{Command, Duration, QueueName, QueueSettings, Timestamp};
 
 #[test]
 fn a_queue_is_made_once() {

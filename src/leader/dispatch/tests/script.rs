@@ -72,20 +72,21 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use super::names::{Names, Published};
-use super::shadow::{Keep, Shadow, digest};
-use super::words::{list, show, time, word, words};
-use crate::engine::{
+use bbq_engine::{
     Created, Effects, Engine, Granted, Outcome, Recalled, RouteBudget, Stale, TopicOutcome, Unpublished,
     Updated,
 };
-use crate::leader::dispatch::{Dealer, Dispatch, Unsent};
-use crate::types::{
+use bbq_types::{
     Attributes, Binding, CallId, Charged, Claim, Command, Consumer, Content, Copies, Credit, DeduplicationId,
     Dropped, Duration, Envelope, Holder, HolderId, Lane, LaneId, Offer, OrderingKey, Pick, Priority,
     ProducerCall, ProducerName, Publication, QueueId, QueueSettings, Retry, Sequence, SessionId, Timestamp,
     TopicCommand, TransactionId, TransactionName,
 };
+
+use super::names::{Names, Published};
+use super::shadow::{Keep, Shadow, digest};
+use super::words::{list, show, time, word, words};
+use crate::leader::dispatch::{Dealer, Dispatch, Unsent};
 
 /// Runs a script; panics with the line that did not do as it says.
 pub fn check(text: &str) {
@@ -651,7 +652,7 @@ impl<K: Keep> Script<K> {
         let of = move |sequence| {
             pick(sequence, self.names.published_as(id, sequence).expect("a line published it"))
         };
-        let by_key = self.engine.queue(id).is_some_and(crate::engine::Queue::by_key);
+        let by_key = self.engine.queue(id).is_some_and(bbq_engine::Queue::by_key);
         let keyed = by_key.then(|| self.ready_of(id)).into_iter().flatten().map(of);
         keyed.chain(self.engine.queue(id).filter(|_| !by_key).into_iter().flat_map(move |queue| {
             queue.ready_priorities().flat_map(move |priority| {
@@ -866,7 +867,7 @@ impl<K: Keep> Script<K> {
     }
 
     fn depth(&mut self, queue: &str) -> Reply {
-        let depth = self.engine.queue(self.names.queue(queue)).map(crate::engine::Queue::depth);
+        let depth = self.engine.queue(self.names.queue(queue)).map(bbq_engine::Queue::depth);
         fact(depth.map_or("no-queue".to_owned(), |depth| {
             let mut text = format!("{} ready {} leased {} bytes", depth.ready, depth.leased, depth.bytes);
             for (count, name) in

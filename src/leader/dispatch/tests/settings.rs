@@ -1,7 +1,8 @@
 //! A queue's settings, as scripts write them.
 
+use bbq_types::{DeliveryMode, Durability, Ordering, Overflow, QueueSettings, RetryBackoff};
+
 use super::time;
-use crate::types::{DeliveryMode, Durability, Ordering, Overflow, QueueSettings, RetryBackoff};
 
 /// Changes what the words say.
 pub fn read(settings: &mut QueueSettings, words: &[&str]) {

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 
-use xxhash_rust::xxh3::Xxh3;
-
-use crate::engine::{Effects, Engine};
-use crate::types::{
+use bbq_engine::{Effects, Engine};
+use bbq_types::{
     Change, Command, DeduplicationId, Dirty, EngineRecord, Lane, LaneId, QueueId, Sequence, StoredMessage,
     Timestamp, Track, TrackState,
 };
+use xxhash_rust::xxh3::Xxh3;
 
 /// Where a script keeps what must outlive its engine.
 pub trait Keep {

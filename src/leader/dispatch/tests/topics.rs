@@ -1,11 +1,12 @@
 //! Topics: what is published to them lands in every queue that a binding chooses, once.
 
-use super::script::{budget, check};
-use crate::engine::{Effects, Engine, NoRoute, Outcome, RouteBudget, TopicOutcome, Unpublished};
-use crate::types::{
+use bbq_engine::{Effects, Engine, NoRoute, Outcome, RouteBudget, TopicOutcome, Unpublished};
+use bbq_types::{
     Attributes, BINDINGS_MAX, Binding, Command, Content, Copies, Publication, QueueId, QueueSettings,
     Timestamp, TopicCommand,
 };
+
+use super::script::{budget, check};
 
 #[test]
 fn a_topic_is_made_once_and_goes_with_its_bindings() {

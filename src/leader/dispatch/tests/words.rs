@@ -1,6 +1,6 @@
 //! The words of scripts: how they are read and written.
 
-use crate::types::{Duration, ReceiptFailure};
+use bbq_types::{Duration, ReceiptFailure};
 
 pub fn words(text: &str) -> Vec<&str> {
     text.split_whitespace().collect()

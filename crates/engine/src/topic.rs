@@ -1,0 +1,351 @@
+//! Topics: who gets what is published to them.
+//!
+//! Routing is a question to the state, asked before a command is made; the command names the queues, so that applying it
+//! needs neither keys nor attributes.
+//!
+//! Always true:
+//! - a binding names a queue that is there, of its topic's namespace;
+//! - no two bindings of a topic are the same.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bbq_types::{
+    Attributes, BINDINGS_MAX, Binding, BindingKey, Copies, Dirty, QueueId, RoutingKey, Timestamp,
+    TopicCommand, TopicName,
+};
+
+use super::Engine;
+use super::outcome::{Outcome, TopicOutcome};
+use super::routing::{Reached, Routing};
+
+/// Why messages have no way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoRoute {
+    /// There is no such topic.
+    NoTopic,
+    /// All queues together would get more messages than are allowed at once.
+    TooMany,
+    /// Too many words and attributes would have to be compared.
+    TooMuchToCompare,
+}
+
+/// How many words of patterns and attributes one call may have compared: some 50 ms.
+pub const COMPARISONS_MAX: u64 = 400_000;
+
+/// The remaining routing budget of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RouteBudget {
+    /// Messages that all queues together may get.
+    pub copies: u64,
+    /// Words and attributes that may be compared.
+    pub comparisons: u64,
+}
+
+/// One topic.
+#[derive(Debug)]
+pub struct Topic {
+    created_at: Timestamp,
+    bindings: BTreeMap<u64, Binding>,
+    /// The same by hash, to find one that is there.
+    hashes: BTreeSet<(u64, u64)>,
+    bytes: usize,
+    routing: Routing,
+}
+
+/// All topics.
+#[derive(Debug, Default)]
+pub(super) struct Topics {
+    all: BTreeMap<TopicName, Topic>,
+    /// The bindings that name a queue.
+    bound: BTreeMap<QueueId, BTreeSet<BindingKey>>,
+    /// How many bindings all of them have.
+    bindings: usize,
+    dirty: BTreeSet<TopicName>,
+    dirty_bindings: BTreeSet<BindingKey>,
+}
+
+impl Topic {
+    fn new(created_at: Timestamp) -> Self {
+        let (bindings, hashes) = (BTreeMap::new(), BTreeSet::new());
+        Self { created_at, bindings, hashes, bytes: 0, routing: Routing::default() }
+    }
+
+    /// When it was created.
+    #[must_use]
+    pub fn created_at(&self) -> Timestamp {
+        self.created_at
+    }
+
+    /// Its bindings, oldest first.
+    pub fn bindings(&self) -> impl ExactSizeIterator<Item = &Binding> {
+        self.bindings.values()
+    }
+
+    /// How many bytes its bindings are, about.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether it has just this binding.
+    #[must_use]
+    pub fn has(&self, binding: &Binding) -> bool {
+        self.find(binding).is_some()
+    }
+
+    fn find(&self, binding: &Binding) -> Option<u64> {
+        let hash = hash_of(binding);
+        let same = self.hashes.range((hash, 0)..=(hash, u64::MAX)).map(|&(_, number)| number);
+        same.into_iter().find(|number| self.bindings.get(number) == Some(binding))
+    }
+
+    fn put(&mut self, number: u64, binding: Binding) {
+        self.routing.insert(&binding.pattern, &binding.attributes, number);
+        self.hashes.insert((hash_of(&binding), number));
+        self.bytes += binding.bytes();
+        self.bindings.insert(number, binding);
+    }
+
+    fn take(&mut self, number: u64) {
+        if let Some(binding) = self.bindings.remove(&number) {
+            self.routing.remove(&binding.pattern, &binding.attributes, number);
+            self.hashes.remove(&(hash_of(&binding), number));
+            self.bytes -= binding.bytes();
+        }
+    }
+
+    /// The queues that take a message, each once, if that does not take too many comparisons.
+    fn queues(
+        &self,
+        reached: &Reached<'_>,
+        attributes: &Attributes,
+        left: &mut u64,
+    ) -> Result<BTreeSet<QueueId>, NoRoute> {
+        let mut queues = BTreeSet::new();
+        for binding in reached.candidates(attributes).filter_map(|number| self.bindings.get(&number)) {
+            spend(left, binding.attributes.len() as u64).ok_or(NoRoute::TooMuchToCompare)?;
+            if binding.wants(attributes) {
+                queues.insert(binding.queue);
+            }
+        }
+        Ok(queues)
+    }
+
+    /// Assigns messages to queues in the longest possible runs. Fails if that exceeds the budget.
+    fn route(
+        &self,
+        key: &RoutingKey,
+        messages: &[Attributes],
+        budget: &mut RouteBudget,
+    ) -> Result<Vec<Copies>, NoRoute> {
+        let RouteBudget { copies, comparisons } = budget;
+        let reached = self.routing.reach(key, comparisons).ok_or(NoRoute::TooMuchToCompare)?;
+        if !reached.wants_attributes() {
+            let count = u32::try_from(messages.len()).map_err(|_| NoRoute::TooMany)?;
+            let queues = self.queues(&reached, &Attributes::new(), comparisons)?;
+            let all = u64::from(count).checked_mul(queues.len() as u64).ok_or(NoRoute::TooMany)?;
+            spend(copies, all).ok_or(NoRoute::TooMany)?;
+            return Ok(queues.into_iter().map(|queue| Copies { queue, from: 0, count }).collect());
+        }
+        let mut runs: BTreeMap<QueueId, Vec<Copies>> = BTreeMap::new();
+        for (place, attributes) in (0_u32..).zip(messages) {
+            let queues = self.queues(&reached, attributes, comparisons)?;
+            spend(copies, queues.len() as u64).ok_or(NoRoute::TooMany)?;
+            for queue in queues {
+                let of_queue = runs.entry(queue).or_default();
+                match of_queue.last_mut() {
+                    Some(last) if last.from + last.count == place => last.count += 1,
+                    Some(_) | None => of_queue.push(Copies { queue, from: place, count: 1 }),
+                }
+            }
+        }
+        Ok(runs.into_values().flatten().collect())
+    }
+}
+
+fn spend(left: &mut u64, amount: u64) -> Option<()> {
+    *left = left.checked_sub(amount)?;
+    Some(())
+}
+
+fn hash_of(binding: &Binding) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    binding.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl Hash for Topic {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.created_at.hash(state);
+        self.bindings.hash(state);
+    }
+}
+
+impl Topics {
+    /// How many topics and bindings there are together.
+    pub(super) fn len(&self) -> usize {
+        self.all.len() + self.bindings
+    }
+
+    /// The first of the bindings that name a queue, if any does.
+    pub(super) fn binding_of(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
+        let (topic, number) = self.bound.get(&queue)?.first()?;
+        Some((topic.clone(), self.all.get(topic)?.bindings.get(number)?.clone()))
+    }
+
+    fn put(&mut self, (topic, number): BindingKey, binding: Binding) {
+        let Some(of) = self.all.get_mut(&topic) else { return };
+        let queue = binding.queue;
+        of.put(number, binding);
+        self.bindings += 1;
+        self.bound.entry(queue).or_default().insert((topic, number));
+    }
+
+    fn forget(&mut self, key: &BindingKey) {
+        let Some(topic) = self.all.get_mut(&key.0) else { return };
+        let Some(queue) = topic.bindings.get(&key.1).map(|binding| binding.queue) else { return };
+        topic.take(key.1);
+        self.bindings -= 1;
+        if let Some(bound) = self.bound.get_mut(&queue) {
+            bound.remove(key);
+            if bound.is_empty() {
+                self.bound.remove(&queue);
+            }
+        }
+        self.dirty_bindings.insert(key.clone());
+    }
+
+    fn create(&mut self, name: TopicName, now: Timestamp) -> TopicOutcome {
+        if self.all.contains_key(&name) {
+            return TopicOutcome::Already;
+        }
+        self.dirty.insert(name.clone());
+        self.all.insert(name, Topic::new(now));
+        TopicOutcome::Done
+    }
+
+    fn delete(&mut self, name: TopicName) -> TopicOutcome {
+        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
+        for number in topic.bindings.keys().copied().collect::<Vec<_>>() {
+            self.forget(&(name.clone(), number));
+        }
+        self.all.remove(&name);
+        self.dirty.insert(name);
+        TopicOutcome::Done
+    }
+
+    fn bind(&mut self, name: TopicName, binding: Binding) -> TopicOutcome {
+        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
+        if topic.find(&binding).is_some() {
+            return TopicOutcome::Already;
+        }
+        if topic.bindings.len() >= BINDINGS_MAX {
+            return TopicOutcome::Full;
+        }
+        let number = topic.bindings.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.dirty_bindings.insert((name.clone(), number));
+        self.put((name, number), binding);
+        TopicOutcome::Done
+    }
+
+    fn unbind(&mut self, name: TopicName, binding: &Binding) -> TopicOutcome {
+        let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
+        let Some(number) = topic.find(binding) else { return TopicOutcome::NoBinding };
+        self.forget(&(name, number));
+        TopicOutcome::Done
+    }
+
+    /// Adds what changed since the last call.
+    pub(super) fn take_dirty(&mut self, into: &mut Dirty) {
+        for name in std::mem::take(&mut self.dirty) {
+            let created_at = self.all.get(&name).map(Topic::created_at);
+            into.topics.insert(name, created_at);
+        }
+        for (name, number) in std::mem::take(&mut self.dirty_bindings) {
+            let binding = self.all.get(&name).and_then(|topic| topic.bindings.get(&number)).cloned();
+            into.bindings.insert((name, number), binding);
+        }
+    }
+
+    pub(super) fn verify(&self, queues: &BTreeMap<QueueId, super::Queue>) {
+        let mut bound: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (name, topic) in &self.all {
+            topic.routing.verify(topic.bindings.iter().map(|(&n, b)| (n, &b.pattern, &b.attributes)));
+            for (&number, binding) in &topic.bindings {
+                let queue = queues.get(&binding.queue).map(|queue| queue.record().name.namespace());
+                assert_eq!(
+                    queue,
+                    Some(name.namespace()),
+                    "a binding of {name} names a queue of its namespace"
+                );
+                assert_eq!(topic.find(binding), Some(number), "{name} has the same binding twice");
+                bound.entry(binding.queue).or_default().insert((name.clone(), number));
+            }
+        }
+        assert_eq!(self.bound, bound, "a queue is bound if and only if a binding names it");
+        assert_eq!(self.bindings, bound.values().map(BTreeSet::len).sum::<usize>(), "bindings are counted");
+    }
+}
+
+impl Hash for Topics {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.all.hash(state);
+    }
+}
+
+impl Engine {
+    /// Takes topics back that were taken from an engine with these queues.
+    #[must_use]
+    pub fn with_topics(
+        mut self,
+        topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
+        bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
+    ) -> Self {
+        self.topics.all = topics.into_iter().map(|(name, at)| (name, Topic::new(at))).collect();
+        bindings.into_iter().for_each(|(key, binding)| self.topics.put(key, binding));
+        self
+    }
+
+    /// A topic by its name.
+    #[must_use]
+    pub fn topic(&self, name: &TopicName) -> Option<&Topic> {
+        self.topics.all.get(name)
+    }
+
+    /// Topics by name, from `first` on, which need not be a name.
+    pub fn topics_from(&self, first: &str) -> impl Iterator<Item = (&TopicName, &Topic)> {
+        self.topics.all.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
+    }
+
+    /// Assigns messages to queues, given the attributes of each message. Subtracts the cost from `budget`.
+    ///
+    /// # Errors
+    /// The topic does not exist, or the cost exceeds the budget.
+    pub fn route(
+        &self,
+        topic: &TopicName,
+        key: &RoutingKey,
+        messages: &[Attributes],
+        budget: &mut RouteBudget,
+    ) -> Result<Vec<Copies>, NoRoute> {
+        self.topic(topic).ok_or(NoRoute::NoTopic)?.route(key, messages, budget)
+    }
+
+    pub(super) fn change_topic(&mut self, command: TopicCommand, now: Timestamp) -> Outcome {
+        let outcome = match command {
+            TopicCommand::Create(name) => self.topics.create(name, now),
+            TopicCommand::Delete(name) => self.topics.delete(name),
+            TopicCommand::Bind(name, binding) => {
+                let queue = self.queues.get(&binding.queue);
+                if queue.is_some_and(|queue| queue.record().name.namespace() == name.namespace()) {
+                    self.topics.bind(name, binding)
+                } else {
+                    TopicOutcome::NoQueue
+                }
+            }
+            TopicCommand::Unbind(name, binding) => self.topics.unbind(name, &binding),
+        };
+        Outcome::Topic(outcome)
+    }
+}

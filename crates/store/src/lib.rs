@@ -1,0 +1,397 @@
+//! The store: a journal of every entry, and apart from it the state: checkpoints of what is still alive, and an overlay of what happened in
+//! between.
+//!
+//! It decides what lasts, and in which files. It never knows what a command means, reads no clock but to measure itself, and
+//! never writes a second time what failed to be written.
+//!
+//! Always true:
+//! - an entry that was reported durable survives a power cut;
+//! - the state files hold the state at one entry, exactly, and that entry is durable;
+//! - the journal holds every entry after it;
+//! - a message is in the active overlay, in the frozen one, in the state files, or gone; what is found first in this order
+//!   is true.
+
+mod backup;
+mod bodies;
+mod body_writer;
+pub mod check;
+mod checkpoint;
+mod chunk;
+mod codec;
+mod compaction;
+mod current;
+mod database;
+mod directory;
+mod disposal;
+mod entry;
+mod error;
+mod event;
+mod exchange;
+mod fields;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod growth;
+mod guard;
+mod holder;
+pub mod host;
+pub mod inspect;
+mod journal;
+mod keys;
+mod meta;
+mod moves;
+mod opening;
+mod options;
+mod overlay;
+mod picks;
+mod producer;
+mod publication;
+mod reader;
+mod record;
+mod recovery;
+mod remembered;
+mod rows;
+mod settings;
+mod sled_files;
+mod snapshot;
+mod space;
+mod state;
+mod stored;
+mod sums;
+mod sweep;
+mod topic;
+mod transaction;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use backup::{
+    Backup, BackupOrder, Hold, RestoreError, Restored, build_beside, restore, restore_on, take_over, verify,
+};
+use bbq_types::{Change, Dirty, EngineRecord, Lane, LaneId, LogId, QueueId, Sequence, StoredMessage};
+use checkpoint::{Checkpointer, Job};
+use current::Current;
+pub use disposal::dispose;
+pub use entry::EntryBuilder;
+pub use error::{OpenError, ReadError};
+pub use event::{Awaited, Compacted, DiskCheck, StoreEvent};
+use growth::Growth;
+pub use journal::{
+    CharterFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote, Votes,
+};
+#[cfg(any(test, feature = "test-util"))]
+pub use opening::open_through;
+pub use opening::{Opened, has_charter, open, open_on, prepare};
+pub use options::StoreOptions;
+use overlay::{Found, Overlay};
+pub use reader::Reader;
+pub use snapshot::{Recovered, RememberedId, Snapshot};
+pub use space::DiskRoom;
+use tokio::time::Instant;
+
+/// The format of a data directory that this program writes.
+pub const FORMAT: u32 = 3;
+/// The oldest format that it reads, and upgrades.
+const FORMAT_MIN: u32 = 2;
+
+/// The state on disk, and what happened since the latest checkpoint. It has one owner, and its calls never block.
+///
+/// Dropping it waits until a running checkpoint is done. That waits for the journal, so drop the journal first.
+#[derive(Debug)]
+pub struct Store {
+    progress: journal::Progress,
+    checkpointer: Checkpointer,
+    space: space::Space,
+    current: Arc<Current>,
+    compacted: Option<Compacted>,
+    options: StoreOptions,
+    active: Overlay,
+    frozen: Option<(Arc<Overlay>, Instant)>,
+    /// The latest checkpoint is being read again.
+    going_back: u32,
+    /// For each lane that has messages in the state files, where these end.
+    cold: BTreeMap<LaneId, Sequence>,
+    /// The backup that the next checkpoint begins.
+    ordered: Option<BackupOrder>,
+    growth: Growth,
+}
+
+/// Where a message is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// In memory.
+    Hot(StoredMessage),
+    /// Settled, purged or deleted.
+    Gone,
+    /// In the state files, if anywhere: ask a `Reader`.
+    Cold,
+}
+
+/// Names the calls that wait until a checkpoint has freed memory. Settlements never wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pressure {
+    None,
+    Publishers,
+    /// Publishers and grants.
+    Grants,
+}
+
+impl Store {
+    /// An entry of so many bytes was appended to the journal.
+    pub fn appended(&mut self, bytes: u64) {
+        self.growth.appended(bytes);
+        self.space.wrote(bytes);
+    }
+
+    /// Keeps what an entry did to messages.
+    pub fn apply(&mut self, changes: impl IntoIterator<Item = Change>) {
+        for change in changes {
+            self.growth.note(&change);
+            self.active.apply(change);
+        }
+    }
+
+    /// Where a message is.
+    #[must_use]
+    pub fn lookup(&self, lane: impl Into<LaneId>, sequence: Sequence) -> Lookup {
+        let lane = lane.into();
+        let overlays = [Some(&self.active), self.frozen_overlay()];
+        for overlay in overlays.into_iter().flatten() {
+            match overlay.find(lane, sequence) {
+                Found::Here(message) => return Lookup::Hot(message),
+                Found::Gone => return Lookup::Gone,
+                Found::Unknown => {}
+            }
+        }
+        Lookup::Cold
+    }
+
+    /// Where the messages of a lane that are in the state files end: behind the last that was ever stored there.
+    #[must_use]
+    pub fn cold_until(&self, lane: LaneId) -> Sequence {
+        self.cold.get(&lane).copied().unwrap_or_default()
+    }
+
+    /// The messages of a lane from `from` on that are in memory, in order.
+    pub fn hot_from(&self, lane: LaneId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+        let frozen =
+            self.frozen_overlay().into_iter().flat_map(move |overlay| overlay.messages_from(lane, from));
+        // The active overlay may know that a frozen message is gone. That never holds at or past a frontier.
+        frozen.chain(self.active.messages_from(lane, from))
+    }
+
+    /// Reads cold messages, on other threads.
+    #[must_use]
+    pub fn reader(&self) -> Reader {
+        Reader::new(Arc::clone(&self.current))
+    }
+
+    /// Whether so much has changed that a checkpoint should begin now. The owner also begins one from time to time, see
+    /// `StoreOptions::checkpoint_interval_ms`, if `is_changed`.
+    #[must_use]
+    pub fn checkpoint_due(&self) -> bool {
+        let StoreOptions { overlay_tracked_max, overlay_publish_bytes_max, .. } = self.options;
+        let room = (self.space.free(), self.space.journal_max());
+        !self.checkpoint_running()
+            && (self.ordered.is_some()
+                || !self.active.is_empty() && self.space.is_behind(self.overlay_bytes())
+                || self.growth.is_due(&self.options, self.active.bytes(), room)
+                || self.active.tracked() >= overlay_tracked_max
+                || self.active.bytes() >= overlay_publish_bytes_max / 4)
+    }
+
+    /// Makes a backup of the next checkpoint, which is due at once, also if nothing has changed. A backup that was ordered
+    /// and has not begun is given up.
+    pub fn order_backup(&mut self, order: BackupOrder) {
+        self.ordered = Some(order);
+    }
+
+    /// Makes a backup of the latest checkpoint, also while the next one waits for other nodes.
+    pub fn copy_checkpoint(&mut self, order: BackupOrder) {
+        self.checkpointer.back_up(order);
+    }
+
+    /// Whether the next checkpoint begins a backup.
+    #[must_use]
+    pub fn backup_ordered(&self) -> bool {
+        self.ordered.is_some()
+    }
+
+    /// Whether a checkpoint has begun and not ended.
+    #[must_use]
+    pub fn checkpoint_running(&self) -> bool {
+        self.frozen.is_some() || self.going_back > 0
+    }
+
+    /// Forgets all that happened since the latest checkpoint, because the journal was cut off: what is left of it has to be applied again,
+    /// once [`StoreEvent::WentBack`] has come. A checkpoint that is under way is given up, unless nothing in it can be cut off.
+    pub fn go_back(&mut self) {
+        dispose(std::mem::take(&mut self.active));
+        dispose(self.frozen.take());
+        (self.growth, self.ordered) = (Growth::default(), None);
+        self.going_back += 1;
+        self.checkpointer.go_back();
+    }
+
+    /// Whether the latest checkpoint is being read again.
+    #[must_use]
+    pub fn is_going_back(&self) -> bool {
+        self.going_back > 0
+    }
+
+    /// How long the running checkpoint has been running. One that takes minutes will never end, as a failed disk or a fault in sled
+    /// may have it: the owner should give the store up, as after a failure, and end the process without dropping the store.
+    #[must_use]
+    pub fn checkpoint_running_for(&self) -> Option<Duration> {
+        self.frozen.as_ref().map(|(_, begun)| begun.elapsed())
+    }
+
+    fn frozen_overlay(&self) -> Option<&Overlay> {
+        self.frozen.as_ref().map(|(overlay, _)| &**overlay)
+    }
+
+    /// Whether anything happened since the latest checkpoint began.
+    #[must_use]
+    pub fn is_changed(&self) -> bool {
+        self.growth.is_new() || !self.active.is_empty()
+    }
+
+    /// Begins a checkpoint of the state as it is now, after entry `applied`. `dirty` is all that changed besides messages since
+    /// the one before; queues that are gone were named by `Change::Deleted`.
+    ///
+    /// # Panics
+    /// While another one runs: that is a mistake of the caller.
+    pub fn begin_checkpoint(&mut self, applied: LogId, engine: EngineRecord, dirty: Dirty) {
+        assert!(!self.checkpoint_running(), "one checkpoint at a time");
+        let overlay = Arc::new(std::mem::take(&mut self.active));
+        self.frozen = Some((overlay.clone(), Instant::now()));
+        self.growth.freeze();
+        let (cuts, backup) = (self.progress.cuts(), self.ordered.take());
+        self.checkpointer.begin(Job { applied, cuts, engine, overlay, dirty, backup });
+    }
+
+    /// Takes note of what a thread reported.
+    pub fn handle(&mut self, event: &StoreEvent) {
+        match event {
+            StoreEvent::Checkpointed { bytes, .. } => {
+                self.space.wrote(bytes.saturating_mul(2));
+                if let Some((overlay, _)) = self.frozen.take() {
+                    self.thaw(&overlay);
+                    dispose(overlay);
+                }
+                self.growth.thaw();
+            }
+            // The overlays stay as they are: what they hold is in no state file.
+            StoreEvent::WentBack(recovered) => {
+                self.cold.clone_from(&recovered.cold);
+                self.going_back = self.going_back.saturating_sub(1);
+            }
+            StoreEvent::Looked(look) => self.space.saw(*look),
+            StoreEvent::Written { .. }
+            | StoreEvent::Durable { .. }
+            | StoreEvent::Cut { .. }
+            | StoreEvent::Failed { .. }
+            | StoreEvent::Compacted(_) => {}
+        }
+    }
+
+    /// The frozen overlay is in the state files now.
+    fn thaw(&mut self, overlay: &Overlay) {
+        for queue in &overlay.deleted {
+            for lane in Lane::all() {
+                self.cold.remove(&LaneId::new(*queue, lane));
+            }
+        }
+        for (&lane, changes) in &overlay.lanes {
+            if let Some(last) = changes.stored_last {
+                self.cold.insert(lane, last.next());
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn pressure(&self) -> Pressure {
+        let bytes = self.overlay_bytes();
+        if bytes > self.options.overlay_grant_bytes_max || self.tracked() > self.tracked_most() {
+            Pressure::Grants
+        } else if bytes > self.options.overlay_publish_bytes_max {
+            Pressure::Publishers
+        } else {
+            Pressure::None
+        }
+    }
+
+    /// Whether messages of a queue may be handed out now. Once much waits for a checkpoint, a queue waits, too, that has more than three
+    /// times as much of it as is left free.
+    #[must_use]
+    pub fn may_grant(&self, queue: QueueId) -> bool {
+        let tracked = self.tracked();
+        if tracked <= self.options.overlay_tracked_max {
+            return true;
+        }
+        let of_queue = self.active.tracked_of(queue)
+            + self.frozen_overlay().map_or(0, |overlay| overlay.tracked_of(queue));
+        of_queue / 3 <= self.tracked_most().saturating_sub(tracked)
+    }
+
+    /// Messages that were leased or settled since the last checkpoint, and how many there may be.
+    fn tracked(&self) -> u64 {
+        self.active.tracked() + self.frozen_overlay().map_or(0, Overlay::tracked)
+    }
+
+    fn tracked_most(&self) -> u64 {
+        self.options.overlay_tracked_max.saturating_mul(2)
+    }
+
+    /// Whether so much waits for a checkpoint that what can wait should: the rest of the room is for others, see `pressure`.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        let StoreOptions { overlay_tracked_max, overlay_publish_bytes_max, .. } = self.options;
+        self.overlay_bytes() > overlay_publish_bytes_max
+            || self.tracked() > overlay_tracked_max.saturating_add(overlay_tracked_max / 2)
+    }
+
+    /// Whether the disk has room for more messages.
+    #[must_use]
+    pub fn disk_room(&self) -> DiskRoom {
+        self.space.room(self.overlay_bytes())
+    }
+
+    /// Has the disk looked at again if so much was written that its room may be gone. To be called after each entry.
+    pub fn look_at_disk(&mut self) {
+        self.space.look_if_due();
+    }
+
+    /// Bytes that were free on the disk at the last look.
+    #[must_use]
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.space.free()
+    }
+
+    /// Bytes of journal that a restart would read.
+    #[must_use]
+    pub fn journal_bytes(&self) -> u64 {
+        self.growth.bytes()
+    }
+
+    /// Memory that the overlays take, roughly.
+    #[must_use]
+    pub fn overlay_bytes(&self) -> u64 {
+        self.active.bytes() + self.frozen_overlay().map_or(0, Overlay::bytes)
+    }
+
+    /// The compaction at the start, if there was one.
+    #[must_use]
+    pub fn compacted(&self) -> Option<Compacted> {
+        self.compacted
+    }
+
+    /// How it was configured.
+    #[must_use]
+    pub fn options(&self) -> &StoreOptions {
+        &self.options
+    }
+}
+
+#[cfg(test)]
+mod tests;

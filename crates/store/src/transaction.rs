@@ -1,0 +1,93 @@
+//! Rows of the tree `transactions`, and a transaction's id as it stands in an entry.
+//!
+//! | key         | value                                                          |
+//! |-------------|----------------------------------------------------------------|
+//! | number: u64 | version: u8 = 1, id, at: u64, then copies as in `stored.rs`    |
+//!
+//! An id is namespace, owner and id as texts, and the request's hash: two u64.
+
+use std::sync::Arc;
+
+use bbq_types::{Timestamp, Transaction, TransactionId, TransactionName};
+
+use super::codec::{Input, Malformed, put_bytes};
+use super::stored;
+
+const VERSION: u8 = 1;
+
+pub(super) fn key(number: u64) -> Vec<u8> {
+    number.to_be_bytes().to_vec()
+}
+
+pub(super) fn encode(Transaction { id, at, stored }: &Transaction) -> Vec<u8> {
+    let mut out = vec![VERSION];
+    put_id(&mut out, id);
+    out.extend_from_slice(&at.0.to_be_bytes());
+    stored::put(&mut out, stored);
+    out
+}
+
+pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Transaction), Malformed> {
+    let mut input = Input::new(key);
+    let number = input.u64()?;
+    input.finish()?;
+    let mut input = Input::new(value);
+    input.version(VERSION)?;
+    let (id, at) = (id(&mut input)?, Timestamp(input.u64()?));
+    let stored = stored::stored(&mut input)?;
+    input.finish()?;
+    Ok((number, Transaction { id, at, stored }))
+}
+
+pub(super) fn put_id(out: &mut Vec<u8>, TransactionId { name, request }: &TransactionId) {
+    for text in [&name.namespace, &name.owner, &name.id] {
+        put_bytes(out, text.as_bytes());
+    }
+    request.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+}
+
+/// Reads what `put_id` wrote.
+pub(super) fn id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
+    let mut text = || input.text().map(str::to_owned);
+    let name = TransactionName { namespace: text()?, owner: text()?, id: text()? };
+    Ok(TransactionId { name: Arc::new(name), request: [input.u64()?, input.u64()?] })
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Copies, Published, QueueId, Sequence};
+
+    use super::*;
+
+    fn id(namespace: &str, owner: &str, id: &str) -> TransactionId {
+        let name = TransactionName { namespace: namespace.into(), owner: owner.into(), id: id.into() };
+        TransactionId { name: name.into(), request: [1, 2] }
+    }
+
+    #[test]
+    fn a_row_has_known_bytes_and_reads_back() {
+        let copies = [Copies { queue: QueueId(300), from: 4, count: 5 }];
+        let published = [Published { first: Sequence(6), duplicates: vec![(1, Sequence(7))] }];
+        let one = |id| Transaction::new(id, Timestamp(3), &copies, &published);
+        let numbers = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
+        let rest = [&numbers[..], &[1, 0xac, 2, 4, 5, 6, 1, 1, 7]].concat();
+
+        let transaction = one(id("ns", "me", "x"));
+        let (row, value) = (key(258), encode(&transaction));
+        assert_eq!(row, [0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(value, [&[1, 2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
+        assert_eq!(decode(&row, &value), Ok((258, transaction)));
+        (0..value.len()).for_each(|cut| assert!(decode(&row, &value[..cut]).is_err()));
+        (0..row.len()).for_each(|cut| assert!(decode(&row[..cut], &value).is_err()));
+    }
+
+    /// The largest that is remembered stays below what sled must be given.
+    #[test]
+    fn a_row_stays_small() {
+        let most = bbq_types::TRANSACTION_ENTRIES_MAX;
+        let copies = vec![Copies { queue: QueueId(u32::MAX), from: u32::MAX, count: u32::MAX }; most];
+        let published = vec![Published { first: Sequence(u64::MAX), duplicates: Vec::new() }; most];
+        let id = id(&"n".repeat(255), &"o".repeat(128), &"x".repeat(256));
+        assert!(encode(&Transaction::new(id, Timestamp(0), &copies, &published)).len() < 32 << 10);
+    }
+}
