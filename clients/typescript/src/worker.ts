@@ -6,7 +6,7 @@
 // silence.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 
 import { Backoff } from "./backoff.js";
 import type { Client } from "./client.js";
@@ -63,6 +63,10 @@ export class RetryAfter extends Error {
 
 /** Works until it is told to stop. Throws what ended the subscription. */
 export async function work(client: Client, queue: string, handler: Handler, options: WorkOptions): Promise<void> {
+  if (typeof handler !== "function") throw unsendable("the handler must be a function; pass it without calling it");
+  if (types.isGeneratorFunction(handler)) {
+    throw unsendable("the handler is a generator function, so a call would not run it; remove the `*`");
+  }
   const { signal, graceMs = GRACE_MS, onError = log, ...rest } = options;
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1) throw unsendable(`concurrency is ${concurrency}; it must be 1 or more`);
@@ -131,7 +135,8 @@ class Jobs {
     this.#running.add(job);
     let how: Nack | undefined;
     try {
-      await this.handler(job);
+      const result = await this.handler(job);
+      if (result !== undefined) await finish(result, job.settlement);
       // If the handler has settled the message without waiting for the answer, that is part of its work.
       await job.settlement;
     } catch (error) {
@@ -173,13 +178,28 @@ class Jobs {
   }
 
   #tell(error: unknown, job: Delivery): void {
-    try {
-      this.onError(error, job);
-    } catch (ofTelling) {
+    const failed = (ofCallback: unknown) => {
       log(error, job);
-      log(ofTelling, job);
+      log(ofCallback, job);
+    };
+    try {
+      // An async callback that rejects would end the process.
+      Promise.resolve(this.onError(error, job)).catch(failed);
+    } catch (ofCallback) {
+      failed(ofCallback);
     }
   }
+}
+
+/** Waits for the promises in an array that a handler returned. Throws if it returned code that has not run. */
+async function finish(result: unknown, settlement: Promise<void> | undefined): Promise<void> {
+  if (typeof result === "function" || types.isGeneratorObject(result)) {
+    const kind = typeof result === "function" ? "a function" : "a generator";
+    throw new TypeError(`the handler returned ${kind}, whose code has not run; run it in the handler`);
+  }
+  if (Array.isArray(result)) await Promise.all(result);
+  // Read by the caller, because a delivery forgets a settlement that fails in the meantime.
+  await settlement;
 }
 
 /** What a handler's failure means for its message. */

@@ -88,6 +88,56 @@ test("how its handler ends decides what becomes of a message", TIMEOUT, async (c
   assert.deepEqual(told.map((line) => line.split(" ")[0]).sort(), ["full", "later", "permanent", "throws"]);
 });
 
+test("a job is acked only after the work that its handler returned has finished", TIMEOUT, async (context) => {
+  const fail = async () => {
+    await new Promise((resolve) => setImmediate(resolve));
+    throw new Error("failed late");
+  };
+  const handlers: Record<string, Handler> = {
+    thenable: () => ({ then: (resolve: () => void, reject: () => void) => fail().then(resolve, reject) }),
+    promises: () => [1, fail()],
+    generator: () => (function* () {})(),
+    asyncGenerator: async () => (async function* () {})(),
+    curried: () => () => {},
+    values: () => [1, new Map().keys()],
+  };
+  const stop = new AbortController();
+  const handler: Handler = (job) => handlers[job.text()]!(job);
+  const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
+  stream.deliver(...Object.keys(handlers));
+  await until(6);
+  stop.abort();
+  await done;
+  assert.deepEqual(settled.map((line) => line.split(/[,;]/)[0]).sort(), [
+    "asyncGenerator nacked TypeError: the handler returned a generator",
+    "curried nacked TypeError: the handler returned a function",
+    "generator nacked TypeError: the handler returned a generator",
+    "promises nacked Error: failed late",
+    "thenable nacked Error: failed late",
+    "values acked",
+  ]);
+});
+
+test("a generator function is rejected before subscribing", TIMEOUT, async (context) => {
+  const client = await connect(context, await serve(context, {}));
+  const expected = { code: "INVALID_ARGUMENT", message: /generator function|must be a function/ };
+  for (const handler of [function* () {}, async function* () {}, undefined as never]) {
+    await assert.rejects(client.work("q", handler), expected);
+  }
+});
+
+test("an async `onError` that rejects is logged and does not end the process", TIMEOUT, async (context) => {
+  const logged = gate();
+  context.mock.method(console, "error", (line: string) => line.includes("logger is down") && logged.open());
+  const stop = new AbortController();
+  const options = { signal: stop.signal, onError: () => Promise.reject(new Error("logger is down")) };
+  const { stream, done } = await working(context, () => Promise.reject(new Error("failed")), options);
+  stream.deliver("a");
+  await logged.opened;
+  stop.abort();
+  await done;
+});
+
 test("it works on as many messages at once as it was asked to, and holds one more", TIMEOUT, async (context) => {
   const stop = new AbortController();
   const { opened, open } = gate();

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from . import _tracing, proto
 from ._threads import run_in
@@ -251,9 +251,12 @@ class Delivery(Received):
         """Whether somebody else has the message, or will have it: a handler that works for long may look, and stop."""
         return self._delivery.is_lost
 
+    def _run(self, call: Coroutine[Any, Any, None]) -> None:
+        run_in(self._loop, call)
+
     def ack(self) -> None:
         """See `AsyncDelivery.ack`."""
-        run_in(self._loop, self._delivery.ack())
+        return self._run(self._delivery.ack())
 
     def ack_later(self) -> None:
         """See `AsyncDelivery.ack_later`."""
@@ -265,20 +268,20 @@ class Delivery(Received):
 
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """See `AsyncDelivery.nack`."""
-        run_in(self._loop, self._delivery.nack(delay=delay, reason=reason))
+        return self._run(self._delivery.nack(delay=delay, reason=reason))
 
     def dead_letter(self, reason: str = "") -> None:
         """See `AsyncDelivery.dead_letter`."""
-        run_in(self._loop, self._delivery.dead_letter(reason))
+        return self._run(self._delivery.dead_letter(reason))
 
     def extend(self, lease: Seconds) -> None:
         """See `AsyncDelivery.extend`."""
-        run_in(self._loop, self._delivery.extend(lease))
+        return self._run(self._delivery.extend(lease))
 
     def ack_and_publish(self, queue: str, *messages: Message | bytes | str) -> None:
         """See `AsyncDelivery.ack_and_publish`."""
-        run_in(self._loop, self._delivery.ack_and_publish(queue, *messages))
+        return self._run(self._delivery.ack_and_publish(queue, *messages))
 
     def ack_and_publish_to_topic(self, topic: str, routing_key: str, *messages: Message | bytes | str) -> None:
         """See `AsyncDelivery.ack_and_publish_to_topic`."""
-        run_in(self._loop, self._delivery.ack_and_publish_to_topic(topic, routing_key, *messages))
+        return self._run(self._delivery.ack_and_publish_to_topic(topic, routing_key, *messages))

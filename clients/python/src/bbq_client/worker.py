@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from . import _tracing
@@ -43,6 +45,7 @@ class Worker:
     ) -> None:
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}; it must be at least 1")
+        _check_handler(handler)
         self._client, self._queue, self._grace = client, queue, grace
         self._concurrency, self._options = concurrency, options
         self._handler: Callable[[Any], Any] = handler
@@ -115,18 +118,32 @@ class Worker:
         try:
             if self._is_async:
                 delivery._cancel = cancel
-                await self._handler(delivery)
+                if (result := await self._handler(delivery)) is not None:
+                    await _finish(result)
             else:
-                await threads.call(self._handler, Delivery(delivery, asyncio.get_running_loop()))
-        except asyncio.CancelledError:
-            if not cancels:
+                job = _HandlerDelivery(delivery, asyncio.get_running_loop())
+                result = await threads.call(self._handler, job)
+                if not delivery.is_lost or delivery.is_settled:
+                    delivery._cancel = cancel
+                    await _finish(result)
+                    await job._finish_calls()
+                elif inspect.iscoroutine(result):
+                    result.close()
+        except BaseException as raised:
+            error = raised
+            if isinstance(error, asyncio.CancelledError) and not task.cancelling():
+                # Nobody cancelled this task, so the handler depended on a future that was cancelled.
+                error = RuntimeError("a future or task of the handler was cancelled")
+            if isinstance(error, asyncio.CancelledError) and not cancels:
                 self._give_back(delivery)
                 raise
-        except Exception as error:
-            verdict = _verdict(error)
-            span.fail(error)
-            if not delivery.is_lost:
-                _log.warning("%s: message %d failed at attempt %d: %r", self._queue, delivery.sequence, delivery.attempt, error)
+            if not isinstance(error, Exception | asyncio.CancelledError):
+                raise
+            if isinstance(error, Exception):
+                verdict = _verdict(error)
+                span.fail(error)
+                if not delivery.is_lost:
+                    _log.warning("%s: message %d failed at attempt %d: %r", self._queue, delivery.sequence, delivery.attempt, error)
         finally:
             delivery._cancel = None
         for _ in range(cancels):
@@ -145,6 +162,80 @@ class Worker:
         delivery._settle_later(Nack(unstarted=True))
         # A handler in a thread goes on, and can see here that nobody waits for it.
         delivery.is_lost = True
+
+
+class _HandlerDelivery(Delivery):
+    """The delivery of a handler that starts in a thread.
+
+    Such a handler may return a coroutine, as `lambda job: send(job)` does. The coroutine runs on the event
+    loop, where blocking would deadlock, so there the methods return awaitables instead.
+    """
+
+    __slots__ = ("_calls",)
+
+    def __init__(self, delivery: AsyncDelivery, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(delivery, loop)
+        self._calls: list[Coroutine[Any, Any, None]] = []
+
+    def _run(self, call: Coroutine[Any, Any, None]) -> Any:
+        if asyncio._get_running_loop() is not self._loop:
+            return super()._run(call)
+        self._calls.append(call)
+        return call
+
+    async def _finish_calls(self) -> None:
+        """Runs the calls that the handler did not await: an ack must not replace an `ack_and_publish`."""
+        for call in self._calls:
+            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                await call
+
+
+def _check_handler(handler: object) -> None:
+    if not callable(handler):
+        raise TypeError(f"the handler is not callable: {handler!r}; pass the function without calling it")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler is a generator function, so a call would not run it; remove `yield`")
+
+
+async def _finish(result: Any) -> None:
+    """Waits for the work that a handler returned: an awaitable, a future, or a collection of them.
+
+    Raises TypeError if the result is work that has not started and cannot be awaited.
+    """
+    if isinstance(result, list | tuple | set | dict):
+        items = result.values() if isinstance(result, dict) else result
+        if pending := [_finish(item) for item in items if _is_pending(item)]:
+            await asyncio.gather(*pending)
+    elif _is_pending(result):
+        # Some awaitables, such as connection pools, resolve to themselves.
+        if (value := await _on_this_loop(result)) is not result:
+            await _finish(value)
+    elif kind := _lazy_kind(result):
+        raise TypeError(f"the handler returned {kind}, whose code has not run; run it in the handler")
+
+
+def _is_pending(value: object) -> bool:
+    return inspect.isawaitable(value) or isinstance(value, Future)
+
+
+def _on_this_loop(pending: Any) -> Any:
+    """Adapts a future of a thread pool or of another event loop, so that the running loop can await it."""
+    if asyncio.isfuture(pending) and pending.get_loop() is not asyncio.get_running_loop():
+        pending = asyncio.run_coroutine_threadsafe(asyncio.wait_for(pending, None), pending.get_loop())
+    return asyncio.wrap_future(pending) if isinstance(pending, Future) else pending
+
+
+def _lazy_kind(value: object) -> str | None:
+    """Describes a value that runs code only when it is iterated or called; None for any other value."""
+    if inspect.isgenerator(value):
+        return "a generator"
+    if inspect.isasyncgen(value):
+        return "an async generator"
+    if isinstance(value, map | filter):
+        return "a lazy iterator"
+    if inspect.isroutine(value) or isinstance(value, partial) or _is_async(value):
+        return "a function"
+    return None
 
 
 def _is_async(handler: Any) -> bool:
