@@ -10,16 +10,17 @@ import { Delivery } from "./delivery.js";
 import { BbqError, type ReceiptFailure } from "./error.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
-import { type Publishable, type Published, published, type Target, wireMessage, wireTarget } from "./message.js";
+import { checkTarget, type Publishable, type Published, published, type Target, wireMessages, wireTarget } from "./message.js";
 import { Producer } from "./producer.js";
 import { findProfile, type Profile } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { ensureQueue, type QueueSettings } from "./queue.js";
 import { inParts } from "./receipts.js";
-import { type Nack, Settler, type Settling } from "./settler.js";
+import { checkNack, type Nack, Settler, type Settling } from "./settler.js";
 import { type SubscribeOptions, Subscription } from "./subscription.js";
 import { duration, within } from "./time.js";
 import * as tracing from "./tracing.js";
+import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
 import { type Handler, work, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
@@ -64,6 +65,26 @@ export interface Transaction {
   transactionId?: string;
 }
 
+const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
+  maxMessages: "a number",
+  waitMs: "a number",
+  leaseDurationMs: "a number",
+  consumerName: "a string",
+};
+const BINDING: Shape<Binding> = { pattern: "a string", attributes: "an object with string values" };
+const TRANSACTION: Shape<Transaction> = { acks: "an array", publishes: "an array", transactionId: "a string" };
+
+function checkTransaction(transaction: Transaction): void {
+  checkShape("the transaction", transaction, TRANSACTION);
+  for (const ack of transaction.acks ?? []) {
+    checkShape("an entry of `acks`", ack, { queue: "a string", receipts: "an array" }, ["queue", "receipts"]);
+    checkReceipts(ack.receipts);
+  }
+  for (const publish of transaction.publishes ?? []) {
+    checkShape("an entry of `publishes`", publish, { to: "checked by the caller", messages: "an array" });
+  }
+}
+
 /** What all clients of one connection share: the numbers of their publishes, and what has to be finished before it is closed. */
 class Shared {
   readonly producer = new Producer();
@@ -100,9 +121,10 @@ export class Client implements AsyncDisposable {
    * Connects to the server that the profile names, `findProfile()` by default; a URL alone is a profile too. Waits up to 30 s, or
    * `waitMs`, for a server that is not there yet.
    */
-  static async connect(profile?: Profile | string, { waitMs = DEADLINE_MS }: { waitMs?: number } = {}): Promise<Client> {
+  static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
+    checkShape("the connect options", options, { waitMs: "a number" });
     const client = Client.connectLazily(profile);
-    await client.connection.reach(waitMs);
+    await client.connection.reach(options.waitMs ?? DEADLINE_MS);
     return client;
   }
 
@@ -130,6 +152,8 @@ export class Client implements AsyncDisposable {
 
   /** Publishes one message. It is safe once this resolves. Messages that are published in the same turn of the loop share a call. */
   async publish(to: Target, message: Publishable): Promise<Published> {
+    checkArgumentCount(arguments, 2);
+    checkTarget(to);
     const key = typeof to === "string" ? to : JSON.stringify([to.topic, to.routingKey]);
     const busy = { add: (publisher: Publisher) => this.#together.set(key, publisher), delete: () => this.#together.delete(key) };
     const publisher = this.#together.get(key) ?? new Publisher(this, busy, to, { callsInFlight: Infinity });
@@ -138,7 +162,8 @@ export class Client implements AsyncDisposable {
 
   /** Publishes messages, all or none, in order: at most 10,000, and what fits the server's `limits.request_bytes`. */
   async publishAll(to: Target, messages: Publishable[]): Promise<Published[]> {
-    const wires = messages.map(wireMessage);
+    checkArgumentCount(arguments, 2);
+    const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
     return span.endsWith(span.run(() => this.publishWire(to, wires)));
   }
@@ -167,6 +192,7 @@ export class Client implements AsyncDisposable {
 
   /** Waits for messages and returns them, none if none came; leased by deadline alone, and extended by nobody. */
   async receive(queue: string, options: ReceiveOptions = {}): Promise<Delivery[]> {
+    checkShape("the receive options", options, RECEIVE_OPTIONS);
     const { maxMessages = 1, waitMs = 0, consumerName = "", leaseDurationMs } = options;
     const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
     const request = { queue, maxMessages, wait: duration(waitMs), consumerName, ...lease };
@@ -193,7 +219,8 @@ export class Client implements AsyncDisposable {
   }
 
   /** Gives messages back for another attempt. Returns the receipts that gave nothing back; the others did. */
-  nack(queue: string, receipts: string[], how: Nack = {}): Promise<ReceiptFailure[]> {
+  async nack(queue: string, receipts: string[], how: Nack = {}): Promise<ReceiptFailure[]> {
+    checkNack(how);
     const span = tracing.settleAll("nack", queue, receipts.length);
     return span.endsWith(span.run(() => this.#nack(queue, receipts, how)));
   }
@@ -213,8 +240,10 @@ export class Client implements AsyncDisposable {
   }
 
   /** Settles and publishes over several queues of one namespace, all of it or nothing. Returns what became of each publish. */
-  async transact({ acks = [], publishes = [], transactionId }: Transaction): Promise<Published[][]> {
-    const sent = publishes.map(({ to, messages }) => ({ to, messages: messages.map(wireMessage) }));
+  async transact(transaction: Transaction): Promise<Published[][]> {
+    checkTransaction(transaction);
+    const { acks = [], publishes = [], transactionId } = transaction;
+    const sent = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
     const spans = sent.map(({ to, messages }) => tracing.send(to, messages, true));
     const request = {
       acks,
@@ -241,11 +270,13 @@ export class Client implements AsyncDisposable {
 
   /** Lets a queue take what is published to a topic, all of it or what the binding says. */
   async createBinding(topic: string, queue: string, binding: Binding = {}): Promise<void> {
+    checkShape("the binding", binding, BINDING);
     await this.admin.createBinding({ topic, binding: { queue, ...binding } });
   }
 
   /** Takes a binding back: the one that was made with the same arguments. */
   async deleteBinding(topic: string, queue: string, binding: Binding = {}): Promise<void> {
+    checkShape("the binding", binding, BINDING);
     await this.admin.deleteBinding({ topic, binding: { queue, ...binding } });
   }
 

@@ -7,9 +7,10 @@ import { timestampDate } from "@bufbuild/protobuf/wkt";
 import type { Client } from "./client.js";
 import { type BbqError, ReceiptError } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
-import type { Publishable, Target } from "./message.js";
-import type { Nack, Settler } from "./settler.js";
+import { type Publishable, type Target, wireMessages } from "./message.js";
+import { checkNack, type Nack, type Settler } from "./settler.js";
 import { settle, type Span } from "./tracing.js";
+import { checkArgumentCount } from "./validation.js";
 
 /**
  * A message, leased to this consumer until it is settled or the lease ends.
@@ -94,6 +95,7 @@ export class Delivery {
 
   /** Gives the message back for another attempt, after the queue's backoff or a delay of its own. See `ack`. */
   nack(how: Nack = {}): Promise<void> {
+    checkNack(how);
     return this.#settle("nack", (span) => this.settler.settle(this.receipt, how, span));
   }
 
@@ -104,7 +106,11 @@ export class Delivery {
 
   /** Acks the message and publishes others in one step: all of it happens, once, or nothing. See `ack`. */
   ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<void> {
-    const publishes = [{ to, messages: Array.isArray(messages) ? messages : [messages] }];
+    const batch = Array.isArray(messages) ? messages : [messages];
+    // Throws synchronously: a handler that does not await this call must fail too, or its job would be acked.
+    checkArgumentCount(arguments, 2);
+    wireMessages(to, batch);
+    const publishes = [{ to, messages: batch }];
     if (this.receipt === "") return this.client.transact({ publishes }).then(() => {});
     const acks = [{ queue: this.queue, receipts: [this.receipt] }];
     return this.#settle("ack", () => this.client.transact({ acks, publishes }).then(() => {}));

@@ -1,13 +1,15 @@
 // Messages, as a producer hands them over, and where they go.
 //
-// It decides nothing: limits are the server's to check.
+// Types are checked here; the server checks limits.
 
 import { create, toBinary } from "@bufbuild/protobuf";
+import { types } from "node:util";
 
 import { unsendable } from "./error.js";
 import { type Message as WireMessage, MessageSchema } from "./gen/bbq/v1/message_pb.js";
 import type { PublishRequest, PublishResult } from "./gen/bbq/v1/queue_service_pb.js";
 import { duration } from "./time.js";
+import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validation.js";
 
 /** The most that the tags and lengths of a message and its body take. */
 const FRAME_BYTES = 12;
@@ -30,6 +32,16 @@ export interface Message {
   deduplicationId?: string;
 }
 
+const MESSAGE: Shape<Message> = {
+  body: "checked by the caller",
+  attributes: "an object with string values",
+  orderingKey: "a string",
+  priority: "a number",
+  delayMs: "a number",
+  timeToLiveMs: "a number",
+  deduplicationId: "a string",
+};
+
 /** A whole message, or its body alone. */
 export type Publishable = Message | string | Uint8Array;
 
@@ -44,6 +56,45 @@ export interface Published {
   duplicate: boolean;
   /** For a topic: the queues that took the message, with its number there. Empty if no binding matches. */
   routed: { queue: string; sequence: bigint }[];
+}
+
+/** Throws INVALID_ARGUMENT unless `to` is a queue name or a topic. */
+export function checkTarget(to: Target): void {
+  if (typeof to === "string") return;
+  if (!isRecord(to)) throw unsendable(`the target must be a queue name or { topic }, got ${typeName(to)}`);
+  checkShape("the topic target", to, { topic: "a string", routingKey: "a string" }, ["topic"]);
+}
+
+/** Returns `publishable` as a whole message. Throws INVALID_ARGUMENT if it is not one. */
+export function checkMessage(publishable: Publishable): Message {
+  if (isBody(publishable)) return { body: publishable };
+  if (!isRecord(publishable)) {
+    const expected = "a message must be a string, a Uint8Array or { body }";
+    throw unsendable(`${expected}, got ${typeName(publishable)}; ${bodyHint(publishable)}`);
+  }
+  const { body } = publishable;
+  if (body === undefined) {
+    const keys = Object.keys(publishable).slice(0, 8).join(", ") || "none";
+    throw unsendable(`the message has no \`body\` (its keys: ${keys}); ${bodyHint(publishable)}`);
+  }
+  if (!isBody(body)) {
+    throw unsendable(`\`body\` must be a string or a Uint8Array, got ${typeName(body)}; ${bodyHint(body)}`);
+  }
+  checkShape<Message>("the message", publishable, MESSAGE);
+  return publishable;
+}
+
+function isBody(value: unknown): value is string | Uint8Array {
+  // Unlike `instanceof`, this accepts arrays of another realm, such as Jest's.
+  return typeof value === "string" || types.isUint8Array(value);
+}
+
+/** Checks the target and converts a batch. Throws INVALID_ARGUMENT if any part is invalid. */
+export function wireMessages(to: Target, messages: Publishable[]): WireMessage[] {
+  checkTarget(to);
+  if (!Array.isArray(messages)) throw unsendable(`expected an array of messages, got ${typeName(messages)}`);
+  // Unlike `map`, this visits the holes of a sparse array.
+  return Array.from(messages, wireMessage);
 }
 
 /** A target for the wire. */
@@ -63,8 +114,7 @@ export function published(results: PublishResult[]): Published[] {
 
 /** A message for the wire. */
 export function wireMessage(publishable: Publishable): WireMessage {
-  const message: Message =
-    typeof publishable === "string" || publishable instanceof Uint8Array ? { body: publishable } : publishable;
+  const message = checkMessage(publishable);
   const wire = create(MessageSchema, {
     body: typeof message.body === "string" ? new TextEncoder().encode(message.body) : message.body,
     attributes: message.attributes ?? {},

@@ -9,8 +9,9 @@
 
 import { BbqError, closed } from "./error.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
-import { encodedBytes, type Publishable, type Published, type Target, wireMessage } from "./message.js";
+import { checkMessage, checkTarget, encodedBytes, type Publishable, type Published, type Target, wireMessage } from "./message.js";
 import { send, type Span, withContextOf } from "./tracing.js";
+import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
 
 /** What a publisher may do at once. */
 export interface PublisherOptions {
@@ -23,6 +24,13 @@ export interface PublisherOptions {
   /** How many messages may be unconfirmed before `send` waits, 10,000 by default. */
   unconfirmedMax?: number;
 }
+
+const OPTIONS: Shape<PublisherOptions> = {
+  callMessagesMax: "a number",
+  callBytesMax: "a number",
+  callsInFlight: "a number",
+  unconfirmedMax: "a number",
+};
 
 /** The call that publishes. */
 export interface Publishing {
@@ -61,8 +69,11 @@ export class Publisher implements AsyncDisposable {
     private readonly to: Target,
     options: PublisherOptions = {},
   ) {
-    const defaults = { callMessagesMax: 1_000, callBytesMax: 1024 * 1024, callsInFlight: 1, unconfirmedMax: 10_000 };
-    this.#options = { ...defaults, ...options };
+    checkTarget(to);
+    checkShape("the publisher options", options, OPTIONS);
+    const { callMessagesMax = 1_000, callBytesMax = 1024 * 1024 } = options;
+    const { callsInFlight = 1, unconfirmedMax = 10_000 } = options;
+    this.#options = { callMessagesMax, callBytesMax, callsInFlight, unconfirmedMax };
   }
 
   /** Takes the message at once; resolves when it is confirmed. Awaiting each is slow, awaiting none unbounded: see `send`. */
@@ -71,6 +82,7 @@ export class Publisher implements AsyncDisposable {
     let span: Span | undefined;
     try {
       this.#check();
+      checkArgumentCount(arguments, 1);
       const wire = wireMessage(message);
       span = send(this.to, [wire], false);
       entry = { message: wire, bytes: encodedBytes(wire) };
@@ -90,10 +102,11 @@ export class Publisher implements AsyncDisposable {
     return unobserved(span.endsWith(published, ({ sequence }) => sequence));
   }
 
-  /** Takes the message; resolves when there is room for the next one. Errors are left to `flush`, but for that of a closed publisher. */
+  /** Takes the message; resolves when there is room for the next one. Errors are left to `flush`, but for an invalid message and a closed publisher. */
   async send(message: Publishable): Promise<void> {
     this.#check();
-    void this.publish(message);
+    checkArgumentCount(arguments, 1);
+    void this.publish(checkMessage(message));
     while (this.#unconfirmed >= this.#options.unconfirmedMax) await this.#answer();
   }
 

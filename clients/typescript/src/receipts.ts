@@ -2,6 +2,7 @@
 
 import type { ReceiptFailure, ReceiptFailureReason } from "./error.js";
 import { type ReceiptFailure as WireFailure, ReceiptFailureReason as Reason } from "./gen/bbq/v1/message_pb.js";
+import { checkReceipts } from "./validation.js";
 
 /** The most receipts of one Ack, Nack or Extend. */
 const RECEIPTS_MAX = 10_000;
@@ -16,6 +17,7 @@ export async function inParts(
   receipts: string[],
   call: (part: string[]) => Promise<{ failures: WireFailure[] }>,
 ): Promise<ReceiptFailure[]> {
+  checkReceipts(receipts);
   const failed: ReceiptFailure[] = [];
   for (let start = 0; start < receipts.length; start += RECEIPTS_MAX) {
     failed.push(...failures((await call(receipts.slice(start, start + RECEIPTS_MAX))).failures));

@@ -7,6 +7,7 @@
 
 import { type ReceiptFailure, ReceiptError } from "./error.js";
 import type { Span } from "./tracing.js";
+import { checkShape } from "./validation.js";
 
 /** How to give messages back. */
 export interface Nack {
@@ -18,6 +19,16 @@ export interface Nack {
   reason?: string;
   /** Nobody began to work on them: they are ready at once, and the attempt does not count. Not together with the others. */
   unstarted?: boolean;
+}
+
+/** Throws INVALID_ARGUMENT for an unknown key or a wrong type. */
+export function checkNack(options: Nack): void {
+  checkShape("the nack options", options, {
+    delayMs: "a number",
+    deadLetter: "a boolean",
+    reason: "a string",
+    unstarted: "a boolean",
+  });
 }
 
 /** The calls that settle. */

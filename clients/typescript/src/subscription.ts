@@ -20,6 +20,7 @@ import { failures } from "./receipts.js";
 import type { Settler } from "./settler.js";
 import { duration, durationMs, within } from "./time.js";
 import { handedOver } from "./tracing.js";
+import { checkShape, type Shape } from "./validation.js";
 
 /** What the server takes for 0. */
 const IN_FLIGHT_DEFAULT = 100;
@@ -49,6 +50,17 @@ export interface SubscribeOptions {
   /** Ends the subscription at once: the server gives back all that is unsettled, also what you work on. */
   signal?: AbortSignal;
 }
+
+/** The runtime types of `SubscribeOptions`. */
+export const SUBSCRIBE_OPTIONS: Shape<SubscribeOptions> = {
+  maxInFlight: "a number",
+  maxInFlightBytes: "a number",
+  concurrency: "a number",
+  leaseDurationMs: "a number",
+  consumerName: "a string",
+  autoExtend: "a boolean",
+  signal: "an AbortSignal",
+};
 
 /** What a subscription stands on. */
 export interface Ground {
@@ -91,6 +103,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
 
   /** @internal */
   constructor(ground: Ground, options: SubscribeOptions) {
+    checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
     this.#ground = ground;
     this.#options = options;
     const { client, settler } = ground;

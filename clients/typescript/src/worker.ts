@@ -13,9 +13,10 @@ import type { Client } from "./client.js";
 import type { Delivery } from "./delivery.js";
 import { BbqError, unsendable } from "./error.js";
 import type { Nack } from "./settler.js";
-import type { Subscription, SubscribeOptions } from "./subscription.js";
+import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
 import { within } from "./time.js";
 import { process as processing, type Span } from "./tracing.js";
+import { checkShape, type Shape } from "./validation.js";
 
 const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
@@ -44,6 +45,8 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
   onError?: (error: unknown, job: Delivery) => void;
 }
 
+const OPTIONS: Shape<WorkOptions> = { ...SUBSCRIBE_OPTIONS, graceMs: "a number", onError: "a function" };
+
 /** Throw it in a handler to give the message up: it goes to the dead-letter queue at once, with this reason. */
 export class Permanent extends Error {
   override readonly name = "Permanent";
@@ -67,6 +70,7 @@ export async function work(client: Client, queue: string, handler: Handler, opti
   if (types.isGeneratorFunction(handler)) {
     throw unsendable("the handler is a generator function, so a call would not run it; remove the `*`");
   }
+  checkShape("the worker options", options, OPTIONS);
   const { signal, graceMs = GRACE_MS, onError = log, ...rest } = options;
   const concurrency = options.concurrency ?? CONCURRENCY;
   if (!Number.isInteger(concurrency) || concurrency < 1) throw unsendable(`concurrency is ${concurrency}; it must be 1 or more`);

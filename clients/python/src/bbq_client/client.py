@@ -136,6 +136,7 @@ class AsyncClient:
 
     async def publish(self, queue: str, message: Message | bytes | str) -> int:
         """Publishes one message and returns its number in the queue once it is confirmed. Many at once share their calls."""
+        wire = to_wire(message)
         singles = self._singles.get(queue)
         if singles is None:
             singles = self._singles[queue] = Singles(
@@ -146,7 +147,6 @@ class AsyncClient:
                 calls_max=CALLS_MAX,
                 on_idle=lambda: self._singles.pop(queue),
             )
-        wire = to_wire(message)
         with _tracing.send(queue, [wire]) as span:
             sequence = (await singles.put(wire, self.deadline)).sequence
             span.is_about(sequence)
@@ -275,6 +275,8 @@ class AsyncClient:
         )
 
     async def _each(self, receipts: Sequence[str], settle: Callable[[Sequence[str]], Awaitable[Any]]) -> list[ReceiptError]:
+        if isinstance(receipts, str):
+            raise TypeError("expected a list of receipts, got str; put a single receipt in a list")
         failed: list[ReceiptError] = []
         for at in range(0, len(receipts), ITEMS_MAX):
             failed += map(ReceiptError.of, (await settle(receipts[at : at + ITEMS_MAX])).failures)

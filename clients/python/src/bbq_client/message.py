@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -13,6 +13,9 @@ from .errors import InvalidArgument
 
 # A time in seconds, or as Python has it.
 Seconds = float | timedelta
+
+_BYTES = (bytes, bytearray, memoryview)
+_SERIALIZE = "serialize it first, for example with json.dumps(value)"
 
 
 def duration(time: Seconds | None) -> Duration | None:
@@ -29,12 +32,12 @@ def seconds(time: Seconds | Duration) -> float:
         return time.seconds + time.nanos / 1e9
     if isinstance(time, timedelta):
         return time.total_seconds()
-    if not isinstance(time, (int, float)):
-        raise TypeError(f"{time!r} is no time; give seconds, such as 10, or a timedelta")
+    if isinstance(time, bool) or not isinstance(time, (int, float)):
+        raise TypeError(f"{time!r} is not a duration; pass seconds, such as 10, or a timedelta")
     return time
 
 
-@dataclass
+@dataclass(slots=True)
 class Message:
     """A body and what goes with it. Limits are the server's to check."""
 
@@ -52,10 +55,11 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
     try:
         if isinstance(given, str):
             return proto.Message(body=given.encode())
-        if not isinstance(given, Message):
-            return proto.Message(body=given)
+        if isinstance(given, _BYTES):
+            return proto.Message(body=bytes(given))
+        _check(given)
         return proto.Message(
-            body=given.body,
+            body=bytes(given.body),
             attributes=given.attributes,
             ordering_key=given.ordering_key,
             priority=given.priority,
@@ -67,10 +71,35 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
         raise InvalidArgument(f"the message cannot be encoded: {error}; nothing was stored") from error
 
 
+def _check(message: object) -> None:
+    """Checks the types, because protobuf treats None as absent and would send an empty message."""
+    if not isinstance(message, Message):
+        raise TypeError(f"expected str, bytes or Message, got {_type_name(message)}; {_SERIALIZE}")
+    if not isinstance(message.body, _BYTES):
+        raise TypeError(f"body must be bytes, got {_type_name(message.body)}; {_SERIALIZE}.encode()")
+    if not isinstance(message.attributes, Mapping):
+        raise TypeError(f"attributes must be a dict, got {_type_name(message.attributes)}")
+    for key, value in message.attributes.items():
+        _check_type("an attribute's key", key, str)
+        _check_type(f"attributes[{key!r}]", value, str)
+    _check_type("ordering_key", message.ordering_key, str)
+    _check_type("priority", message.priority, int)
+    _check_type("deduplication_id", message.deduplication_id, str)
+
+
+def _check_type(name: str, value: object, expected: type) -> None:
+    if isinstance(value, bool) or not isinstance(value, expected):
+        raise TypeError(f"{name} must be {expected.__name__}, got {_type_name(value)}")
+
+
+def _type_name(value: object) -> str:
+    return "None" if value is None else type(value).__name__
+
+
 def all_to_wire(given: Sequence[Message | bytes | str]) -> list[proto.Message]:
     """Several messages as they are sent. A text is one message, and not a list of its letters."""
-    if isinstance(given, (str, bytes, Message)):
-        raise TypeError(f"a list of messages is needed, and this is one: put it into a list: [{given!r:.40}]")
+    if isinstance(given, (str, *_BYTES, Mapping)) or not isinstance(given, Iterable):
+        raise TypeError(f"expected a list of messages, got {_type_name(given)}; put a single message in a list")
     return [to_wire(message) for message in given]
 
 

@@ -67,6 +67,13 @@ class SubscribeOptions(ConsumerOptions, total=False):
     concurrency: int
 
 
+def check_options(options: Iterable[str], known: Iterable[str]) -> None:
+    """Rejects unknown keyword arguments, which `**options` would accept silently."""
+    for name in options:
+        if name not in known:
+            raise TypeError(f"unknown option {name!r}; the options are {', '.join(known)}")
+
+
 class AsyncSubscription:
     """Deliveries as an async iterator, which goes on until it is closed or an error ends it; made by `AsyncClient.subscribe`.
 
@@ -76,6 +83,7 @@ class AsyncSubscription:
     """
 
     def __init__(self, client: AsyncClient, queue: str, options: SubscribeOptions) -> None:
+        check_options(options, SubscribeOptions.__annotations__)
         self._client, self._queue = client, queue
         self._loop = asyncio.get_running_loop()
         lease = options.get("lease")

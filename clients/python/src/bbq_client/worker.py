@@ -19,7 +19,7 @@ from . import _tracing
 from ._threads import Threads, stopped_by_signals
 from .delivery import AsyncDelivery, Delivery, Nack
 from .errors import Permanent, RetryAfter
-from .subscription import AsyncSubscription, ConsumerOptions
+from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
 
 if TYPE_CHECKING:
     from .client import AsyncClient
@@ -46,6 +46,7 @@ class Worker:
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}; it must be at least 1")
         _check_handler(handler)
+        check_options(options, SubscribeOptions.__annotations__)
         self._client, self._queue, self._grace = client, queue, grace
         self._concurrency, self._options = concurrency, options
         self._handler: Callable[[Any], Any] = handler

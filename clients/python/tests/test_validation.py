@@ -1,0 +1,70 @@
+"""Arguments that the client does not understand are rejected before anything is sent."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from bbq_client import Client, InvalidArgument, Message
+from world import Case, next_of
+
+INVALID_MESSAGES: list[tuple[Any, str]] = [
+    (None, "got None.*json.dumps"),
+    (7, "got int.*json.dumps"),
+    ({"order_id": 7}, "got dict.*json.dumps"),
+    ([1, 2], "got list"),
+    (Message(None), "body must be bytes, got None"),  # type: ignore[arg-type]
+    (Message(7), "body must be bytes, got int"),  # type: ignore[arg-type]
+    (Message("text"), r"body must be bytes, got str.*encode\(\)"),  # type: ignore[arg-type]
+    (Message(b"", attributes={"n": 1}), r"attributes\['n'\] must be str, got int"),  # type: ignore[dict-item]
+    (Message(b"", attributes=["ab"]), "attributes must be a dict, got list"),  # type: ignore[arg-type]
+    (Message(b"", priority=True), "priority must be int, got bool"),
+    (Message(b"", ordering_key=7), "ordering_key must be str, got int"),  # type: ignore[arg-type]
+    (Message(b"", delay="5"), "'5' is not a duration"),  # type: ignore[arg-type]
+    (Message(b"", delay=True), "True is not a duration"),
+]
+
+
+class Validation(Case):
+    async def test_an_invalid_message_is_rejected_by_every_way_to_publish(self) -> None:
+        self.server.deliver("a")
+        job = await next_of(self.client.subscribe("q"))
+        blocking = await asyncio.to_thread(Client.connect, self.profile)
+        self.addCleanup(blocking.close)
+        ways: list[Any] = [
+            lambda message: self.client.publish("q", message),
+            lambda message: self.client.publish_all("q", ["valid", message]),
+            lambda message: self.client.publish_to_topic("t", "k", [message]),
+            self.client.publisher("q").publish,
+            lambda message: job.ack_and_publish("q", message),
+            lambda message: job.ack_and_publish_to_topic("t", "k", message),
+            lambda message: asyncio.to_thread(blocking.publish, "q", message),
+            lambda message: asyncio.to_thread(blocking.publisher("q").publish, message),
+        ]
+        for publish in ways:
+            for message, error in INVALID_MESSAGES:
+                with self.assertRaisesRegex(InvalidArgument, f"{error}.*nothing was stored"):
+                    await publish(message)
+        self.assertEqual((self.server.published, self.server.transacted, job.is_settled), ([], [], False))
+
+    async def test_a_batch_must_be_a_list(self) -> None:
+        batches: list[Any] = ["text", b"", bytearray(), Message(b"x"), {"order_id": 7}, None]
+        for batch in batches:
+            with self.assertRaisesRegex(TypeError, "list of messages"):
+                await self.client.publish_all("q", batch)
+        with self.assertRaisesRegex(TypeError, "list of receipts"):
+            await self.client.ack("q", "receipt")
+        self.assertEqual((self.server.published, self.server.settled), ([], []))
+
+    async def test_byte_buffers_and_empty_bodies_are_published(self) -> None:
+        messages: list[Any] = [bytearray(b"a"), memoryview(b"abc")[1:], b"", ""]
+        await self.client.publish_all("q", messages)
+        self.assertEqual([message.body for message in self.server.published[0].messages], [b"a", b"bc", b"", b""])
+
+    async def test_a_misspelled_option_or_field_is_rejected(self) -> None:
+        with self.assertRaisesRegex(TypeError, "unknown option 'leese'.*lease"):
+            self.client.subscribe("q", leese=5)  # type: ignore[call-arg]
+        with self.assertRaisesRegex(TypeError, "unknown option 'leese'"):
+            await self.client.work("q", print, leese=5)  # type: ignore[call-arg]
+        with self.assertRaises(AttributeError):
+            Message(b"").dealy = 5  # type: ignore[attr-defined]

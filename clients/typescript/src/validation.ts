@@ -1,0 +1,82 @@
+// Runtime checks of arguments.
+//
+// JavaScript callers have no compiler, and protobuf ignores unknown keys and encodes a missing field as
+// empty. Without these checks the server would confirm a request that is not the one the caller meant.
+// Only shapes and types are checked here; the server checks limits.
+
+import { types } from "node:util";
+
+import { unsendable } from "./error.js";
+
+const isString = (value: unknown) => typeof value === "string";
+
+const TYPES = {
+  "a string": isString,
+  "a number": (value: unknown) => typeof value === "number",
+  "a boolean": (value: unknown) => typeof value === "boolean",
+  "a function": (value: unknown) => typeof value === "function",
+  "an array": Array.isArray,
+  "an AbortSignal": (value: unknown) => typeof (value as AbortSignal | null)?.aborted === "boolean",
+  "an object with string values": (value: unknown) => isRecord(value) && Object.values(value).every(isString),
+  "checked by the caller": () => true,
+};
+
+/** The runtime type of each key of `T`. The compiler keeps the two in step. */
+export type Shape<T> = Record<keyof T, keyof typeof TYPES>;
+
+/** Whether `value` is a plain object or an instance of an application's class, from any realm. */
+export function isRecord(value: unknown): value is Record<string, unknown> {
+  return Object.prototype.toString.call(value) === "[object Object]" && !isThenable(value);
+}
+
+function isThenable(value: unknown): boolean {
+  return typeof (value as PromiseLike<unknown> | undefined)?.then === "function";
+}
+
+/** Throws INVALID_ARGUMENT unless `value` has only the keys and types of `shape`. `undefined` means absent. */
+export function checkShape<T>(name: string, value: T, shape: Shape<T>, required: (keyof T & string)[] = []): void {
+  if (!isRecord(value)) throw unsendable(`${name} must be an object, got ${typeName(value)}`);
+  for (const key of Object.keys(value)) {
+    if (Object.hasOwn(shape, key)) continue;
+    throw unsendable(`unknown key \`${key}\` in ${name}; the keys are ${Object.keys(shape).join(", ")}`);
+  }
+  for (const key in shape) {
+    const field: unknown = value[key];
+    if (field === undefined || TYPES[shape[key]](field)) continue;
+    throw unsendable(`\`${key}\` in ${name} must be ${shape[key]}, got ${typeName(field)}`);
+  }
+  for (const key of required) {
+    if (value[key] === undefined) throw unsendable(`\`${key}\` is missing in ${name}`);
+  }
+}
+
+/** Throws INVALID_ARGUMENT unless `receipts` is an array of strings. */
+export function checkReceipts(receipts: string[]): void {
+  if (Array.isArray(receipts) && receipts.every(isString)) return;
+  throw unsendable(`expected an array of receipts, each a string, got ${typeName(receipts)}`);
+}
+
+/** Rejects `publish(queue, body, options)` and the like, whose last argument would be ignored. */
+export function checkArgumentCount(args: IArguments, max: number): void {
+  if (args.length <= max) return;
+  throw unsendable("too many arguments; options belong in the message: { body, delayMs, ... }");
+}
+
+/** The type of `value`, for an error message. */
+export function typeName(value: unknown): string {
+  if (value === null || value === undefined) return String(value);
+  if (typeof value === "number") return `the number ${value}`;
+  if (typeof value !== "object") return `a ${typeof value}`;
+  if (Array.isArray(value)) return "an array";
+  return isRecord(value) ? "an object" : `an instance of ${value.constructor?.name}`;
+}
+
+/** How to turn `value` into a message body. */
+export function bodyHint(value: unknown): string {
+  if (isThenable(value)) return "await it first";
+  if (types.isAnyArrayBuffer(value)) return "use new Uint8Array(buffer)";
+  if (ArrayBuffer.isView(value)) return "use new Uint8Array(view.buffer, view.byteOffset, view.byteLength)";
+  if (value instanceof Blob) return "use new Uint8Array(await blob.arrayBuffer())";
+  const serialize = "serialize it first, for example with JSON.stringify(value)";
+  return Array.isArray(value) ? `${serialize}, or use publishAll for several messages` : serialize;
+}

@@ -1,0 +1,119 @@
+// Arguments that the client does not understand are rejected before anything is sent.
+
+import assert from "node:assert/strict";
+import { test, type TestContext } from "node:test";
+import { runInNewContext } from "node:vm";
+
+import { Client } from "../src/client.js";
+import { bodies, connect, published, serve } from "./server.js";
+
+/** A client and a delivery. `sent` logs what reaches the server after that. */
+async function setUp(context: TestContext) {
+  const sent: string[] = [];
+  const url = await serve(context, {
+    receive: () => ({ deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1 }] }),
+    publish: (request) => (sent.push(...bodies(request)), published(request)),
+    transact: () => (sent.push("transact"), {}),
+    ack: () => (sent.push("ack"), {}),
+    nack: () => (sent.push("nack"), {}),
+  });
+  const client = await connect(context, url);
+  const [job] = await client.receive("q");
+  // Untyped, as in JavaScript.
+  return { client: client as any, job: job as any, sent, url };
+}
+
+const rejects = (call: () => unknown, message: RegExp) =>
+  assert.rejects(async () => call(), { code: "INVALID_ARGUMENT", unprocessed: true, message });
+
+const INVALID_MESSAGES: [unknown, RegExp][] = [
+  [{ orderId: 7 }, /no `body`.*orderId.*JSON\.stringify/],
+  [{}, /no `body`/],
+  [{ body: undefined, priority: 1 }, /no `body`/],
+  [{ body: "x", delay: 5 }, /unknown key `delay`.*delayMs/],
+  [{ body: { orderId: 7 } }, /`body`.*got an object.*JSON\.stringify/],
+  [{ body: null }, /`body`.*got null/],
+  [{ body: 7 }, /`body`.*got the number 7/],
+  [{ body: new ArrayBuffer(2) }, /`body`.*ArrayBuffer.*new Uint8Array/],
+  [7, /got the number 7.*JSON\.stringify/],
+  [null, /got null/],
+  [undefined, /got undefined/],
+  [["a"], /got an array.*publishAll/],
+  [Promise.resolve("x"), /Promise.*await/],
+  [new Date(), /Date/],
+  [new Map([["body", "x"]]), /Map/],
+  [new Blob(["x"]), /Blob.*arrayBuffer\(\)/],
+  [new Response("x"), /Response/],
+  [new ArrayBuffer(2), /ArrayBuffer.*new Uint8Array/],
+  [new Uint16Array(2), /Uint16Array.*new Uint8Array/],
+  [new DataView(new ArrayBuffer(2)), /DataView.*new Uint8Array/],
+  [{ body: "x", attributes: { n: 1 } }, /`attributes`.*string values/],
+  [{ body: "x", attributes: new Map([["a", "b"]]) }, /`attributes`.*Map/],
+  [{ body: "x", attributes: ["a"] }, /`attributes`.*an array/],
+  [{ body: "x", delayMs: "5" }, /`delayMs`.*must be a number, got a string/],
+  [{ body: "x", priority: "5" }, /`priority`.*must be a number, got a string/],
+  [{ body: "x", orderingKey: 7 }, /`orderingKey`.*must be a string/],
+  [{ body: "x", deduplicationId: {} }, /`deduplicationId`.*must be a string/],
+];
+
+test("an invalid message is rejected by every way to publish", async (context) => {
+  const { client, job, sent } = await setUp(context);
+  const ways = [
+    (message: unknown) => client.publish("q", message),
+    (message: unknown) => client.publish({ topic: "t" }, message),
+    (message: unknown) => client.publishAll("q", ["valid", message]),
+    (message: unknown) => client.publisher("q").publish(message),
+    (message: unknown) => client.publisher("q").send(message),
+    (message: unknown) => client.transact({ publishes: [{ to: "q", messages: [message] }] }),
+    (message: unknown) => job.ackAndPublish("q", [message]),
+  ];
+  for (const publish of ways) {
+    for (const [message, error] of INVALID_MESSAGES) await rejects(() => publish(message), error);
+  }
+  // A caller that does not await must notice too, or a worker would ack the job without its result.
+  assert.throws(() => void job.ackAndPublish("q", { orderId: 7 }), /no `body`/);
+  assert.deepEqual([sent, job.settled], [[], false]);
+});
+
+test("invalid targets, batches and options are rejected", async (context) => {
+  const { client, job, sent, url } = await setUp(context);
+  const cases: [() => unknown, RegExp][] = [
+    [() => client.publish({ queue: "q" }, "x"), /unknown key `queue`/],
+    [() => client.publish({ topic: "t", routingkey: "k" }, "x"), /unknown key `routingkey`/],
+    [() => client.publish(undefined, "x"), /target.*got undefined/],
+    [() => client.publishAll({}, ["x"]), /`topic`.*missing/],
+    [() => client.publishAll("q", "text"), /array of messages, got a string/],
+    [() => client.publishAll("q", new Array(1)), /got undefined/],
+    [() => client.publish("q", "x", { delayMs: 5 }), /too many arguments.*\{ body, /],
+    [() => client.publishAll("q", ["x"], { delayMs: 5 }), /too many arguments/],
+    [() => client.publisher("q").publish("x", { delayMs: 5 }), /too many arguments/],
+    [() => client.publisher("q").send("x", { delayMs: 5 }), /too many arguments/],
+    [() => job.ackAndPublish("q", "x", "y"), /too many arguments/],
+    [() => client.publisher("q", { batchSize: 5 }), /unknown key `batchSize`/],
+    [() => client.transact({ publish: [] }), /unknown key `publish`/],
+    [() => client.transact({ publishes: [{ to: "q", message: "x" }] }), /unknown key `message`/],
+    [() => client.transact({ acks: [{ queue: "q", receipt: "r1" }] }), /unknown key `receipt`/],
+    [() => client.ack("q", "r1"), /array of receipts/],
+    [() => client.nack("q", ["r1"], { delay: 5 }), /unknown key `delay`/],
+    [() => job.nack(5_000), /must be an object, got the number 5000/],
+    [() => client.receive("q", { wait: 5 }), /unknown key `wait`/],
+    [() => client.subscribe("q", { prefetch: 5 }), /unknown key `prefetch`/],
+    [() => client.work("q", () => {}, { concurency: 5 }), /unknown key `concurency`/],
+    [() => client.createBinding("t", "q", "orders.*"), /must be an object, got a string/],
+    [() => client.deleteBinding("t", "q", { routingKey: "k" }), /unknown key `routingKey`/],
+    [() => Client.connect(url, { timeout: 5 } as never), /unknown key `timeout`/],
+  ];
+  for (const [call, error] of cases) await rejects(call, error);
+  assert.deepEqual(sent, []);
+});
+
+test("empty bodies, buffers, class instances and values of another realm are published", async (context) => {
+  const { client, sent } = await setUp(context);
+  class Order {
+    body = "d";
+  }
+  const foreign = runInNewContext("[new Uint8Array([98]), { body: 'c', attributes: { k: 'v' } }]");
+  await client.publishAll("q", ["", Buffer.from("a"), ...foreign, new Order(), { body: "", delayMs: undefined }]);
+  await client.publisher("q", { callsInFlight: undefined }).publish("e");
+  assert.deepEqual(sent, ["", "a", "b", "c", "d", "", "e"]);
+});
