@@ -92,7 +92,7 @@ impl Rig {
             format!("broker.state_hashes={}", Path::display(&self.hashes_path)),
             format!("store.checkpoint_interval_ms={interval}"),
             format!("store.checkpoint_journal_bytes={journal}"),
-            format!("store.overlay_tracked_max={tracked}"),
+            format!("store.memtable_tracked_max={tracked}"),
             "store.segment_bytes=65536".to_owned(),
             "store.compaction_bytes=1048576".to_owned(),
             format!("store.compaction_interval_ms={}", rng.random_range(10..500)),

@@ -7,7 +7,7 @@ import { count, size } from "./figures.js";
 import { Rounds } from "./rounds.js";
 import { call } from "./server.js";
 
-const DOES = { NODE_ROLE_LEADER: "leads", NODE_ROLE_VOTER: "votes", NODE_ROLE_LEARNER: "learns" };
+const ROLES = { NODE_ROLE_LEADER: "leader", NODE_ROLE_FOLLOWER: "follower", NODE_ROLE_LEARNER: "learner" };
 
 export class ClusterView {
   title = "Cluster";
@@ -49,7 +49,7 @@ export class ClusterView {
   }
 
   #nodes() {
-    const { nodes = [], committed = 0 } = this.#cluster;
+    const { nodes = [], commitIndex = 0 } = this.#cluster;
     if (!nodes.length) {
       return html`<p class="empty">
         This server is alone. <code>bbq cluster invite</code> shows how to add a second one.
@@ -64,14 +64,14 @@ export class ClusterView {
           <tr>
             <th class="figure" scope="col">node</th>
             <th scope="col">address</th>
-            <th scope="col">does</th>
+            <th scope="col">role</th>
             <th scope="col">reachable</th>
             <th class="figure" scope="col">entries behind</th>
             <th class="figure" scope="col">disk free</th>
           </tr>
         </thead>
         <tbody>
-          ${nodes.map((node) => row(node, Number(committed)))}
+          ${nodes.map((node) => row(node, Number(commitIndex)))}
         </tbody>
       </table>
     </div>`;
@@ -84,12 +84,12 @@ function disk({ diskFreeBytes = 0, diskLow }) {
   return Number(diskFreeBytes) ? free : "unknown";
 }
 
-const row = ({ number, address, role, reachable, entry = 0, ...rest }, committed) =>
+const row = ({ id, address, role, reachable, matchIndex = 0, ...rest }, commitIndex) =>
   html`<tr>
-    <th class="figure" scope="row">${number}</th>
+    <th class="figure" scope="row">${id}</th>
     <td>${address}</td>
-    <td>${DOES[role]}</td>
+    <td>${ROLES[role]}</td>
     <td>${reachable ? "yes" : html`<span class="alarm">no</span>`}</td>
-    <td class="figure">${count(Math.max(0, committed - Number(entry)))}</td>
+    <td class="figure">${count(Math.max(0, commitIndex - Number(matchIndex)))}</td>
     <td class="figure">${disk(rest)}</td>
   </tr>`;

@@ -93,7 +93,7 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 		return nil, err
 	}
 	defer c.producer.end(call)
-	request.ProducerId, request.Call, request.FirstOpenCall = c.producer.id, call, first
+	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, call, first
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err

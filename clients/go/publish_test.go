@@ -33,10 +33,10 @@ func TestARepeatedPublishHasTheNumberThatItHad(t *testing.T) {
 		if call.GetProducerId() != server.calls[0].GetProducerId() || len(call.GetProducerId()) != 32 {
 			t.Fatalf("the producer is %q", call.GetProducerId())
 		}
-		if call.GetFirstOpenCall() != call.GetCall() {
-			t.Fatalf("while %d was open, %d was the first", call.GetCall(), call.GetFirstOpenCall())
+		if call.GetFirstUnconfirmedSequence() != call.GetRequestSequence() {
+			t.Fatalf("while %d was open, %d was the first", call.GetRequestSequence(), call.GetFirstUnconfirmedSequence())
 		}
-		calls = append(calls, call.GetCall())
+		calls = append(calls, call.GetRequestSequence())
 	}
 	if len(calls) != 4 || calls[0] != 1 || calls[1] != 2 || calls[2] != 2 || calls[3] != 3 {
 		t.Fatal(calls)

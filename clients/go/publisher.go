@@ -59,7 +59,7 @@ type Confirmation struct {
 
 // aboutOne are reasons of refusals that may be about one message of many; what is an invalid argument may be too.
 var aboutOne = map[string]bool{
-	"PRIORITY_IN_FIFO": true, "NOT_BY_KEY": true, "DEDUPLICATION_OFF": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
+	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
 	"TOO_MANY_DELAYED_MESSAGES": true, "TOO_MANY_DEDUPLICATION_IDS": true,
 }
 

@@ -18,12 +18,12 @@ import (
 
 func TestOneBadMessageFailsAlone(t *testing.T) {
 	for reason, code := range map[string]connect.Code{
-		"DELAY_IN_ORDER":    connect.CodeInvalidArgument,
-		"PRIORITY_IN_FIFO":  connect.CodeFailedPrecondition,
-		"NOT_BY_KEY":        connect.CodeFailedPrecondition,
-		"DEDUPLICATION_OFF": connect.CodeFailedPrecondition,
-		"LIMIT_EXCEEDED":    connect.CodeResourceExhausted,
-		"REQUEST_TOO_LARGE": connect.CodeResourceExhausted,
+		"DELAY_NOT_SUPPORTED":        connect.CodeInvalidArgument,
+		"PRIORITY_NOT_SUPPORTED":     connect.CodeFailedPrecondition,
+		"ORDERING_KEY_NOT_SUPPORTED": connect.CodeFailedPrecondition,
+		"DEDUPLICATION_DISABLED":     connect.CodeFailedPrecondition,
+		"LIMIT_EXCEEDED":             connect.CodeResourceExhausted,
+		"REQUEST_TOO_LARGE":          connect.CodeResourceExhausted,
 
 		"TOO_MANY_DELAYED_MESSAGES":  connect.CodeResourceExhausted,
 		"TOO_MANY_DEDUPLICATION_IDS": connect.CodeResourceExhausted,

@@ -32,7 +32,7 @@ func TestAResetIsALostConnectionButAnInternalStatusFailsAPublish(t *testing.T) {
 	if own, ok := errors.AsType[*Error](err); !ok || own.Code != connect.CodeInternal || own.Unprocessed() {
 		t.Fatal(err)
 	}
-	if len(server.calls) != 2 || server.calls[1].GetCall() != 1 {
+	if len(server.calls) != 2 || server.calls[1].GetRequestSequence() != 1 {
 		t.Fatal(server.calls)
 	}
 }

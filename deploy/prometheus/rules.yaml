@@ -12,7 +12,7 @@ groups:
           description: "Look whether the server runs, and at the end of its log. The last line says why it stopped."
 
       - alert: BbqOldMessage
-        expr: bbq_queue_oldest_message_age_seconds > 600 unless bbq_queue_takes_dead_letters == 1
+        expr: bbq_queue_oldest_message_age_seconds > 600 unless bbq_queue_is_dead_letter_queue == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -22,7 +22,7 @@ groups:
       - alert: BbqNoConsumer
         expr: >-
           bbq_queue_ready > 0 and bbq_queue_consumers == 0 and rate(bbq_queue_delivered_total[10m]) == 0
-          unless bbq_queue_takes_dead_letters == 1
+          unless bbq_queue_is_dead_letter_queue == 1
         for: 10m
         labels: { severity: critical }
         annotations:
@@ -83,8 +83,8 @@ groups:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.setting }} is used."
           description: "Beyond it the server refuses calls. Raise it in bbq.toml and restart the server, or find out who uses so much."
 
-      - alert: BbqCertificateEnds
-        expr: bbq_certificate_end_timestamp_seconds - time() < 14 * 86400
+      - alert: BbqCertificateExpiring
+        expr: bbq_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
@@ -108,7 +108,7 @@ groups:
           description: "More than half of the nodes must run and reach each other. Start those that are down, and check the network."
 
       - alert: BbqNodeBehind
-        expr: bbq_cluster_silent_nodes > 0 or bbq_cluster_entries_behind > 10000
+        expr: bbq_cluster_unreachable_nodes > 0 or bbq_cluster_entries_behind > 10000
         for: 5m
         labels: { severity: warning }
         annotations:

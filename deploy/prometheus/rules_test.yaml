@@ -10,7 +10,7 @@ tests:
       - { series: 'bbq_queue_ready{queue="jobs"}', values: '5x120' }
       - { series: 'bbq_queue_consumers{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '7x120' }
-      - { series: 'bbq_queue_takes_dead_letters{queue="jobs"}', values: '0x120' }
+      - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="mails"}', values: '0+1x120' }
       - { series: 'bbq_queue_delivered_total{queue="mails"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="mails"}', values: '0+20x120' }
@@ -20,10 +20,10 @@ tests:
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="broker.queues_max"}', values: '0.9x120' }
-      - { series: bbq_certificate_end_timestamp_seconds, values: '1000000x120' }
+      - { series: bbq_certificate_expiry_timestamp_seconds, values: '1000000x120' }
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
-      - { series: bbq_cluster_silent_nodes, values: '1x120' }
+      - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
       - { series: bbq_cluster_entries_behind, values: '0x120' }
     promql_expr_test:
       - expr: group by (alertname) (ALERTS{alertstate="firing"})
@@ -39,7 +39,7 @@ tests:
           - { labels: '{alertname="BbqSlowDisk"}', value: 1 }
           - { labels: '{alertname="BbqQueueNearlyFull"}', value: 1 }
           - { labels: '{alertname="BbqNearLimit"}', value: 1 }
-          - { labels: '{alertname="BbqCertificateEnds"}', value: 1 }
+          - { labels: '{alertname="BbqCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="BbqNoBackup"}', value: 1 }
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
@@ -54,22 +54,22 @@ tests:
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="jobs"}', values: '0+1x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="jobs"}', values: '3x120' }
-      - { series: 'bbq_queue_takes_dead_letters{queue="jobs"}', values: '0x120' }
+      - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_oldest_message_age_seconds{queue="jobs-failed"}', values: '0+60x120' }
       - { series: 'bbq_queue_ready{queue="jobs-failed"}', values: '3x120' }
       - { series: 'bbq_queue_consumers{queue="jobs-failed"}', values: '0x120' }
       - { series: 'bbq_queue_delivered_total{queue="jobs-failed"}', values: '0x120' }
-      - { series: 'bbq_queue_takes_dead_letters{queue="jobs-failed"}', values: '1x120' }
+      - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs-failed"}', values: '1x120' }
       - { series: bbq_disk_free_bytes, values: '100000000000-1000000x120' }
       - { series: bbq_publishes_refused, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="broker.queues_max"}', values: '0.1x120' }
-      - { series: bbq_certificate_end_timestamp_seconds, values: '10000000x120' }
+      - { series: bbq_certificate_expiry_timestamp_seconds, values: '10000000x120' }
       # The server was restarted after its last backup.
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }
       - { series: bbq_cluster_has_leader, values: '1x120' }
-      - { series: bbq_cluster_silent_nodes, values: '0x120' }
+      - { series: bbq_cluster_unreachable_nodes, values: '0x120' }
       - { series: bbq_cluster_entries_behind, values: '12x120' }
     promql_expr_test:
       - expr: group by (alertname) (ALERTS)

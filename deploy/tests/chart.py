@@ -132,7 +132,7 @@ class Release:
 
     def follower(self):
         nodes = self.admin.call(proto.GetClusterRequest()).nodes
-        voters = [node.address for node in nodes if node.role == proto.NodeRole.VOTER]
+        voters = [node.address for node in nodes if node.role == proto.NodeRole.FOLLOWER]
         return next(pod for pod in self.pods if f"{HOST}:{pod.port}" in voters)
 
     def roll(self):

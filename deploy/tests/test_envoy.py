@@ -95,7 +95,7 @@ def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(thr
 
 
 @pytest.mark.parametrize("kind", SHIPPED)
-@pytest.mark.parametrize(("numbering", "copies"), [({"producer_id": "p" * 32, "call": 1, "first_open_call": 1}, 1), ({}, 2)])
+@pytest.mark.parametrize(("numbering", "copies"), [({"producer_id": "p" * 32, "request_sequence": 1, "first_unconfirmed_sequence": 1}, 1), ({}, 2)])
 def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, numbering, copies, one, cleanup):
     network = Relay(lambda: [one.pods[0].port])
     envoy = Envoy(kind, one, cleanup, [network.port])
@@ -118,7 +118,7 @@ def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later
 
     def after_a_publish(key):
         call = len(confirmed) + 1
-        confirmed.append(envoy.publish(producer_id="p" * 32, call=call, first_open_call=call).result())
+        confirmed.append(envoy.publish(producer_id="p" * 32, request_sequence=call, first_unconfirmed_sequence=call).result())
         return envoy.node(pod, key)
 
     until("a call to the node", lambda: after_a_publish("rq_success") != "0")

@@ -44,10 +44,10 @@ pub(super) fn show(member: &Member) {
         (silent + u64::from(!node.is_heard_of), last.saturating_sub(node.entry).max(behind))
     });
     gauges::put_all([
-        ("bbq_cluster_leads", member.leads().is_some().into()),
+        ("bbq_cluster_is_leader", member.leads().is_some().into()),
         ("bbq_cluster_has_leader", member.leader().is_some().into()),
         ("bbq_cluster_nodes", member.charter().nodes.len() as u64),
-        ("bbq_cluster_silent_nodes", silent),
+        ("bbq_cluster_unreachable_nodes", silent),
         ("bbq_cluster_entries_behind", behind),
     ]);
 }

@@ -67,7 +67,7 @@ const METRICS: [Metric; 14] = [
     ("leased", "gauge", "Messages that a consumer has", |row| count(row.stats.depth.leased)),
     ("bytes", "gauge", "Bytes of all messages", |row| count(row.stats.depth.bytes)),
     ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| count(row.stats.consumers)),
-    ("takes_dead_letters", "gauge", "1 if dead letters of other queues go there", |row| {
+    ("is_dead_letter_queue", "gauge", "1 if dead letters of other queues go there", |row| {
         count(row.takes_dead_letters.into())
     }),
     ("limit_used_ratio", "gauge", "Which part of max_messages or max_bytes is used", |row| row.used),

@@ -145,8 +145,8 @@ fn summary(file: &Path, held: Restored) -> serde_json::Value {
     let made_at = std::time::UNIX_EPOCH + Duration::from_millis(held.made_at.0);
     json!({
         "file": file.display().to_string(),
-        "entry": held.applied.index,
-        "made_at": time(made_at),
+        "applied_index": held.applied.index,
+        "created_at": time(made_at),
         "rows": held.rows,
         "bytes": held.bytes,
     })

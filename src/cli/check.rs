@@ -63,7 +63,7 @@ fn line(title: &str, Finding { file, place, what, advice }: &Finding) -> String 
 }
 
 fn object(kind: &str, Finding { file, place, what, advice }: &Finding) -> Value {
-    json!({ "kind": kind, "file": file.display().to_string(), "place": place, "what": what, "advice": advice })
+    json!({ "kind": kind, "file": file.display().to_string(), "location": place, "problem": what, "advice": advice })
 }
 
 fn summary(report: &Report, shown: &str) -> String {
@@ -85,8 +85,8 @@ fn total(report: &Report, shown: &str) -> Value {
     json!({
         "kind": "summary",
         "data_dir": shown,
-        "entry": report.applied.index,
-        "last_entry": report.last.index,
+        "applied_index": report.applied.index,
+        "last_index": report.last.index,
         "queues": report.queues,
         "messages": report.messages,
         "chunks": report.chunks,

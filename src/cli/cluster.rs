@@ -1,4 +1,4 @@
-//! `bbq cluster invite|status|lead|remove|alone`.
+//! `bbq cluster invite|status|transfer-leader|remove|force-new`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) enum ClusterCommand {
         timeout: Option<Duration>,
     },
     /// Let another node lead
-    Lead {
+    TransferLeader {
         /// Its number, as `status` shows it [default: the best]
         node: Option<u64>,
     },
@@ -55,7 +55,7 @@ pub(super) enum ClusterCommand {
         node: u64,
     },
     /// Let a stopped node go on without the others, when most of them are gone for good
-    Alone {
+    ForceNew {
         /// The node's data directory
         #[arg(value_name = "DIR")]
         data_dir: PathBuf,
@@ -65,17 +65,17 @@ pub(super) enum ClusterCommand {
 impl ClusterCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
-        if let Self::Alone { data_dir } = self {
+        if let Self::ForceNew { data_dir } = self {
             return alone(data_dir, &mut output).await;
         }
         with_client(global, async |client| match self {
             Self::Invite => {
-                let proto::InviteNodeResponse { ticket, expires_at, node } = client.invite_node().await?;
+                let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
                 tell(format_args!(
                     "on the new node, in an hour at the latest; whoever has this line may do everything, so keep it secret:"
                 ));
-                let json = object([("ticket", ticket.clone().into()), ("expires_at", wire_time(expires_at).into())]);
-                output.record(format_args!("bbq serve --data-dir {} --join {ticket}", directory(node)), &json.into())
+                let json = object([("join_token", join_token.clone().into()), ("expires_at", wire_time(expires_at).into())]);
+                output.record(format_args!("bbq serve --data-dir {} --join {join_token}", directory(node)), &json.into())
             }
             Self::Status { wait, timeout } => {
                 let status = if wait {
@@ -90,25 +90,25 @@ impl ClusterCommand {
                     client.with_deadline(STATUS_MAX).cluster().await?
                 };
                 let rows = status.nodes.iter().map(|node| (cells(node), json(node).into())).collect::<Vec<_>>();
-                let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "ENTRY", "DISK FREE"].map(Column::Text);
+                let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
                 output.rows(columns, &rows, "this server is alone; `bbq cluster invite` begins a cluster")?;
                 if !rows.is_empty() {
                     tell(format_args!("{}", survives(&status)));
                 }
                 Ok(())
             }
-            Self::Lead { node } => {
-                client.move_leader(node.unwrap_or_default()).await?;
+            Self::TransferLeader { node } => {
+                client.transfer_leader(node.unwrap_or_default()).await?;
                 let status = client.cluster().await?;
                 let leader = status.nodes.iter().find(|node| node.role() == NodeRole::Leader);
-                let leader = leader.map_or(0, |node| node.number);
+                let leader = leader.map_or(0, |node| node.id);
                 output.record(format_args!("node {leader} leads"), &json!({"leader": leader}))
             }
             Self::Remove { node } => {
                 client.remove_node(node).await?;
                 output.record(format_args!("node {node} is no part of the cluster any more"), &json!({"removed": node}))
             }
-            Self::Alone { .. } => Ok(()),
+            Self::ForceNew { .. } => Ok(()),
         })
         .await
     }
@@ -125,7 +125,7 @@ async fn alone(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let text = format!(
         "node {node} is alone now, with everything up to entry {last}; start it: bbq serve --data-dir {shown}"
     );
-    output.record(text, &json!({"node": node, "entry": last, "data_dir": shown.to_string()}))
+    output.record(text, &json!({"node": node, "last_index": last, "data_dir": shown.to_string()}))
 }
 
 /// A directory for a new node. On one machine, a node that is gone may have left its own here.
@@ -166,7 +166,7 @@ async fn until_well(client: &bbq_client::Client) -> Result<proto::GetClusterResp
             is_advised = true;
             tell(format_args!(
                 "if node {number} is gone for good: bbq cluster remove {number}",
-                number = node.number
+                number = node.id
             ));
         }
         tokio::time::sleep(PAUSE).await;
@@ -175,13 +175,13 @@ async fn until_well(client: &bbq_client::Client) -> Result<proto::GetClusterResp
 
 /// Whether a node is there and has everything, or nearly.
 fn is_well(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> bool {
-    node.reachable && !node.disk_low && node.entry + BEHIND_MAX >= status.committed
+    node.reachable && !node.disk_low && node.match_index + BEHIND_MAX >= status.commit_index
 }
 
 /// Names the first thing that the cluster lacks to survive the failure of a node.
 fn missing(status: &proto::GetClusterResponse) -> Option<String> {
     if let Some(node) = status.nodes.iter().find(|node| !is_well(node, status)) {
-        let (number, address) = (node.number, &node.address);
+        let (number, address) = (node.id, &node.address);
         return Some(if node.reachable && node.disk_low {
             format!("node {number} ({address}): its disk is nearly full")
         } else if node.reachable {
@@ -201,7 +201,7 @@ fn missing(status: &proto::GetClusterResponse) -> Option<String> {
 fn role(node: &proto::ClusterNode) -> &'static str {
     match node.role() {
         NodeRole::Leader => "leader",
-        NodeRole::Voter => "voter",
+        NodeRole::Follower => "follower",
         NodeRole::Learner => "learner",
         NodeRole::Unspecified => "unknown",
     }
@@ -210,11 +210,11 @@ fn role(node: &proto::ClusterNode) -> &'static str {
 fn cells(node: &proto::ClusterNode) -> [String; 6] {
     let reachable = if node.reachable { "yes" } else { "no" };
     [
-        node.number.to_string(),
+        node.id.to_string(),
         node.address.clone(),
         role(node).to_owned(),
         reachable.to_owned(),
-        node.entry.to_string(),
+        node.match_index.to_string(),
         match (node.disk_free_bytes, node.disk_low) {
             (free, true) => format!("{}, nearly full", HumanBytes(free)),
             (0, false) => "unknown".to_owned(),
@@ -225,11 +225,11 @@ fn cells(node: &proto::ClusterNode) -> [String; 6] {
 
 fn json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
     object([
-        ("node", node.number.into()),
+        ("node", node.id.into()),
         ("address", node.address.clone().into()),
         ("role", role(node).into()),
         ("reachable", node.reachable.into()),
-        ("entry", node.entry.into()),
+        ("match_index", node.match_index.into()),
         ("disk_free_bytes", node.disk_free_bytes.into()),
         ("disk_low", node.disk_low.into()),
     ])
@@ -238,7 +238,7 @@ fn json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value>
 /// How many more nodes may fail, how many vote, and how many of these are well.
 fn spare(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
-        status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Voter].contains(&node.role()));
+        status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
     let (all, alive) = (voters.clone().count(), voters.filter(|node| is_well(node, status)).count());
     (alive.saturating_sub(all / 2 + 1), all, alive)
 }

@@ -171,7 +171,7 @@ pub(super) fn preview(body: &[u8]) -> String {
 }
 
 fn lease(lease: &proto::Lease) -> ([String; 8], Value) {
-    let kind = if lease.received { "receive" } else { "stream" };
+    let kind = if lease.via_receive { "receive" } else { "stream" };
     let since = wire_time(lease.leased_at);
     let expires = wire_time(lease.expires_at);
     let json = object([

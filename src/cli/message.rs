@@ -1,4 +1,4 @@
-//! `bbq explain` and `bbq message delete|bring-forward`: single messages of a queue.
+//! `bbq explain` and `bbq message delete|promote`: single messages of a queue.
 
 use anyhow::{Context as _, Result};
 use bbq_client::{Client, proto};
@@ -27,7 +27,7 @@ pub(super) enum Message {
     /// Delete messages in any state; a consumer that has one is told
     Delete(SelectionArgs),
     /// Make delayed messages ready now
-    BringForward(SelectionArgs),
+    Promote(SelectionArgs),
 }
 
 /// The messages to act on.
@@ -56,11 +56,13 @@ impl Explain {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| {
             let answer = client.explain_delivery(&self.queue, self.message.unwrap_or_default()).await?;
-            let obstacle = answer.obstacle().as_str_name().trim_start_matches("OBSTACLE_").to_lowercase();
-            let obstacle = if obstacle == "unspecified" { "none".to_owned() } else { obstacle };
+            let blocked_reason =
+                answer.blocked_reason().as_str_name().trim_start_matches("BLOCKED_REASON_").to_lowercase();
+            let blocked_reason =
+                if blocked_reason == "unspecified" { "none".to_owned() } else { blocked_reason };
             let proto::ExplainDeliveryResponse { explanation, advice, .. } = answer;
             let json = object([
-                ("obstacle", obstacle.into()),
+                ("blocked_reason", blocked_reason.into()),
                 ("explanation", explanation.clone().into()),
                 ("advice", advice.clone().into()),
             ]);
@@ -81,9 +83,9 @@ impl Message {
                     let done = chosen.each_part(async |part| delete(&client, part).await).await?;
                     (chosen, done, "deleted")
                 }
-                Self::BringForward(chosen) => {
-                    let done = chosen.each_part(async |part| bring_forward(&client, part).await).await?;
-                    (chosen, done, "brought forward")
+                Self::Promote(chosen) => {
+                    let done = chosen.each_part(async |part| promote(&client, part).await).await?;
+                    (chosen, done, "promoted")
                 }
             };
             tell_of_rest(&chosen.queue, &chosen.messages, done);
@@ -139,10 +141,10 @@ async fn delete(client: &Client, request: proto::DeleteMessagesRequest) -> Resul
     Ok(MessageAction { messages: deleted, next_page_token })
 }
 
-async fn bring_forward(client: &Client, request: proto::DeleteMessagesRequest) -> Result<MessageAction> {
+async fn promote(client: &Client, request: proto::DeleteMessagesRequest) -> Result<MessageAction> {
     let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request;
-    let request = proto::BringForwardMessagesRequest { queue, sequences, filter, page_token };
-    let proto::BringForwardMessagesResponse { brought_forward, next_page_token } =
-        client.bring_forward_messages(request).await?;
-    Ok(MessageAction { messages: brought_forward, next_page_token })
+    let request = proto::PromoteMessagesRequest { queue, sequences, filter, page_token };
+    let proto::PromoteMessagesResponse { promoted, next_page_token } =
+        client.promote_messages(request).await?;
+    Ok(MessageAction { messages: promoted, next_page_token })
 }

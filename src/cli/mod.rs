@@ -105,7 +105,7 @@ enum CliCommand {
     Leases(inspect::Leases),
     /// Say why a message is not delivered, or all of a queue, and what to do
     Explain(message::Explain),
-    /// Delete single messages, or bring them forward
+    /// Delete single messages, or promote delayed ones
     #[command(subcommand)]
     Message(message::Message),
     /// Move dead-lettered messages back to where they came from

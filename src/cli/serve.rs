@@ -25,10 +25,10 @@ pub(super) struct Serve {
     /// Where everything is kept [default: ./bbq-data]
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<String>,
-    /// Join a cluster with this ticket, which `bbq cluster invite` prints
-    #[arg(long, value_name = "TICKET", env = "BBQ_JOIN", hide_env_values = true)]
+    /// Join a cluster with this join token, which `bbq cluster invite` prints
+    #[arg(long, value_name = "JOIN_TOKEN", env = "BBQ_JOIN", hide_env_values = true)]
     join: Option<String>,
-    /// The same with the ticket in a file
+    /// The same with the join token in a file
     #[arg(long, value_name = "FILE", env = "BBQ_JOIN_FILE", conflicts_with = "join")]
     join_file: Option<PathBuf>,
     /// The log level: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default: info]

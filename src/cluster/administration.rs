@@ -106,7 +106,7 @@ impl Administration {
             prost_types::Timestamp { seconds: i64::try_from(ends.as_secs()).unwrap_or(i64::MAX), nanos: 0 };
         let node = cluster.joins.invited.load(Ordering::Relaxed).saturating_add(1).max(charter.next);
         cluster.joins.invited.store(node, Ordering::Relaxed);
-        Ok(proto::InviteNodeResponse { ticket: ticket.to_string(), expires_at: Some(expires_at), node })
+        Ok(proto::InviteNodeResponse { join_token: ticket.to_string(), expires_at: Some(expires_at), node })
     }
 
     async fn take_in(
@@ -196,7 +196,8 @@ impl Administration {
             return Err(ClusterError::NoNode(number));
         };
         if *leader == Some(number) {
-            let why = format!("node {number} leads; let another one lead first (`bbq cluster lead`)");
+            let why =
+                format!("node {number} leads; let another one lead first (`bbq cluster transfer-leader`)");
             return Err(ClusterError::NotNow(why));
         }
         let lives = |node: u64| look.known(node).is_some_and(|node| node.is_heard_of);
@@ -222,21 +223,21 @@ impl service::ClusterControl for Administration {
                 let known = look.known(node.number);
                 let role = match (leads, look.charter.voters.contains(&node.number)) {
                     (true, _) => proto::NodeRole::Leader,
-                    (false, true) => proto::NodeRole::Voter,
+                    (false, true) => proto::NodeRole::Follower,
                     (false, false) => proto::NodeRole::Learner,
                 };
                 proto::ClusterNode {
-                    number: node.number,
+                    id: node.number,
                     address: node.address.clone(),
                     role: role.into(),
                     reachable: leads || known.is_some_and(|node| node.is_heard_of),
-                    entry: if leads { look.last } else { known.map_or(0, |node| node.entry) },
+                    match_index: if leads { look.last } else { known.map_or(0, |node| node.entry) },
                     disk_free_bytes: known.map_or(0, |node| node.report.disk_free),
                     disk_low: known.is_some_and(|node| node.report.is_full),
                 }
             };
             let nodes = look.charter.nodes.iter().map(node).collect();
-            Ok(proto::GetClusterResponse { nodes, committed: look.committed })
+            Ok(proto::GetClusterResponse { nodes, commit_index: look.committed })
         })
     }
 
@@ -248,7 +249,7 @@ impl service::ClusterControl for Administration {
         Box::pin(self.take_in(request))
     }
 
-    fn move_leader(&self, node: u64) -> ClusterReply<'_, ()> {
+    fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()> {
         Box::pin(self.hand_over(node))
     }
 

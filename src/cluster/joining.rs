@@ -30,7 +30,7 @@ pub async fn join(home: &Home, ticket: &str) -> anyhow::Result<()> {
                 directory.display()
             );
         }
-        tracing::info!(node = known.node, "this server has joined already; the ticket is not needed");
+        tracing::info!(node = known.node, "this server has joined already; the join token is not needed");
         return Ok(());
     }
     if directory.join("FORMAT").exists() && directory.join("tokens.json").exists() {
@@ -57,7 +57,7 @@ pub async fn join(home: &Home, ticket: &str) -> anyhow::Result<()> {
     tokio::task::spawn_blocking(move || store::prepare(&path, &options)).await??;
     let joined = client.join_cluster(request).await.map_err(|error| match error {
         bbq_client::Error::Unauthenticated(_) if error.reason().is_some() => {
-            anyhow::anyhow!("the ticket has ended or was revoked; `bbq cluster invite` makes a new one")
+            anyhow::anyhow!("the join token has ended or was revoked; `bbq cluster invite` makes a new one")
         }
         bbq_client::Error::Certificate { .. } | bbq_client::Error::Unauthenticated(_) => anyhow::Error::new(error).context(
             "TLS with the cluster failed. Check this machine's clock. If the cluster has certificates of your own, or requires one of \

@@ -148,7 +148,7 @@ impl Cluster {
         let verb = if silent.len() == 1 { "is" } else { "are" };
         format!(
             "this node reaches no leader of its cluster, because too few nodes hear each other: {} {verb} not heard of here; start what is down, \
-             or try another node. If most nodes are gone for good, `bbq cluster alone` lets this one go on without them",
+             or try another node. If most nodes are gone for good, `bbq cluster force-new` lets this one go on without them",
             silent.join(" and ")
         )
     }

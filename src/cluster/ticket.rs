@@ -31,7 +31,7 @@ pub struct Ticket {
 /// Why a text is no ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is no whole ticket: it begins with {PREFIX} and has no spaces; `bbq cluster invite` prints a new one"
+    "this is no whole join token: it begins with {PREFIX} and has no spaces; `bbq cluster invite` prints a new one"
 )]
 pub struct NoTicket;
 

@@ -18,7 +18,7 @@ const WINDOW: i64 = (2 << 30) - 1;
 
 const BOUNDS: &[Bound] = &[
     ("drain_timeout_ms", 0, 600_000),
-    ("auth.token_life_max_ms", 0, 100 * 365 * 24 * HOUR_MS),
+    ("auth.token_ttl_max_ms", 0, 100 * 365 * 24 * HOUR_MS),
     ("jwt.leeway_ms", 0, HOUR_MS),
     ("limits.message_bytes", KIB, 128 * MIB),
     ("limits.request_bytes", 64 * KIB, 256 * MIB),
@@ -30,7 +30,7 @@ const BOUNDS: &[Bound] = &[
     ("limits.in_flight_messages", 1, MANY),
     ("limits.in_flight_bytes", MIB, 1024 * GIB),
     ("limits.calls", 1, MANY),
-    ("limits.open_calls", 1, MANY),
+    ("limits.unauthenticated_calls", 1, MANY),
     ("limits.admin_calls", 0, MANY),
     ("broker.inbox_calls", 1, MANY),
     ("broker.inbox_bytes", MIB, 4 * GIB - 1),

@@ -109,7 +109,7 @@ pub struct Tls {
 #[serde(default, deny_unknown_fields)]
 pub struct AuthSettings {
     /// How long a new secret may last, in milliseconds; 0 for ever.
-    pub token_life_max_ms: u64,
+    pub token_ttl_max_ms: u64,
     /// Proxies whose `x-forwarded-client-cert` counts. Each can act as any client with a certificate.
     pub proxies: Vec<Proxy>,
 }

@@ -19,7 +19,7 @@ pub(crate) fn set(
     settings: &BrokerSettings,
 ) {
     put(total, engine.queue_count() as u64, consumers.len() as u64);
-    put_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_unsaved_bytes", store.overlay_bytes())]);
+    put_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.overlay_bytes())]);
     let used = [
         engine.queue_count(),
         engine.topic_entries(),

@@ -5,7 +5,7 @@
 //! timer) travels in the response's body, so that a stream counts until it ends.
 //!
 //! Meant to be stacked, outermost first: [`peer`] (names the caller), [`metrics`] (counts refusals too), [`deadline`],
-//! [`auth`], [`revocation`], [`connection`], [`permission`], [`quota`], [`open_calls`] (what has no token), [`shed`] (what has one), [`upload`].
+//! [`auth`], [`revocation`], [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`] (what has no token), [`shed`] (what has one), [`upload`].
 
 pub mod auth;
 pub mod authenticator;
@@ -17,7 +17,6 @@ pub mod held;
 pub mod identity;
 pub mod jwt;
 pub mod metrics;
-pub mod open_calls;
 pub mod outcome;
 pub mod peer;
 pub mod permission;
@@ -26,6 +25,7 @@ pub mod refusal;
 pub mod revocation;
 pub mod shed;
 pub mod tokens;
+pub mod unauthenticated_calls;
 pub mod upload;
 
 #[cfg(test)]
@@ -43,7 +43,9 @@ mod tests {
     use super::identity::{Grant, Permission, QueuePattern};
     use super::testing::{answering, call, ok, read};
     use super::tokens::TokenTable;
-    use super::{auth, authenticator, deadline, metrics, open_calls, peer, permission, shed, upload};
+    use super::{
+        auth, authenticator, deadline, metrics, peer, permission, shed, unauthenticated_calls, upload,
+    };
 
     /// The whole stack, as a server would build it, and a call through all of it.
     #[tokio::test]
@@ -65,7 +67,7 @@ mod tests {
                 &[],
             ))
             .layer(permission::layer(&[("/a/B", &[Permission::Publish])]))
-            .layer(open_calls::layer(10))
+            .layer(unauthenticated_calls::layer(10))
             .layer(shed::layer(10, 0))
             .layer(upload::layer(10, Duration::from_secs(1)))
             .service(answering(|_| ok()));

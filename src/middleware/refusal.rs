@@ -139,7 +139,7 @@ impl SharedLimit {
     };
     /// Calls without a token.
     pub const OPEN_CALLS: Self =
-        Self { things: "calls without a token", setting: "limits.open_calls", ..Self::CALLS };
+        Self { things: "calls without a token", setting: "limits.unauthenticated_calls", ..Self::CALLS };
 }
 
 impl Refusal {
@@ -171,7 +171,7 @@ impl Refusal {
             Self::NoToken | Self::UnknownCertificate(_) => "NO_TOKEN",
             Self::BadToken | Self::TokenRevoked { .. } | Self::BadJwt(_) | Self::UnknownKey => "BAD_TOKEN",
             Self::TokenExpired { .. } => "TOKEN_EXPIRED",
-            Self::NoKeys => "NO_JWT_KEYS",
+            Self::NoKeys => "JWT_KEYS_UNAVAILABLE",
         }
     }
 
@@ -192,7 +192,7 @@ impl Refusal {
                 )
             }
             Self::Displaced { owner } => format!(
-                "too many calls without a token from {owner}: the oldest ends for a new one (limits.open_calls); \
+                "too many calls without a token from {owner}: the oldest ends for a new one (limits.unauthenticated_calls); \
                  end calls that are not needed, or raise it"
             ),
             Self::UploadStalled { idle } => {

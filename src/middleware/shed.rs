@@ -4,7 +4,7 @@
 //! in front of a message queue only hides that the server is behind. A stream counts until it ends.
 //!
 //! It stands beneath authentication, because callers share by the names of their tokens. What has no token passes: see
-//! [`open_calls`](super::open_calls).
+//! [`unauthenticated_calls`](super::unauthenticated_calls).
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

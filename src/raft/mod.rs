@@ -88,7 +88,7 @@ pub enum ConsensusError {
     #[error(
         "the cluster had agreed on entry {agreed}, and its leader has another one there: another node lost what it had confirmed (was an old \
          copy of its data directory put back?). This node still has everything up to entry {last}. To look at the messages in it, copy its \
-         directory, let the copy go on alone (`bbq cluster alone DIR`), and start a server with it"
+         directory, let the copy go on alone (`bbq cluster force-new DIR`), and start a server with it"
     )]
     Contradicted {
         /// The agreed entry, as this node has it.

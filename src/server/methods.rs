@@ -27,12 +27,12 @@ pub(super) const METHODS: [Need; 43] = methods! {
         NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" }
         MANAGE {
             "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases" "ExplainDelivery"
-            "DeleteMessages" "BringForwardMessages" "RedriveMessages"
+            "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
-        ADMIN { "GetCluster" "InviteNode" "MoveLeader" "RemoveNode" "JoinCluster" };
+        ADMIN { "GetCluster" "InviteNode" "TransferLeader" "RemoveNode" "JoinCluster" };
     "externalscaler.ExternalScaler":
         NONE { "IsActive" "StreamIsActive" "GetMetricSpec" "GetMetrics" };
     "grpc.health.v1.Health":
@@ -46,7 +46,7 @@ pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.AdminService/DeleteQueue",
     "/bbq.v1.AdminService/PurgeQueue",
     "/bbq.v1.AdminService/DeleteMessages",
-    "/bbq.v1.AdminService/BringForwardMessages",
+    "/bbq.v1.AdminService/PromoteMessages",
     "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/CreateTopic",
     "/bbq.v1.AdminService/DeleteTopic",
@@ -58,7 +58,7 @@ pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.AdminService/RevokeToken",
     "/bbq.v1.AdminService/Backup",
     "/bbq.v1.ClusterService/InviteNode",
-    "/bbq.v1.ClusterService/MoveLeader",
+    "/bbq.v1.ClusterService/TransferLeader",
     "/bbq.v1.ClusterService/RemoveNode",
     "/bbq.v1.ClusterService/JoinCluster",
 ];

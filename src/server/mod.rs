@@ -68,7 +68,7 @@ pub struct Addresses {
     pub web: Option<String>,
 }
 
-/// Serves until a signal ends it, or the store fails. With a ticket, it joins a cluster first. Calls `ready` once it can be reached. Takes
+/// Serves until a signal ends it, or the store fails. With a join token, it joins a cluster first. Calls `ready` once it can be reached. Takes
 /// over this process's logs, metrics and signals.
 ///
 /// # Errors
@@ -293,7 +293,7 @@ async fn stop(
     if cluster.handle().is_some() && cluster.charter().voters.len() > 1 {
         tracing::info!("another node takes over");
         if let Err(error) =
-            service::ClusterControl::move_leader(&Administration(Arc::clone(cluster)), 0).await
+            service::ClusterControl::transfer_leader(&Administration(Arc::clone(cluster)), 0).await
         {
             tracing::warn!(%error, "no other node took over; one will once this one is gone");
         }

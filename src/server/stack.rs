@@ -19,7 +19,8 @@ use crate::config::Config;
 use crate::middleware::authenticator::Authenticator;
 use crate::middleware::metrics::Follow;
 use crate::middleware::{
-    auth, connection, deadline, metrics, open_calls, peer, permission, quota, revocation, shed, upload,
+    auth, connection, deadline, metrics, peer, permission, quota, revocation, shed, unauthenticated_calls,
+    upload,
 };
 use crate::service::{ClusterServer, Services, hand_over, proto, status};
 use crate::telemetry::audit::AuditLog;
@@ -70,7 +71,7 @@ pub(super) fn build(
         .layer(permission::layer(&METHODS))
         // Below authentication, because callers share by the names of their tokens.
         .layer(quota::layer(config.quotas.tokens.clone(), &LASTING))
-        .layer(open_calls::layer(limits.open_calls))
+        .layer(unauthenticated_calls::layer(limits.unauthenticated_calls))
         .layer(shed::layer(limits.calls, CALLS_LEAST).admin_lane(ADMIN, limits.admin_calls))
         // Over all that reads requests.
         .layer(upload::layer(limits.upload_bytes, Duration::from_millis(limits.upload_idle_ms)))

@@ -95,7 +95,7 @@ pub(super) async fn save_uses(table: &Arc<TokenTable>, cluster: &Cluster) {
 
 impl ServedTokens {
     pub(super) fn new(config: &Config, known: Arc<Authenticator>) -> Self {
-        let life_max = Some(StdDuration::from_millis(config.auth.token_life_max_ms));
+        let life_max = Some(StdDuration::from_millis(config.auth.token_ttl_max_ms));
         Self { known, life_max: life_max.filter(|most| !most.is_zero()) }
     }
 
@@ -105,7 +105,7 @@ impl ServedTokens {
             None => Ok(asked.or(self.life_max)),
             Some((asked, most)) => {
                 let [asked, most] = [asked, most].map(humantime::format_duration);
-                let problem = format!("it is {asked}, the limit is {most} (auth.token_life_max_ms)");
+                let problem = format!("it is {asked}, the limit is {most} (auth.token_ttl_max_ms)");
                 Err(TokenError::Invalid { field: "time_to_live", problem })
             }
         }

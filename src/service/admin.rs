@@ -210,13 +210,12 @@ impl AdminService for Services {
         services.read(&caller, services.delete_some(queue, selection)).await
     }
 
-    async fn bring_forward_messages(
+    async fn promote_messages(
         &self,
-        request: Request<proto::BringForwardMessagesRequest>,
-    ) -> Result<Response<proto::BringForwardMessagesResponse>, Status> {
+        request: Request<proto::PromoteMessagesRequest>,
+    ) -> Result<Response<proto::PromoteMessagesResponse>, Status> {
         let (services, caller) = self.enter(&request)?;
-        let proto::BringForwardMessagesRequest { queue, sequences, filter, page_token } =
-            request.into_inner();
+        let proto::PromoteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
         let queue = check::queue_name("queue", &queue)?;
         caller.may(&[Permission::Manage], &queue)?;
         let selection = Selection { sequences, filter, page_token };

@@ -29,12 +29,12 @@ pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterErro
 pub trait ClusterControl: Send + Sync + 'static {
     /// How it is.
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
-    /// Makes a ticket for one more node.
+    /// Makes a join token for one more node.
     fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse>;
     /// Takes a node in.
     fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse>;
     /// Lets another node lead: the best, if it has no number.
-    fn move_leader(&self, node: u64) -> ClusterReply<'_, ()>;
+    fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Takes a node out.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
 }

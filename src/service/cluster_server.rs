@@ -55,13 +55,13 @@ impl ClusterService for ClusterServer {
         Ok(Response::new(cluster.invite().await?))
     }
 
-    async fn move_leader(
+    async fn transfer_leader(
         &self,
-        request: Request<proto::MoveLeaderRequest>,
-    ) -> Result<Response<proto::MoveLeaderResponse>, Status> {
+        request: Request<proto::TransferLeaderRequest>,
+    ) -> Result<Response<proto::TransferLeaderResponse>, Status> {
         let (cluster, request) = self.enter(request, |request| request.node.to_string())?;
-        cluster.move_leader(request.node).await?;
-        Ok(Response::new(proto::MoveLeaderResponse {}))
+        cluster.transfer_leader(request.node).await?;
+        Ok(Response::new(proto::TransferLeaderResponse {}))
     }
 
     async fn remove_node(

@@ -7,7 +7,7 @@ use super::{Services, proto};
 use crate::broker::{Asked, ClockView, Obstacle};
 
 struct Said {
-    obstacle: proto::Obstacle,
+    obstacle: proto::BlockedReason,
     explanation: String,
     advice: String,
 }
@@ -41,13 +41,13 @@ impl Services {
                 "Message {sequence} is not in queue {queue} any more: it was acked, deleted or moved, or it expired."
             )
         };
-        Ok(Said { obstacle: proto::Obstacle::Gone, explanation, advice: String::new() })
+        Ok(Said { obstacle: proto::BlockedReason::Gone, explanation, advice: String::new() })
     }
 }
 
 impl From<Said> for proto::ExplainDeliveryResponse {
     fn from(Said { obstacle, explanation, advice }: Said) -> Self {
-        Self { obstacle: obstacle.into(), explanation, advice }
+        Self { blocked_reason: obstacle.into(), explanation, advice }
     }
 }
 
@@ -64,26 +64,26 @@ impl Subject<'_> {
         let it = message.map_or("The next message".to_owned(), |sequence| format!("Message {sequence}"));
         let (obstacle, explanation, advice) = match obstacle {
             Obstacle::Nothing { before: 0 } => {
-                (proto::Obstacle::Unspecified, format!("{it} is delivered next."), String::new())
+                (proto::BlockedReason::Unspecified, format!("{it} is delivered next."), String::new())
             }
             Obstacle::Nothing { before } => {
                 let text =
                     format!("{it} waits for its turn: up to {before} messages are delivered before it.");
-                (proto::Obstacle::Unspecified, text, "More consumers make the queue shorter.".to_owned())
+                (proto::BlockedReason::Unspecified, text, "More consumers make the queue shorter.".to_owned())
             }
-            Obstacle::Empty => (proto::Obstacle::Empty, format!("Queue {queue} is empty."), String::new()),
+            Obstacle::Empty => (proto::BlockedReason::Empty, format!("Queue {queue} is empty."), String::new()),
             Obstacle::Paused => (
-                proto::Obstacle::Paused,
+                proto::BlockedReason::Paused,
                 format!("Queue {queue} is paused."),
                 format!("Resume it: `bbq queue resume {queue}`."),
             ),
             Obstacle::NoConsumer { has_dead_letters } => (
-                proto::Obstacle::NoConsumer,
+                proto::BlockedReason::NoConsumer,
                 format!("Nobody consumes from queue {queue}."),
                 match has_dead_letters { true => format!("These are dead letters: `bbq redrive {queue}` puts them back."), false => "Start a worker.".to_owned() },
             ),
             Obstacle::Busy { consumers, leased } => (
-                proto::Obstacle::Busy,
+                proto::BlockedReason::Busy,
                 format!(
                     "{} of queue {queue} {} as many messages as {}: {leased} altogether.",
                     counted(*consumers, "consumer"),
@@ -93,7 +93,7 @@ impl Subject<'_> {
                 format!("Start more workers, or see what these are busy with: `bbq leases {queue}`."),
             ),
             Obstacle::ActiveBusy { waiting, leased } => (
-                proto::Obstacle::Busy,
+                proto::BlockedReason::Busy,
                 format!(
                     "Only one consumer of queue {queue} gets messages (single_active_consumer), and it has as many as it wants: {leased}. \
                      {} to take its place.",
@@ -113,13 +113,13 @@ impl Subject<'_> {
                 let text = format!("No message of queue {queue} is ready: {}.", counts.join(", "));
                 let advice = format!("`bbq peek {queue}` shows them; explain one of them by its number.");
                 (
-                    if depth.leased > 0 { proto::Obstacle::Leased } else { proto::Obstacle::Delayed },
+                    if depth.leased > 0 { proto::BlockedReason::Leased } else { proto::BlockedReason::Delayed },
                     text,
                     advice,
                 )
             }
             Obstacle::Leased { lease, attempt } => (
-                proto::Obstacle::Leased,
+                proto::BlockedReason::Leased,
                 format!("{it} is with {}, as attempt {attempt}. {}", self.holder(lease), self.rest(lease)),
                 match lease.holder {
                     Holder::Stream(_) => {
@@ -132,7 +132,7 @@ impl Subject<'_> {
                 .to_owned(),
             ),
             Obstacle::Delayed { until, attempts } => (
-                proto::Obstacle::Delayed,
+                proto::BlockedReason::Delayed,
                 match attempts {
                     0 => format!(
                         "{it} is delayed for another {}, until {}.",
@@ -147,14 +147,14 @@ impl Subject<'_> {
                     ),
                 },
                 message.map_or(String::new(), |sequence| {
-                    let now = format!("`bbq message bring-forward {queue} {sequence}` makes it ready now.");
+                    let now = format!("`bbq message promote {queue} {sequence}` makes it ready now.");
  match attempts { 0 => now, _ => format!("{now} If it always fails, see the worker's log, then delete it or set max_attempts.") }
                 }),
             ),
             Obstacle::Order { first, why } => {
                 let first = Self { message: Some(*first), ..*self }.say(why);
                 let text = format!("{it} waits, because queue {queue} keeps an order. {}", first.explanation);
-                (proto::Obstacle::Order, text, first.advice)
+                (proto::BlockedReason::Order, text, first.advice)
             }
             Obstacle::Dead { reason, to } => {
                 let (state, advice) = match to {
@@ -167,10 +167,10 @@ impl Subject<'_> {
                     }
                     None => ("and is about to be removed".to_owned(), String::new()),
                 };
-                (proto::Obstacle::Dead, format!("{it} was given up ({reason}) {state}."), advice)
+                (proto::BlockedReason::Dead, format!("{it} was given up ({reason}) {state}."), advice)
             }
             Obstacle::NoRoom => (
-                proto::Obstacle::Limit,
+                proto::BlockedReason::Limit,
                 format!(
                     "{it} waits, because so many messages are leased, delayed or dead that the server can remember no more \
                      (broker.tracked_messages_max)."
@@ -178,7 +178,7 @@ impl Subject<'_> {
                 "Let consumers settle what they hold, or raise the limit.".to_owned(),
             ),
             Obstacle::Behind => (
-                proto::Obstacle::Limit,
+                proto::BlockedReason::Limit,
                 format!("{it} waits for the server's disk, which is slower than the queues need."),
                 "Look at the disk: `bbq_commit_seconds` in the metrics says how long a write takes."
                     .to_owned(),

@@ -55,7 +55,7 @@ const CALLS: [&str; 31] = [
     "AdminService/GetServer",
     "AdminService/ExplainDelivery",
     "AdminService/DeleteMessages",
-    "AdminService/BringForwardMessages",
+    "AdminService/PromoteMessages",
     "AdminService/RotateToken",
 ];
 

@@ -145,7 +145,7 @@ mod tests {
         let first = digest(&same());
         assert_eq!(digest(&request(message(&plain, (0..20).rev()))), first, "maps have no order");
         assert_eq!(
-            digest(&PublishRequest { first_open_call: 7, ..same() }),
+            digest(&PublishRequest { first_unconfirmed_sequence: 7, ..same() }),
             first,
             "others were answered since"
         );

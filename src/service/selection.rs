@@ -111,12 +111,12 @@ impl Services {
         &self,
         queue: QueueName,
         selection: Selection,
-    ) -> Result<proto::BringForwardMessagesResponse, Status> {
+    ) -> Result<proto::PromoteMessagesResponse, Status> {
         let (picks, next_page_token) = self.select(&queue, selection).await?;
         let sequences: Vec<_> = picks.into_iter().map(|pick| pick.sequence).collect();
-        let brought_forward =
+        let promoted =
             if sequences.is_empty() { 0 } else { self.broker.bring_forward(queue, sequences).await? };
-        Ok(proto::BringForwardMessagesResponse { brought_forward, next_page_token })
+        Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
     }
 
     /// Shows `found` those of these messages that are there, in their order.

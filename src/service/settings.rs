@@ -34,7 +34,7 @@ pub struct RequestLimits {
     pub calls: usize,
     /// The most calls under way at once that need no token: health and reflection. They take no room from the others; one more
     /// ends the oldest of the address that has the most.
-    pub open_calls: usize,
+    pub unauthenticated_calls: usize,
     /// The most calls to the `AdminService` that admins may have under way beyond `calls`. More let them take more room.
     pub admin_calls: usize,
 }
@@ -66,7 +66,7 @@ impl Default for RequestLimits {
             in_flight_messages: 10_000,
             in_flight_bytes: 256 << 20,
             calls: 40_000,
-            open_calls: 512,
+            unauthenticated_calls: 512,
             admin_calls: 16,
         }
     }

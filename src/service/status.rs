@@ -94,12 +94,13 @@ impl From<BrokerError> for Status {
             ),
             BrokerError::DeadWait { queue, waits_for, .. } => {
                 let metadata = [("queue", queue.as_str()), ("dead_letter_queue", waits_for.as_str())];
-                (FailedPrecondition, info("DEAD_MESSAGES_WAIT", metadata))
+                (FailedPrecondition, info("DEAD_LETTERS_PENDING", metadata))
             }
             BrokerError::Cycle(_) => (FailedPrecondition, info("DEAD_LETTER_CYCLE", [])),
-            BrokerError::InUse { queue, by } => {
-                (FailedPrecondition, info("QUEUE_IN_USE", [("queue", queue.as_str()), ("by", by.as_str())]))
-            }
+            BrokerError::InUse { queue, by } => (
+                FailedPrecondition,
+                info("QUEUE_IN_USE", [("queue", queue.as_str()), ("used_by", by.as_str())]),
+            ),
             BrokerError::DiskLow { free, needed } => {
                 let (free, needed) = (free.to_string(), needed.to_string());
                 (ResourceExhausted, info("DISK_LOW", [("free_bytes", &free), ("needed_bytes", &needed)]))
@@ -108,16 +109,18 @@ impl From<BrokerError> for Status {
                 let metadata = [("queue", queue.as_str()), ("key", "broker.tracked_messages_max")];
                 (ResourceExhausted, info("TOO_MANY_DELETED_MESSAGES", metadata))
             }
-            BrokerError::OldNode => (FailedPrecondition, info("OLD_NODE", [])),
+            BrokerError::OldNode => (FailedPrecondition, info("UPGRADE_REQUIRED", [])),
             BrokerError::ClusterFull => (ResourceExhausted, info("DISK_LOW", [])),
             BrokerError::Quota(quota) => {
                 (ResourceExhausted, info("QUOTA_EXCEEDED", [("namespace", quota.namespace.as_str())]))
             }
             BrokerError::Full(queue, _) => (ResourceExhausted, about("QUEUE_FULL", &queue)),
-            BrokerError::NoDeduplication(queue) => (FailedPrecondition, about("DEDUPLICATION_OFF", &queue)),
-            BrokerError::NoPriorities(queue) => (FailedPrecondition, about("PRIORITY_IN_FIFO", &queue)),
-            BrokerError::NoKeys(queue) => (FailedPrecondition, about("NOT_BY_KEY", &queue)),
-            BrokerError::NoDelays(queue) => (InvalidArgument, bad_delay("DELAY_IN_ORDER", &queue)),
+            BrokerError::NoDeduplication(queue) => {
+                (FailedPrecondition, about("DEDUPLICATION_DISABLED", &queue))
+            }
+            BrokerError::NoPriorities(queue) => (FailedPrecondition, about("PRIORITY_NOT_SUPPORTED", &queue)),
+            BrokerError::NoKeys(queue) => (FailedPrecondition, about("ORDERING_KEY_NOT_SUPPORTED", &queue)),
+            BrokerError::NoDelays(queue) => (InvalidArgument, bad_delay("DELAY_NOT_SUPPORTED", &queue)),
             BrokerError::LateDelay { queue, .. } => (InvalidArgument, bad_delay("DELAY_TOO_LONG", &queue)),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
                 let (limit, key) = (limit.to_string(), "broker.delayed_messages_max");
@@ -150,13 +153,13 @@ impl From<BrokerError> for Status {
                 (FailedPrecondition, info("QUEUE_BOUND", bound))
             }
             BrokerError::OtherTransaction(id) => {
-                (InvalidArgument, info("OTHER_TRANSACTION", [("transaction_id", id.as_str())]))
+                (InvalidArgument, info("TRANSACTION_ID_REUSED", [("transaction_id", id.as_str())]))
             }
             BrokerError::SessionTaken => (Aborted, info("SESSION_TAKEN", [])),
-            BrokerError::OtherCall(_) => (InvalidArgument, info("OTHER_CALL", [])),
-            BrokerError::CallOver(_) => (FailedPrecondition, info("CALL_OVER", [])),
+            BrokerError::OtherCall(_) => (InvalidArgument, info("SEQUENCE_REUSED", [])),
+            BrokerError::CallOver(_) => (FailedPrecondition, info("SEQUENCE_TOO_OLD", [])),
             // A code that nobody takes for "nothing was stored".
-            BrokerError::CallForgotten(_) => (Code::Internal, info("CALL_FORGOTTEN", [])),
+            BrokerError::CallForgotten(_) => (Code::Internal, info("OUTCOME_UNKNOWN", [])),
             BrokerError::TooManyProducers { .. } => (ResourceExhausted, info("TOO_MANY_PRODUCERS", [])),
             BrokerError::BackupRunning => (FailedPrecondition, info("BACKUP_RUNNING", [])),
             BrokerError::Settings(error) => return Invalid::from(error).into(),
@@ -203,7 +206,7 @@ impl From<TokenError> for Status {
 
 /// A receipt that aborts a transaction.
 pub(super) fn stale_receipt(queue: &str, receipt: &str, why: ReceiptFailure, message: &str) -> Status {
-    let details = info("STALE_RECEIPT", [("queue", queue), ("receipt", receipt), ("why", why_word(why))]);
+    let details = info("STALE_RECEIPT", [("queue", queue), ("receipt", receipt), ("failure", why_word(why))]);
     let message =
         if receipt.is_empty() { message.to_owned() } else { format!("receipt {receipt}: {message}") };
     Status::with_error_details(Code::Aborted, message, details)
@@ -236,13 +239,13 @@ pub(super) fn unnamed(status: &Status, message: String) -> Status {
 /// There is no such method, or none that can be called so.
 #[must_use]
 pub fn no_method(message: String) -> Status {
-    Status::with_error_details(Code::Unimplemented, message, info("NO_METHOD", []))
+    Status::with_error_details(Code::Unimplemented, message, info("METHOD_NOT_FOUND", []))
 }
 
 /// A browser asked for a name that is not this server's, or from a page that is not.
 #[must_use]
 pub fn foreign_page(message: String) -> Status {
-    Status::with_error_details(Code::PermissionDenied, message, info("FOREIGN_PAGE", []))
+    Status::with_error_details(Code::PermissionDenied, message, info("ORIGIN_NOT_ALLOWED", []))
 }
 
 /// A mistake of the server's own.
@@ -252,7 +255,7 @@ pub(super) fn internal(what: &str) -> Status {
 
 /// A stream that was given up because nobody took it.
 pub(super) fn stalled(message: &str) -> Status {
-    unavailable("STALLED", message.to_owned())
+    unavailable("BACKUP_STALLED", message.to_owned())
 }
 
 /// A caller that is known but may not do this, to a `queue` or a `topic` of that name if it is about one.
@@ -282,7 +285,7 @@ pub(super) fn no_trigger_token() -> Status {
 /// The end of a stream whose connection the server ends.
 pub(super) fn old_connection() -> Status {
     let message = "this connection has lasted as long as it may (limits.connection_age_ms, or its client certificate has expired); subscribe again on a new one";
-    Status::with_error_details(Code::Unavailable, message, info("CONNECTION_AGE", []))
+    Status::with_error_details(Code::Unavailable, message, info("MAX_CONNECTION_AGE", []))
 }
 
 /// Whether tonic refused a request because it is larger than `limit`, which it calls OUT_OF_RANGE.

@@ -130,7 +130,7 @@ pub(super) fn lease(view: LeaseView, clock: &ClockView) -> proto::Lease {
         transport: lease.consumer.transport.clone(),
         leased_at: Some(timestamp(clock.wall(lease.since))),
         expires_at: Some(timestamp(clock.wall(lease.deadline))),
-        received: matches!(lease.holder, Holder::Receive(_)),
+        via_receive: matches!(lease.holder, Holder::Receive(_)),
     }
 }
 

@@ -81,7 +81,7 @@ impl Write for AuditFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let written = self.file.write_all(line);
         if let Err(error) = &written {
-            metrics::counter!(LOST, "why" => "write").increment(1);
+            metrics::counter!(LOST, "reason" => "write").increment(1);
             if !self.is_failing {
                 tracing::error!(%error, "the audit log can't be written, and loses lines (audit.file)");
             }
@@ -115,7 +115,7 @@ impl AuditLog {
         let (writer, guard) = NonBlockingBuilder::default()
             .buffered_lines_limit(LINES_MAX)
             .finish(AuditFile { file, is_failing: false });
-        metrics::counter!(LOST, "why" => "write").increment(0);
+        metrics::counter!(LOST, "reason" => "write").increment(0);
         Ok(Some((Self { writer, refused: Default::default() }, guard)))
     }
 
@@ -147,7 +147,7 @@ impl AuditLog {
             line.push(b'\n');
             // It takes the line, or drops it.
             _ = self.writer.clone().write_all(&line);
-            metrics::counter!(LOST, "why" => "slow")
+            metrics::counter!(LOST, "reason" => "slow")
                 .absolute(self.writer.error_counter().dropped_lines() as u64);
         }
     }

@@ -58,12 +58,12 @@ test("a delayed message is brought forward", async () => {
   const ready = async () => Number((await call("AdminService/GetQueue", { name: "early" })).queue.stats.ready ?? 0);
   await open("/queues/early", async (page) => {
     await button(page, "2").click();
-    await button(page, "Bring forward").click();
-    await said(page, "Brought forward 1 message.");
+    await button(page, "Promote").click();
+    await said(page, "Promoted 1 message.");
     assert.equal(await ready(), 1);
-    await button(page, "Bring forward all").click();
-    await button(page.getByRole("dialog", { name: "Bring forward all delayed messages?" }), "Bring forward").click();
-    await said(page, "Brought forward 2 messages.");
+    await button(page, "Promote all").click();
+    await button(page.getByRole("dialog", { name: "Promote all delayed messages?" }), "Promote").click();
+    await said(page, "Promoted 2 messages.");
     assert.equal(await ready(), 3);
   });
 });

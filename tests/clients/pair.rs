@@ -14,7 +14,7 @@ pub struct Pair {
 impl Pair {
     pub async fn start() -> Self {
         let leader = Server::start().await;
-        let other = Setup::new().args(&["--join", &leader.ticket().await]).start().await;
+        let other = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
         let profile = Profile { url: format!("https://{}", other.address), ..leader.profile() };
         let pair = Self { leader, other };
         profile.save(pair.profile_path()).expect("the directory can be written");

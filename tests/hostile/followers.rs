@@ -19,7 +19,7 @@ async fn consumers_that_read_nothing_hold_up_no_other_caller_of_their_node() {
     const LARGE: usize = 2 << 20;
     const STREAMS: usize = 30;
     let leader = Server::start().await;
-    let follower = Setup::new().args(&["--join", &leader.ticket().await]).start().await;
+    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
     let (wire, secret) = stranger(&leader, "unread").await;
     for _ in 0..STREAMS * 3 {
         wire.queues.clone().publish(publish("unread", vec![b'x'; LARGE])).await.unwrap();

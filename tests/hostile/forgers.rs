@@ -19,7 +19,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         &format!("--set=jwt.keys={}", keys.path().display()),
     ];
     attack("forged JWTs", &args, async |leader| {
-        let follower = Setup::new().args(&args).args(&["--join", &leader.ticket().await]).start().await;
+        let follower = Setup::new().args(&args).args(&["--join", &leader.join_token().await]).start().await;
         let (channel, forger) = (channel(&follower).await, JwtIssuer::new("1"));
         let call = async |number| {
             let mut admin = Raw::over(&channel, &forger.sign(&json!({ "number": number }))).admin;

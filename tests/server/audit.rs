@@ -61,5 +61,5 @@ async fn an_audit_log_on_a_full_disk_says_that_it_loses_lines() {
     let server = Setup::new().args(&["--set=audit.file=/dev/full"]).start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.process.stderr.contains("the audit log can't be written").await;
-    assert!(server.get("/metrics").await.1.contains("bbq_audit_lines_lost_total{why=\"write\"} 1"));
+    assert!(server.get("/metrics").await.1.contains("bbq_audit_lines_lost_total{reason=\"write\"} 1"));
 }

@@ -282,9 +282,9 @@ async fn a_worker_keeps_its_job_while_its_token_is_rotated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_have_a_longest_life_and_their_last_use_survives_a_restart() {
-    let mut server = Server::start_with(&["--set=auth.token_life_max_ms=3600000"]).await;
+    let mut server = Server::start_with(&["--set=auth.token_ttl_max_ms=3600000"]).await;
     let refused = server.run(&["token", "create", "t", "--grant=publish", "--ttl=2h"]).await.refused();
-    assert!(refused.contains("the limit is 1h (auth.token_life_max_ms)"), "{refused}");
+    assert!(refused.contains("the limit is 1h (auth.token_ttl_max_ms)"), "{refused}");
     let (used, secret) = token(&server, vec![grant(Permission::Publish, "")]).await;
     token(&server, vec![grant(Permission::Publish, "")]).await;
     connect(&server, Some(&secret), Transport::Http2).await.all_queues("").await.unwrap();

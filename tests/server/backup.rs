@@ -102,7 +102,10 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
     assert!(again.contains("is there already"), "{again}");
 
     let restored = Cli::new(&["restore", file_text, "--data-dir", data_text, "--json"]).run().await.json();
-    assert_eq!((&restored[0]["entry"], &restored[0]["rows"]), (&made["entry"], &made["rows"]));
+    assert_eq!(
+        (&restored[0]["applied_index"], &restored[0]["rows"]),
+        (&made["applied_index"], &made["rows"])
+    );
     let refused = Cli::new(&["restore", file_text, "--data-dir", data_text]).run().await.refused();
     assert!(refused.contains("not empty"), "{refused}");
     let mut second = Setup::at(&data).args(&["--set", "broker.session_grace_ms=0"]).start().await;

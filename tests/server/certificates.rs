@@ -182,7 +182,7 @@ async fn a_call_waits_for_a_renewal_that_is_late() {
 async fn a_cluster_has_certificates_of_its_owner_and_knows_clients_on_every_node() {
     let ca = CertificateAuthority::new("ours");
     let mut leader = start_strict(&ca).await;
-    ca.write("ticket", &(leader.ticket().await + "\n"));
+    ca.write("ticket", &(leader.join_token().await + "\n"));
     let joining = strict(&ca).env("BBQ_JOIN_FILE", ca.path("ticket").to_str().unwrap());
     assert!(joining.clone().run().await.stderr.contains("BBQ_PROFILE"));
     let follower = joining.env("BBQ_PROFILE", leader.profile_path().to_str().unwrap()).start().await;
@@ -209,7 +209,7 @@ async fn no_client_gets_a_certificate_by_sending_a_header() {
     let leader = Server::start_with(&["--set=auth.proxies=[127.0.0.1]"]).await;
     allow_mail(&leader).await;
     // It names no proxy, and calls the leader from the address of one.
-    let follower = Setup::new().args(&["--join", &leader.ticket().await]).start().await;
+    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
     let call = async |server, header, value: &str| {
         let mut request = tonic::Request::new(proto::GetServerRequest {});
         request.metadata_mut().insert(header, format!("{value}{SENDER}").parse().unwrap());

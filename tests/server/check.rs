@@ -97,7 +97,7 @@ async fn a_whole_directory_passes_however_it_was_stopped() {
     let (findings, summary) = objects(&stopped);
     assert_eq!((stopped.code, &summary["damage"]), (Some(0), &0.into()), "{findings:?}");
     assert_eq!((&summary["queues"], &summary["messages"]), (&3.into(), &messages.into()), "{summary}");
-    assert_eq!(summary["entry"], summary["last_entry"]);
+    assert_eq!(summary["applied_index"], summary["last_index"]);
     // It has changed nothing that matters.
     let server = server.restart().await;
     let client = server.client().await;
@@ -234,7 +234,7 @@ async fn a_torn_tail_is_told() {
     let (findings, _) = objects(&output);
     assert_eq!(output.code, Some(0), "nothing proves that it was confirmed: {output:?}");
     let torn = findings.iter().find(|finding| finding["file"] == journal.to_str().unwrap()).unwrap();
-    let offset: usize = torn["place"].as_str().unwrap().strip_prefix("byte ").unwrap().parse().unwrap();
+    let offset: usize = torn["location"].as_str().unwrap().strip_prefix("byte ").unwrap().parse().unwrap();
     assert!(offset < at && at - offset < 200, "{torn}");
     let server = server.restart().await;
     let log = server.log();

@@ -16,7 +16,7 @@ async fn numbers(server: &Server, queue: &str) -> Vec<Value> {
 async fn explained(server: &Server, about: &[&str]) -> (String, String) {
     let answer = server.run(&[&["explain"], about, &["--json"]].concat()).await.json().remove(0);
     let text = |key: &str| answer[key].as_str().unwrap_or_default().to_owned();
-    (text("obstacle"), format!("{} {}", text("explanation"), text("advice")))
+    (text("blocked_reason"), format!("{} {}", text("explanation"), text("advice")))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,10 +50,10 @@ async fn a_delayed_message_comes_sooner_and_one_dead_letter_goes_back() {
     server.run(&["queue", "create", "dead"]).await.ok();
     server.run(&["queue", "create", "jobs", "--dead-letter-queue", "dead"]).await.ok();
     server.run(&["publish", "jobs", "--delay", "1h", "later"]).await.ok();
-    let (obstacle, text) = explained(&server, &["jobs", "1"]).await;
-    assert_eq!(obstacle, "delayed");
-    assert!(text.contains("bbq message bring-forward jobs 1"), "{text}");
-    server.run(&["message", "bring-forward", "jobs", "1"]).await.ok();
+    let (blocked_reason, text) = explained(&server, &["jobs", "1"]).await;
+    assert_eq!(blocked_reason, "delayed");
+    assert!(text.contains("bbq message promote jobs 1"), "{text}");
+    server.run(&["message", "promote", "jobs", "1"]).await.ok();
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "later\n");
 
     server.run(&["publish", "jobs", "a", "b", "c"]).await.ok();
@@ -80,16 +80,16 @@ async fn an_explanation_names_what_is_in_the_way() {
 
     let client = server.client().await.with_consumer_name("worker-7");
     assert_eq!(client.receive("jobs", 1, Duration::ZERO, None).await.unwrap().len(), 1);
-    let (obstacle, text) = explained(&server, &["jobs", "1"]).await;
-    assert_eq!(obstacle, "leased");
+    let (blocked_reason, text) = explained(&server, &["jobs", "1"]).await;
+    assert_eq!(blocked_reason, "leased");
     assert!(text.contains("worker-7"), "{text}");
-    let (obstacle, text) = explained(&server, &["jobs", "2"]).await;
-    assert_eq!(obstacle, "order");
+    let (blocked_reason, text) = explained(&server, &["jobs", "2"]).await;
+    assert_eq!(blocked_reason, "order");
     assert!(text.contains("Message 1 is with worker-7"), "{text}");
 
     server.run(&["queue", "pause", "jobs"]).await.ok();
-    let (obstacle, text) = explained(&server, &["jobs", "3"]).await;
-    assert_eq!(obstacle, "paused");
+    let (blocked_reason, text) = explained(&server, &["jobs", "3"]).await;
+    assert_eq!(blocked_reason, "paused");
     assert!(text.contains("bbq queue resume jobs"), "{text}");
     let filter = proto::MessageFilter::default();
     let request =

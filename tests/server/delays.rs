@@ -93,7 +93,7 @@ async fn a_delay_is_refused_where_messages_keep_their_order() {
         refusal(raw.queues.publish(request(topic(), messages())).await),
         refusal(raw.queues.transact(transact).await),
     ] {
-        assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "DELAY_IN_ORDER"));
+        assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "DELAY_NOT_SUPPORTED"));
         assert!(text.contains("queue line") && text.contains("UNORDERED"), "{text}");
     }
     assert_eq!(counts(&server, "any").await, (0.into(), 0.into()), "all or nothing");

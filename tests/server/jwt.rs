@@ -52,7 +52,7 @@ async fn a_new_key_counts_at_once_and_made_up_ones_do_not_flood_the_issuer() {
     assert_eq!(who(&first).await, "jwt:mail");
 
     *provider.jwks.lock().unwrap() = "down for maintenance".to_owned();
-    assert_eq!(who(&second).await, "NO_JWT_KEYS");
+    assert_eq!(who(&second).await, "JWT_KEYS_UNAVAILABLE");
     assert_eq!(who(&first).await, "jwt:mail");
 
     *provider.jwks.lock().unwrap() = second.jwks();

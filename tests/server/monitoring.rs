@@ -60,7 +60,7 @@ async fn each_alert_fires_when_something_is_wrong_and_none_while_all_is_well() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_alerts_and_panels_ask_for_is_exported() {
     let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
-    let _follower = Setup::new().args(&["--join", &server.ticket().await]).start().await;
+    let _follower = Setup::new().args(&["--join", &server.join_token().await]).start().await;
     let client = server.client().await;
     let settings = QueueSettings {
         max_messages: 100,

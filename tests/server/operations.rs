@@ -161,7 +161,7 @@ async fn metrics_count_what_happened() {
         "bbq_checkpoints_total",
         "bbq_checkpoint_seconds_sum",
         "bbq_journal_bytes",
-        "bbq_unsaved_bytes",
+        "bbq_memtable_bytes",
         "bbq_disk_free_bytes",
         "bbq_publishes_refused",
         "bbq_calls_total",
@@ -176,7 +176,7 @@ async fn metrics_count_what_happened() {
         line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
     };
     assert!((value("bbq_messages_published_total") - 6.0).abs() < 0.5);
-    assert!((value("bbq_messages_settled_total{how=\"ack\"}") - 6.0).abs() < 0.5, "{text}");
+    assert!((value("bbq_messages_settled_total{outcome=\"ack\"}") - 6.0).abs() < 0.5, "{text}");
     assert!((value("bbq_messages_redelivered_total") - 2.0).abs() < 0.5);
     assert!(value("bbq_connections_total{transport=\"h3\"}") >= 1.0);
     assert!(value("bbq_connections_total{transport=\"h2\"}") >= 1.0);

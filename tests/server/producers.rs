@@ -25,8 +25,8 @@ fn publish(producer: &str, call: u64, open: u64, target: Target, body: &str) -> 
         target: Some(target),
         messages: vec![proto::Message { body: body.to_owned().into(), ..Default::default() }],
         producer_id: producer.to_owned(),
-        call,
-        first_open_call: open,
+        request_sequence: call,
+        first_unconfirmed_sequence: open,
         ..Default::default()
     }
 }
@@ -129,13 +129,13 @@ async fn a_call_that_is_numbered_badly_is_refused_by_name_and_stores_nothing() {
     admin.create_queue("q", QueueSettings::default()).await.unwrap();
     let mut raw = Raw::connect(&server).await;
     for (field, bad) in [
-        ("call", to_queue("", 1, 0, "x")),
-        ("first_open_call", to_queue("", 0, 1, "x")),
-        ("call", to_queue("p", 0, 0, "x")),
+        ("request_sequence", to_queue("", 1, 0, "x")),
+        ("first_unconfirmed_sequence", to_queue("", 0, 1, "x")),
+        ("request_sequence", to_queue("p", 0, 0, "x")),
         ("producer_id", to_queue(&"p".repeat(65), 1, 1, "x")),
-        ("first_open_call", to_queue("p", 1, 2, "x")),
-        ("call", to_queue("p", 10_001, 1, "x")),
-        ("call", to_queue("p", 10_001, 0, "x")),
+        ("first_unconfirmed_sequence", to_queue("p", 1, 2, "x")),
+        ("request_sequence", to_queue("p", 10_001, 1, "x")),
+        ("request_sequence", to_queue("p", 10_001, 0, "x")),
     ] {
         refuses_field(raw.queues.publish(bad).await, field);
     }
@@ -145,9 +145,9 @@ async fn a_call_that_is_numbered_badly_is_refused_by_name_and_stores_nothing() {
 
     raw.queues.publish(to_queue("p", 10_001, 2, "x")).await.unwrap();
     let other = refusal(raw.queues.publish(to_queue("p", 10_001, 2, "y")).await);
-    assert_eq!((other.0, other.1.as_str()), (Code::InvalidArgument, "OTHER_CALL"), "{}", other.3);
+    assert_eq!((other.0, other.1.as_str()), (Code::InvalidArgument, "SEQUENCE_REUSED"), "{}", other.3);
     let over = refusal(raw.queues.publish(to_queue("p", 1, 1, "z")).await);
-    assert_eq!((over.0, over.1.as_str()), (Code::FailedPrecondition, "CALL_OVER"), "{}", over.3);
+    assert_eq!((over.0, over.1.as_str()), (Code::FailedPrecondition, "SEQUENCE_TOO_OLD"), "{}", over.3);
     assert_eq!(messages(&admin, "q").await, [("x".to_owned(), 1)]);
 }
 

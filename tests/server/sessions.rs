@@ -127,7 +127,7 @@ async fn the_single_active_consumer_stays_so_when_another_one_reconnects_first()
 async fn a_worker_keeps_its_messages_when_the_node_in_between_goes() {
     for kill in [true, false] {
         let leader = queue_of(&["a", "b"], 1).await;
-        let mut other = Setup::new().args(&["--join", &leader.ticket().await]).start().await;
+        let mut other = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
         let token = leader.profile().token.unwrap();
         let mut worker = Worker::over(Raw::with_token(&other, &token).await, of_session(&[])).await;
         let held = worker.take(2).await;
@@ -277,7 +277,7 @@ async fn an_old_connection_ends_and_its_worker_keeps_its_messages() {
     let held = worker.take(1).await;
     let ended = within("the end of the stream", worker.stream.message()).await.unwrap_err();
     let (code, reason, ..) = crate::support::raw::refusal::<()>(Err(ended));
-    assert_eq!((code, reason.as_str()), (Code::Unavailable, "CONNECTION_AGE"));
+    assert_eq!((code, reason.as_str()), (Code::Unavailable, "MAX_CONNECTION_AGE"));
     server.until_counts(QUEUE, 0, 1).await;
     let mut worker = Worker::start(&server, of_session(&[held[0].receipt.clone()])).await;
     worker.ack(&held[0].receipt).await;

@@ -128,7 +128,7 @@ fn shows_what_it_should(transport: &str, heading: &str, printed: &str) {
             assert_eq!(first("results")[0]["routed"][0]["queue"], "letters");
         }
         "Single messages" => {
-            assert_eq!((first("broughtForward"), first("deleted")), ("1".into(), "1".into()));
+            assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
         }
         "Statistics" => assert_eq!(first("queues")[0]["stats"]["ready"], "1"),
         "Tokens" => {

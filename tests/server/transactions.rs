@@ -167,7 +167,7 @@ async fn the_same_id_gives_the_first_outcome_again_across_kills() {
     assert_eq!(bodies(&client, "out").await, ["x"]);
     let other =
         client.transact(request("job-1", Vec::new(), vec![to_queue("out", &["y"])])).await.unwrap_err();
-    assert_eq!(other.reason(), Some("OTHER_TRANSACTION"), "{other}");
+    assert_eq!(other.reason(), Some("TRANSACTION_ID_REUSED"), "{other}");
     assert!(other.to_string().contains("job-1"), "{other}");
     // Another namespace has ids of its own, and what was refused is not remembered.
     client.transact(request("job-1", Vec::new(), vec![to_queue("n/q", &["y"])])).await.unwrap();

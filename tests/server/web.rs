@@ -229,7 +229,7 @@ async fn the_page_of_a_node_that_follows_shows_what_the_leader_has() {
     let leader = Server::start().await;
     let client = leader.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
-    let follower = Setup::new().args(&web).args(&["--join", &leader.ticket().await]).start().await;
+    let follower = Setup::new().args(&web).args(&["--join", &leader.join_token().await]).start().await;
     let page = Page::of(follower, leader.profile().token.unwrap()).await;
     let (status, queue) = page.call("AdminService/GetQueue", &json!({ "name": "jobs" })).await;
     assert_eq!((status.as_u16(), &queue["queue"]["name"]), (200, &"jobs".into()), "{queue}");

@@ -53,7 +53,7 @@ pub fn options(schedule: &Schedule) -> StoreOptions {
     StoreOptions {
         segment_bytes: 64 << 10,
         checkpoint_journal_bytes: 64 << 10,
-        overlay_tracked_max: 5 + schedule.below(500) as u64,
+        memtable_tracked_max: 5 + schedule.below(500) as u64,
         ..StoreOptions::default()
     }
 }

@@ -166,7 +166,7 @@ impl World {
             segment_bytes: 64 << 10,
             checkpoint_journal_bytes: (64 << 10) << rng.random_range(0..4),
             checkpoint_interval_ms: interval,
-            overlay_tracked_max: rng.random_range(5..500),
+            memtable_tracked_max: rng.random_range(5..500),
             ..StoreOptions::default()
         };
         let few = rng.random_ratio(1, 4);

@@ -239,11 +239,11 @@ impl Server {
         self.cli(args).run().await
     }
 
-    /// A ticket with which another node joins this one.
-    pub async fn ticket(&self) -> String {
+    /// A join token with which another node joins this one.
+    pub async fn join_token(&self) -> String {
         let invited = self.run(&["cluster", "invite", "--json"]).await.ok();
         let invited: serde_json::Value = serde_json::from_str(&invited).expect("a line of JSON");
-        invited["ticket"].as_str().expect("a ticket").to_owned()
+        invited["join_token"].as_str().expect("a ticket").to_owned()
     }
 
     /// Waits until a queue's counts are so.

@@ -3,7 +3,7 @@
 import { ask } from "../dialog.js";
 import { count, some } from "../figures.js";
 import { busy, done, failed } from "../notice.js";
-import { bringForward, deleteMessages, redrive } from "./changes.js";
+import { deleteMessages, promote, redrive } from "./changes.js";
 import { stateName } from "./message.js";
 
 const DELAYED = "MESSAGE_STATE_DELAYED";
@@ -24,11 +24,11 @@ export class Actions {
     await this.#change("Retrying", "Retried", redrive, chosen);
   }
 
-  async bringForward(chosen) {
+  async promote(chosen) {
     const delayed = chosen.filter ? { filter: { ...chosen.filter, state: DELAYED } } : chosen;
     const text = "They no longer wait for their time.";
-    if (chosen.filter && !(await ask(`Bring forward ${described(delayed)}?`, text, "Bring forward"))) return;
-    await this.#change("Bringing forward", "Brought forward", bringForward, delayed);
+    if (chosen.filter && !(await ask(`Promote ${described(delayed)}?`, text, "Promote"))) return;
+    await this.#change("Promoting", "Promoted", promote, delayed);
   }
 
   async delete(chosen) {

@@ -15,8 +15,8 @@ export const isLimited = ({ state, attributes }) => Boolean(state) || Object.key
 export const deleteMessages = (queue, chosen, progress) =>
   goThrough("AdminService/DeleteMessages", "deleted", queue, chosen, progress);
 
-export const bringForward = (queue, chosen, progress) =>
-  goThrough("AdminService/BringForwardMessages", "broughtForward", queue, chosen, progress);
+export const promote = (queue, chosen, progress) =>
+  goThrough("AdminService/PromoteMessages", "promoted", queue, chosen, progress);
 
 /** Sends dead letters back to where they came from. */
 export async function redrive(queue, { sequences, filter }, progress) {

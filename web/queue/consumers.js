@@ -90,5 +90,5 @@ const row = (lease) =>
     <td class="figure">${lease.attempt}</td>
     <td class="figure">${age(since(lease.leasedAt))}</td>
     <td class="figure">${age(until(lease.expiresAt))}</td>
-    <td>${lease.received ? "when the lease ends" : "when its connection ends"}</td>
+    <td>${lease.viaReceive ? "when the lease ends" : "when its connection ends"}</td>
   </tr>`;

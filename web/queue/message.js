@@ -83,7 +83,7 @@ export class OpenMessage {
     const button = (name, action) => html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
     return html`<div class="actions">
       ${isDeadLetter(this.#peeked) ? button("Retry", "retry") : nothing}
-      ${this.#peeked.state === "MESSAGE_STATE_DELAYED" ? button("Bring forward", "bringForward") : nothing}
+      ${this.#peeked.state === "MESSAGE_STATE_DELAYED" ? button("Promote", "promote") : nothing}
       ${button("Delete", "delete")}
     </div>`;
   }

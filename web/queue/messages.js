@@ -1,4 +1,4 @@
-// The messages of a queue: look through them, and retry, delete or bring forward one, some, or all that match a filter.
+// The messages of a queue: look through them, and retry, delete or promote one, some, or all that match a filter.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
@@ -71,7 +71,7 @@ export class Messages {
     return {
       x: { does: "select the message", act: () => this.#open && this.#toggle(this.#open.sequence) },
       r: key("retry dead letters", (chosen) => this.hasDeadLetters && this.#actions.retry(chosen)),
-      f: key("bring delayed messages forward", (chosen) => this.#actions.bringForward(chosen)),
+      f: key("promote delayed messages", (chosen) => this.#actions.promote(chosen)),
       Delete: key("delete messages", (chosen) => this.#actions.delete(chosen)),
     };
   }
@@ -216,7 +216,7 @@ export class Messages {
         : "all";
     const buttons = [
       this.hasDeadLetters && ["Retry", "retry"],
-      stats.delayed && ["Bring forward", "bringForward"],
+      stats.delayed && ["Promote", "promote"],
       this.#canDelete && ["Delete", "delete"],
     ].filter(Boolean);
     return buttons.map(

@@ -50,7 +50,7 @@ impl Bbq {
             if number > 1 {
                 let invited: Value =
                     serde_json::from_slice(&ask(program, &profile, &["invite", "--json"]).await?)?;
-                command.arg("--join").arg(invited["ticket"].as_str().context("bbq invited nobody")?);
+                command.arg("--join").arg(invited["join_token"].as_str().context("bbq invited nobody")?);
             }
             let [port, plaintext] = free_ports(2)?[..] else { bail!("no two ports are free") };
             command.args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir", "data"]);

@@ -30,9 +30,9 @@ func refusals(w *world) {
 	refused("a bad name", create("bad name"), connect.CodeInvalidArgument, "INVALID_FIELD")
 	must(w.client.EnsureQueue(w.ctx, w.queue+"-fifo", bbq.FIFO))
 	urgent := publish(w.queue+"-fifo", bbq.Message{Priority: 5})
-	refused("a priority", urgent, connect.CodeFailedPrecondition, "PRIORITY_IN_FIFO")
+	refused("a priority", urgent, connect.CodeFailedPrecondition, "PRIORITY_NOT_SUPPORTED")
 	twice := publish(w.queue, bbq.Message{DeduplicationID: "x"})
-	refused("a deduplication id", twice, connect.CodeFailedPrecondition, "DEDUPLICATION_OFF")
+	refused("a deduplication id", twice, connect.CodeFailedPrecondition, "DEDUPLICATION_DISABLED")
 	_, err = w.client.PublishAll(w.ctx, w.queue, make([]bbq.Message, 2)...)
 	refused("two messages", err, connect.CodeResourceExhausted, "QUEUE_FULL")
 

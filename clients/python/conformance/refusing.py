@@ -21,9 +21,9 @@ async def refusals(world: World) -> None:
     await refused("a bad name", world.create("bad name"), "INVALID_ARGUMENT", "INVALID_FIELD")
     await world.create(f"{queue}-fifo", ordering=Ordering.FIFO)
     urgent = client.publish(f"{queue}-fifo", Message(b"x", priority=5))
-    await refused("a priority", urgent, "FAILED_PRECONDITION", "PRIORITY_IN_FIFO")
+    await refused("a priority", urgent, "FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED")
     twice = client.publish(queue, Message(b"x", deduplication_id="x"))
-    await refused("a deduplication id", twice, "FAILED_PRECONDITION", "DEDUPLICATION_OFF")
+    await refused("a deduplication id", twice, "FAILED_PRECONDITION", "DEDUPLICATION_DISABLED")
     await refused("two", client.publish_all(queue, ["1", "2"]), "RESOURCE_EXHAUSTED", "QUEUE_FULL")
     grant = Grant(permission=Permission.CONSUME, queue_pattern=queue)
     secret = (await client.call(CreateTokenRequest(name=queue, grants=[grant]))).secret

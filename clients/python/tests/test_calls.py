@@ -34,8 +34,8 @@ class Repeating(Case):
         self.server.on_publish = fail_twice
         await self.client.publish("q", "a")
         await self.client.publish("q", "b")
-        self.assertEqual([request.call for request in tried], [1, 1, 1, 2])
-        self.assertEqual([request.first_open_call for request in tried], [1, 1, 1, 2])
+        self.assertEqual([request.request_sequence for request in tried], [1, 1, 1, 2])
+        self.assertEqual([request.first_unconfirmed_sequence for request in tried], [1, 1, 1, 2])
         self.assertEqual(len({request.producer_id for request in tried}), 1)
         self.assertEqual(len(tried[0].producer_id), 32)
 
@@ -78,7 +78,7 @@ class Repeating(Case):
         go_on = asyncio.Event()
 
         async def wait(request: proto.PublishRequest) -> None:
-            if request.call == 1:
+            if request.request_sequence == 1:
                 await go_on.wait()
 
         self.server.on_publish = wait
@@ -88,8 +88,8 @@ class Repeating(Case):
             self.assertEqual(self.client._calls.producer._last, 3)
             go_on.set()
             await asyncio.wait_for(asyncio.gather(*publishing), BOUND)
-        last = max(self.server.published, key=lambda request: request.call)
-        self.assertLess(last.call - last.first_open_call, 3)
+        last = max(self.server.published, key=lambda request: request.request_sequence)
+        self.assertLess(last.request_sequence - last.first_unconfirmed_sequence, 3)
 
     async def test_what_would_be_done_twice_is_not_repeated(self) -> None:
         tries = 0

@@ -22,10 +22,10 @@ from world import BOUND, Case, Code, Refusal
 class Splitting(Case):
     async def test_one_bad_message_fails_alone(self) -> None:
         for code, reason, raised in (
-            (Code.INVALID_ARGUMENT, "DELAY_IN_ORDER", InvalidArgument),
-            (Code.FAILED_PRECONDITION, "PRIORITY_IN_FIFO", FailedPrecondition),
-            (Code.FAILED_PRECONDITION, "NOT_BY_KEY", FailedPrecondition),
-            (Code.FAILED_PRECONDITION, "DEDUPLICATION_OFF", FailedPrecondition),
+            (Code.INVALID_ARGUMENT, "DELAY_NOT_SUPPORTED", InvalidArgument),
+            (Code.FAILED_PRECONDITION, "PRIORITY_NOT_SUPPORTED", FailedPrecondition),
+            (Code.FAILED_PRECONDITION, "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition),
+            (Code.FAILED_PRECONDITION, "DEDUPLICATION_DISABLED", FailedPrecondition),
             (Code.RESOURCE_EXHAUSTED, "LIMIT_EXCEEDED", ResourceExhausted),
             (Code.RESOURCE_EXHAUSTED, "REQUEST_TOO_LARGE", ResourceExhausted),
             (Code.RESOURCE_EXHAUSTED, "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted),
@@ -185,7 +185,7 @@ class OwnTimes(Case):
                 break
         self.assertIn("nothing was stored" if unprocessed else "not known", str(raised.exception))
         self.assertEqual([message.body for message in tried[0].messages], [b"short", b"long"])
-        self.assertEqual(len({request.call for request in tried}), 1)
+        self.assertEqual(len({request.request_sequence for request in tried}), 1)
         return tried
 
     async def test_what_may_be_stored_goes_again_as_it_was(self) -> None:

@@ -35,7 +35,7 @@ class Resets(IsolatedAsyncioTestCase):
                     if head[3] != DATA or not payload:
                         continue
                     # The call that checks a new connection has no number.
-                    if call := proto.PublishRequest.FromString(payload[5:]).call:
+                    if call := proto.PublishRequest.FromString(payload[5:]).request_sequence:
                         calls.append(call)
                     if call and resets:
                         writer.write(frame(RST_STREAM, 0, head[5:], resets.pop(0).to_bytes(4)))

@@ -11,7 +11,7 @@ impl Client {
         call!(self, cluster_service, get_cluster, proto::GetClusterRequest {}).await
     }
 
-    /// Makes a ticket for one more node.
+    /// Makes a join token for one more node.
     ///
     /// # Errors
     /// [`Error::FailedPrecondition`] if the server can't be part of a cluster, and those of any call.
@@ -23,8 +23,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::NotFound`] if there is no such node, and those of any call.
-    pub async fn move_leader(&self, node: u64) -> Result<(), Error> {
-        call!(self, cluster_service, move_leader, proto::MoveLeaderRequest { node }).await.map(drop)
+    pub async fn transfer_leader(&self, node: u64) -> Result<(), Error> {
+        call!(self, cluster_service, transfer_leader, proto::TransferLeaderRequest { node }).await.map(drop)
     }
 
     /// Takes a node out of the cluster for good.

@@ -161,8 +161,8 @@ impl Client {
         })?;
         let request = proto::PublishRequest {
             producer_id: self.producer.id().to_owned(),
-            call: call.number,
-            first_open_call: call.first_open,
+            request_sequence: call.number,
+            first_unconfirmed_sequence: call.first_open,
             ..request
         };
         let publish = |request: Request<_>| {

@@ -214,8 +214,8 @@ async function refusals({ client, queue }: Task): Promise<void> {
   await fails(control.createQueue({ name: queue, settings: { maxAttempts: 7 } }), "ALREADY_EXISTS", "QUEUE_EXISTS");
   await fails(control.createQueue({ name: "bad name" }), "INVALID_ARGUMENT", "INVALID_FIELD");
   await client.ensureQueue(`${queue}-fifo`, { ordering: "fifo" });
-  await fails(client.publish(`${queue}-fifo`, { body: "x", priority: 5 }), "FAILED_PRECONDITION", "PRIORITY_IN_FIFO");
-  await fails(client.publish(queue, { body: "x", deduplicationId: "x" }), "FAILED_PRECONDITION", "DEDUPLICATION_OFF");
+  await fails(client.publish(`${queue}-fifo`, { body: "x", priority: 5 }), "FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED");
+  await fails(client.publish(queue, { body: "x", deduplicationId: "x" }), "FAILED_PRECONDITION", "DEDUPLICATION_DISABLED");
   await client.ensureQueue(`${queue}-small`, { maxMessages: 1 });
   await fails(client.publishAll(`${queue}-small`, ["x", "y"]), "RESOURCE_EXHAUSTED", "QUEUE_FULL");
   const { token: _, ...anonymous } = findProfile();

@@ -311,7 +311,7 @@ export class Client implements AsyncDisposable {
     const end = begun + this.deadlineMs;
     const call = await producer.begin(end - performance.now());
     try {
-      const numbers = { producerId: producer.id, call: BigInt(call), firstOpenCall: BigInt(producer.firstOpen) };
+      const numbers = { producerId: producer.id, requestSequence: BigInt(call), firstUnconfirmedSequence: BigInt(producer.firstOpen) };
       const terms = { deadlineMs: end - performance.now(), knownMs: PUBLISH_KNOWN_MS };
       const { results } = await this.connection.unary(method.publish, { ...wireTarget(to), messages, ...numbers }, terms);
       if (results.length === messages.length) return published(results);

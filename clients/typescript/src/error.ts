@@ -63,9 +63,9 @@ const REFUSALS = new Set<ErrorCode>([
 
 /** Refusals that are about some messages of a publish, or about how large it is, under a code that may be about anything. */
 const OF_ONE_MESSAGE = new Set([
-  "PRIORITY_IN_FIFO",
-  "NOT_BY_KEY",
-  "DEDUPLICATION_OFF",
+  "PRIORITY_NOT_SUPPORTED",
+  "ORDERING_KEY_NOT_SUPPORTED",
+  "DEDUPLICATION_DISABLED",
   "LIMIT_EXCEEDED",
   "REQUEST_TOO_LARGE",
   "TOO_MANY_DELAYED_MESSAGES",

@@ -23,7 +23,7 @@ test("a publish without an answer is made again under the same number", async (c
   const client = await Client.connect(url);
   await client.publish("q", "a");
   await client.publish("q", "b");
-  assert.deepEqual(tries.map((request) => [...bodies(request), request.call]), [["a", 1n], ["b", 2n], ["b", 2n]]);
+  assert.deepEqual(tries.map((request) => [...bodies(request), request.requestSequence]), [["a", 1n], ["b", 2n], ["b", 2n]]);
   assert.match(tries[0]!.producerId, /^[0-9a-f]{32}$/);
   assert.equal(new Set(tries.map((request) => request.producerId)).size, 1);
   await client.close();
@@ -35,7 +35,7 @@ test("a publish names the first call that is still open, of all clients of a con
   const slow = gate();
   const url = await serve(context, {
     publish: async (request) => {
-      seen.set(bodies(request)[0]!, [request.call, request.firstOpenCall]);
+      seen.set(bodies(request)[0]!, [request.requestSequence, request.firstUnconfirmedSequence]);
       if (bodies(request)[0] === "slow") {
         slow.open();
         await opened;

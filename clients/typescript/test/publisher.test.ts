@@ -16,10 +16,10 @@ async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> 
 }
 
 for (const [code, reason] of [
-  [Code.InvalidArgument, "DELAY_IN_ORDER"],
-  [Code.FailedPrecondition, "PRIORITY_IN_FIFO"],
-  [Code.FailedPrecondition, "NOT_BY_KEY"],
-  [Code.FailedPrecondition, "DEDUPLICATION_OFF"],
+  [Code.InvalidArgument, "DELAY_NOT_SUPPORTED"],
+  [Code.FailedPrecondition, "PRIORITY_NOT_SUPPORTED"],
+  [Code.FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED"],
+  [Code.FailedPrecondition, "DEDUPLICATION_DISABLED"],
   [Code.ResourceExhausted, "LIMIT_EXCEEDED"],
   [Code.ResourceExhausted, "REQUEST_TOO_LARGE"],
   [Code.ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"],

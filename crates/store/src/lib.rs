@@ -190,14 +190,14 @@ impl Store {
     /// `StoreOptions::checkpoint_interval_ms`, if `is_changed`.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
-        let StoreOptions { overlay_tracked_max, overlay_publish_bytes_max, .. } = self.options;
+        let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
         let room = (self.space.free(), self.space.journal_max());
         !self.checkpoint_running()
             && (self.ordered.is_some()
                 || !self.active.is_empty() && self.space.is_behind(self.overlay_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), room)
-                || self.active.tracked() >= overlay_tracked_max
-                || self.active.bytes() >= overlay_publish_bytes_max / 4)
+                || self.active.tracked() >= memtable_tracked_max
+                || self.active.bytes() >= memtable_publish_bytes_max / 4)
     }
 
     /// Makes a backup of the next checkpoint, which is due at once, also if nothing has changed. A backup that was ordered
@@ -312,9 +312,9 @@ impl Store {
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let bytes = self.overlay_bytes();
-        if bytes > self.options.overlay_grant_bytes_max || self.tracked() > self.tracked_most() {
+        if bytes > self.options.memtable_lease_bytes_max || self.tracked() > self.tracked_most() {
             Pressure::Grants
-        } else if bytes > self.options.overlay_publish_bytes_max {
+        } else if bytes > self.options.memtable_publish_bytes_max {
             Pressure::Publishers
         } else {
             Pressure::None
@@ -326,7 +326,7 @@ impl Store {
     #[must_use]
     pub fn may_grant(&self, queue: QueueId) -> bool {
         let tracked = self.tracked();
-        if tracked <= self.options.overlay_tracked_max {
+        if tracked <= self.options.memtable_tracked_max {
             return true;
         }
         let of_queue = self.active.tracked_of(queue)
@@ -340,15 +340,15 @@ impl Store {
     }
 
     fn tracked_most(&self) -> u64 {
-        self.options.overlay_tracked_max.saturating_mul(2)
+        self.options.memtable_tracked_max.saturating_mul(2)
     }
 
     /// Whether so much waits for a checkpoint that what can wait should: the rest of the room is for others, see `pressure`.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        let StoreOptions { overlay_tracked_max, overlay_publish_bytes_max, .. } = self.options;
-        self.overlay_bytes() > overlay_publish_bytes_max
-            || self.tracked() > overlay_tracked_max.saturating_add(overlay_tracked_max / 2)
+        let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
+        self.overlay_bytes() > memtable_publish_bytes_max
+            || self.tracked() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
     }
 
     /// Whether the disk has room for more messages.

@@ -20,12 +20,12 @@ pub struct StoreOptions {
     pub checkpoint_interval_ms: u64,
     /// A checkpoint begins after this many leases and settlements. Larger: more memory, about 200 bytes each, and a larger
     /// transaction, during which readers of the state files wait.
-    pub overlay_tracked_max: u64,
+    pub memtable_tracked_max: u64,
     /// Publishers wait while messages that no checkpoint has stored take more memory than this; from half of it on, those callers
     /// that published more of it than is left free.
-    pub overlay_publish_bytes_max: u64,
+    pub memtable_publish_bytes_max: u64,
     /// Grants wait, too, above this. Settlements never wait.
-    pub overlay_grant_bytes_max: u64,
+    pub memtable_lease_bytes_max: u64,
     /// Cache of the state files. sled overshoots it several times.
     pub sled_cache_bytes: u64,
     /// State files are compacted that take more room than this, and four times as much as what lives in them: at a start, and while
@@ -56,9 +56,9 @@ impl Default for StoreOptions {
             segment_bytes: 64 << 20,
             checkpoint_journal_bytes: 64 << 20,
             checkpoint_interval_ms: 5000,
-            overlay_tracked_max: 200_000,
-            overlay_publish_bytes_max: 512 << 20,
-            overlay_grant_bytes_max: 640 << 20,
+            memtable_tracked_max: 200_000,
+            memtable_publish_bytes_max: 512 << 20,
+            memtable_lease_bytes_max: 640 << 20,
             sled_cache_bytes: 64 << 20,
             compaction_bytes: 128 << 20,
             compaction_interval_ms: 60_000,
@@ -92,12 +92,12 @@ impl StoreOptions {
             ("segment_bytes", self.segment_bytes, 64 << 10, 1 << 30),
             ("checkpoint_journal_bytes", self.checkpoint_journal_bytes, 64 << 10, 64 << 30),
             ("checkpoint_interval_ms", self.checkpoint_interval_ms, 10, 3_600_000),
-            ("overlay_tracked_max", self.overlay_tracked_max, 1, 1_000_000),
-            ("overlay_publish_bytes_max", self.overlay_publish_bytes_max, 1 << 20, 1 << 40),
+            ("memtable_tracked_max", self.memtable_tracked_max, 1, 1_000_000),
+            ("memtable_publish_bytes_max", self.memtable_publish_bytes_max, 1 << 20, 1 << 40),
             (
-                "overlay_grant_bytes_max",
-                self.overlay_grant_bytes_max,
-                self.overlay_publish_bytes_max,
+                "memtable_lease_bytes_max",
+                self.memtable_lease_bytes_max,
+                self.memtable_publish_bytes_max,
                 1 << 40,
             ),
             ("sled_cache_bytes", self.sled_cache_bytes, 1 << 20, 1 << 40),

@@ -20,7 +20,7 @@ const HELP: &str = "\
 enter    open, or explain       up, down, page keys, home, end
 
 p        pause or resume        P      purge the queue
-d        delete the message     f      bring it forward
+d        delete the message     f      promote it
 r        send a dead letter back to where it came from
 s        show messages in one state only
 

@@ -168,8 +168,8 @@ async fn carry_out(client: &Client, deed: Deed) -> Result<String, Error> {
         }
         Deed::BringForward { queue, sequence } => {
             let request =
-                proto::BringForwardMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
-            let ready = client.bring_forward_messages(request).await?.brought_forward;
+                proto::PromoteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
+            let ready = client.promote_messages(request).await?.promoted;
             Ok(if ready > 0 { format!("message {sequence} is ready") } else { gone(sequence) })
         }
         Deed::Redrive { queue, sequence } => {

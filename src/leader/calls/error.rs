@@ -295,7 +295,7 @@ pub enum BrokerError {
     OtherCall(u64),
     /// The producer has said that it waits for that call no more.
     #[error(
-        "call {0} is before the producer's first_open_call, so it is over: this repeat stored nothing; a new publish needs a new number"
+        "call {0} is before the producer's first_unconfirmed_sequence, so it is over: this repeat stored nothing; a new publish needs a new number"
     )]
     CallOver(u64),
     #[error(

@@ -67,7 +67,7 @@ impl Admission {
     /// Whether what a caller publishes may come in. Once the store has much to write, a caller has to wait that published more of
     /// it than is left free.
     fn admits(&self, core: &Core, publishing: &Publishing, caller: &CallerName) -> bool {
-        let limit = core.replica.store.options().overlay_publish_bytes_max;
+        let limit = core.replica.store.options().memtable_publish_bytes_max;
         let free = limit.saturating_sub(core.replica.store.overlay_bytes());
         let much = free < limit / 2;
         publishing.waiting() < core.settings.inbox_calls

@@ -260,7 +260,7 @@ fn untracked(
 }
 
 pub(crate) fn drop_oldest(core: &mut Core, batch: &mut Batch, queue: QueueId, picks: Vec<Dropped>) {
-    metrics::counter!("bbq_messages_dropped_total", "why" => "overflow").increment(picks.len() as u64);
+    metrics::counter!("bbq_messages_dropped_total", "reason" => "overflow").increment(picks.len() as u64);
     core.act(batch, Command::Drop { queue, picks });
     core.to_dispatch.insert(queue);
 }

@@ -174,7 +174,7 @@ fn publish(
     match core.act_for(batch, call.room.caller(), Command::Publish(publication)) {
         Outcome::Published(published) => {
             for (queue, count) in settled {
-                metrics::counter!("bbq_messages_settled_total", "how" => "ack").increment(count);
+                metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
                 core.stats.of(queue).acked += count;
             }
             let stored = copies.iter().zip(&published);

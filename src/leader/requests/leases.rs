@@ -41,7 +41,7 @@ pub(crate) fn settle(
         && let Outcome::Claimed(refused) = core.act(batch, command)
     {
         let settled = (asked - refused.len()) as u64;
-        metrics::counter!("bbq_messages_settled_total", "how" => name).increment(settled);
+        metrics::counter!("bbq_messages_settled_total", "outcome" => name).increment(settled);
         if acked {
             core.stats.of(id).acked += settled;
         }

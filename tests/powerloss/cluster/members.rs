@@ -222,7 +222,7 @@ async fn a_node_that_was_away_for_long_gets_a_copy_and_a_removed_one_ends() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_was_removed_while_it_was_down_ends() {
     let first = Server::start().await;
-    let joins = Setup::new().args(&["--join", &first.ticket().await]);
+    let joins = Setup::new().args(&["--join", &first.join_token().await]);
     let mut learner = joins.start().await;
     learner.kill().await;
     first.run(&["cluster", "remove", "2"]).await.ok();
@@ -286,12 +286,12 @@ async fn a_last_node_goes_on_alone() {
         .unwrap();
     cluster.until_it_has_all(1).await;
     let data = cluster.server(1).data().display().to_string();
-    let refused = cluster.server(0).run(&["cluster", "alone", &data]).await.refused();
+    let refused = cluster.server(0).run(&["cluster", "force-new", &data]).await.refused();
     assert!(refused.contains("in use by process"), "{refused}");
     for place in 0..3 {
         cluster.kill(place).await;
     }
-    let told = cluster.server(0).run(&["cluster", "alone", &data]).await.ok();
+    let told = cluster.server(0).run(&["cluster", "force-new", &data]).await.ok();
     assert!(told.contains("node 2 is alone now"), "{told}");
     cluster.restart(1).await;
 
@@ -301,13 +301,13 @@ async fn a_last_node_goes_on_alone() {
     let last = Client::connect_lazily(&of(cluster.profile.token.clone())).unwrap();
     assert_eq!(last.get_queue("q").await.unwrap().stats.unwrap().ready, 50);
     Client::connect_lazily(&of(Some(secret))).unwrap().publish("q", "it goes on").await.unwrap();
-    let ticket = last.invite_node().await.unwrap();
-    let joined = Setup::new().args(&["--join", &ticket.ticket]).start().await;
+    let join_token = last.invite_node().await.unwrap();
+    let joined = Setup::new().args(&["--join", &join_token.join_token]).start().await;
     eventually("the new node has everything", async || {
         let status = last.cluster().await.ok()?;
-        let there = |node: &bbq_client::proto::ClusterNode| node.reachable && node.entry >= status.committed;
-        (status.nodes.iter().map(|node| node.number).eq([2, 4]) && status.nodes.iter().all(there))
-            .then_some(())
+        let there =
+            |node: &bbq_client::proto::ClusterNode| node.reachable && node.match_index >= status.commit_index;
+        (status.nodes.iter().map(|node| node.id).eq([2, 4]) && status.nodes.iter().all(there)).then_some(())
     })
     .await;
     // An old node knows another cluster.
@@ -320,7 +320,7 @@ async fn a_last_node_goes_on_alone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_found_out_that_it_lost_entries_does_not_start_again() {
     let leader = crate::support::Server::start().await;
-    let mut node = crate::support::Setup::new().args(&["--join", &leader.ticket().await]).start().await;
+    let mut node = crate::support::Setup::new().args(&["--join", &leader.join_token().await]).start().await;
     let (data, old) = (node.data(), node.data().with_extension("old"));
     node.kill().await;
     assert!(std::process::Command::new("cp").arg("-a").args([&data, &old]).status().unwrap().success());
@@ -328,7 +328,7 @@ async fn a_node_that_found_out_that_it_lost_entries_does_not_start_again() {
     client.create_queue("new", QueueSettings::default()).await.unwrap();
     eventually("the node has everything", async || {
         let status = client.cluster().await.ok()?;
-        status.nodes.iter().all(|node| node.entry >= status.committed).then_some(())
+        status.nodes.iter().all(|node| node.match_index >= status.commit_index).then_some(())
     })
     .await;
     node.kill().await;

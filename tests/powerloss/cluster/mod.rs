@@ -173,10 +173,10 @@ async fn strike(cluster: &mut Cluster, trouble: Trouble, node: usize, client: &C
                 cluster.restart(place).await;
             }
         }
-        Trouble::HandedOver => _ = client.move_leader(0).await,
+        Trouble::HandedOver => _ = client.transfer_leader(0).await,
         Trouble::ClockJumped => {
             cluster.jump(node, [-86_400, -3600, 3600, 86_400][rng.random_range(0..4)]);
-            _ = client.move_leader(cluster.number(node).await).await;
+            _ = client.transfer_leader(cluster.number(node).await).await;
         }
         Trouble::Alone | Trouble::Deaf | Trouble::Mute | Trouble::AloneThenKilled | Trouble::Replaced => {
             let nets = cluster.nets.as_ref().unwrap();

@@ -69,9 +69,9 @@ impl Cluster {
             addresses: Vec::new(),
         };
         cluster.machines[0].server = Some(cluster.setup(0).start().await);
-        let ticket = cluster.server(0).ticket().await;
+        let join_token = cluster.server(0).join_token().await;
         for place in 1..3 {
-            let joins = ["--join", &ticket];
+            let joins = ["--join", &join_token];
             cluster.machines[place].server = Some(cluster.setup(place).args(&joins).start().await);
         }
         cluster.addresses = (0..3).map(|place| cluster.server(place).address).collect();
@@ -101,7 +101,7 @@ impl Cluster {
     pub async fn lead(&self, place: usize) {
         let (client, number) = (self.client().await, self.number(place).await);
         eventually("the node leads", async || {
-            client.move_leader(number).await.ok()?;
+            client.transfer_leader(number).await.ok()?;
             (self.leader().await == place).then_some(())
         })
         .await;
@@ -114,10 +114,10 @@ impl Cluster {
             let nodes = client.cluster().await.ok()?.nodes;
             match nodes.into_iter().find(|node| node.address == address) {
                 Some(node) if node.role() == NodeRole::Leader => {
-                    _ = client.move_leader(0).await;
+                    _ = client.transfer_leader(0).await;
                     None
                 }
-                Some(node) => client.remove_node(node.number).await.ok(),
+                Some(node) => client.remove_node(node.id).await.ok(),
                 None => Some(()),
             }
         })
@@ -129,8 +129,8 @@ impl Cluster {
         drop(self.machines[place].server.take());
         std::fs::remove_dir_all(self.machines[place].directory.join("data")).expect("nobody uses it");
         let client = self.client().await;
-        let invited = eventually("there is a ticket", async || client.invite_node().await.ok()).await;
-        let mut setup = self.setup(place).args(&["--join", &invited.ticket]);
+        let invited = eventually("there is a join token", async || client.invite_node().await.ok()).await;
+        let mut setup = self.setup(place).args(&["--join", &invited.join_token]);
         if let Some(address) = self.addresses.get(place) {
             setup = setup.listen(*address);
         }
@@ -200,7 +200,7 @@ impl Cluster {
         let (client, address) = (self.client().await, self.server(place).address.to_string());
         eventually("the node is a member", async || {
             let nodes = client.cluster().await.ok()?.nodes;
-            nodes.into_iter().find(|node| node.address == address).map(|node| node.number)
+            nodes.into_iter().find(|node| node.address == address).map(|node| node.id)
         })
         .await
     }
@@ -211,7 +211,7 @@ impl Cluster {
         eventually("the node has everything", async || {
             let status = client.cluster().await.ok()?;
             let node = status.nodes.into_iter().find(|node| node.address == address)?;
-            (node.reachable && node.entry >= status.committed).then_some(())
+            (node.reachable && node.match_index >= status.commit_index).then_some(())
         })
         .await;
     }

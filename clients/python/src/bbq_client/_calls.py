@@ -78,7 +78,7 @@ class Producer:
             await self._answered.wait()
         self._last = call = self._last + 1
         self._open[call] = None
-        request.producer_id, request.call, request.first_open_call = self._id, call, next(iter(self._open))
+        request.producer_id, request.request_sequence, request.first_unconfirmed_sequence = self._id, call, next(iter(self._open))
         try:
             yield
         finally:

@@ -21,9 +21,9 @@ Item = TypeVar("Item")
 # Refusals that may be about one message of many; what is an INVALID_ARGUMENT may be too.
 _ABOUT_ONE = frozenset(
     {
-        "PRIORITY_IN_FIFO",
-        "NOT_BY_KEY",
-        "DEDUPLICATION_OFF",
+        "PRIORITY_NOT_SUPPORTED",
+        "ORDERING_KEY_NOT_SUPPORTED",
+        "DEDUPLICATION_DISABLED",
         "LIMIT_EXCEEDED",
         "REQUEST_TOO_LARGE",
         "TOO_MANY_DELAYED_MESSAGES",

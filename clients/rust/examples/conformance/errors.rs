@@ -59,9 +59,9 @@ pub async fn refusals(world: &World) -> Outcome {
     let settings = QueueSettings { ordering: Ordering::Fifo.into(), ..QueueSettings::default() };
     client.create_queue(&fifo, settings).await?;
     let urgent = client.publish(&fifo, Message::new("x").priority(5)).await;
-    refused("a priority", urgent, "FAILED_PRECONDITION", "PRIORITY_IN_FIFO")?;
+    refused("a priority", urgent, "FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED")?;
     let twice = client.publish(queue, Message::new("x").deduplication_id("x")).await;
-    refused("a deduplication id", twice, "FAILED_PRECONDITION", "DEDUPLICATION_OFF")?;
+    refused("a deduplication id", twice, "FAILED_PRECONDITION", "DEDUPLICATION_DISABLED")?;
     let two = client.publish_all(queue, vec!["1".into(), "2".into()]).await;
     refused("two messages", two, "RESOURCE_EXHAUSTED", "QUEUE_FULL")?;
 

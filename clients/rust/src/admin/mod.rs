@@ -234,11 +234,11 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
-    pub async fn bring_forward_messages(
+    pub async fn promote_messages(
         &self,
-        request: proto::BringForwardMessagesRequest,
-    ) -> Result<proto::BringForwardMessagesResponse, Error> {
-        call!(self, admin_service, bring_forward_messages, request).await
+        request: proto::PromoteMessagesRequest,
+    ) -> Result<proto::PromoteMessagesResponse, Error> {
+        call!(self, admin_service, promote_messages, request).await
     }
 
     /// Moves dead-lettered messages back to where they came from; answers with progress. Not safe to repeat with

@@ -145,10 +145,10 @@ async fn refusal_reaches_the_message_it_is_about() {
 #[tokio::test]
 async fn reason_says_whether_a_refusal_is_of_one_message() {
     for (code, reason, alone) in [
-        (Code::InvalidArgument, "DELAY_IN_ORDER", true),
-        (Code::FailedPrecondition, "PRIORITY_IN_FIFO", true),
-        (Code::FailedPrecondition, "NOT_BY_KEY", true),
-        (Code::FailedPrecondition, "DEDUPLICATION_OFF", true),
+        (Code::InvalidArgument, "DELAY_NOT_SUPPORTED", true),
+        (Code::FailedPrecondition, "PRIORITY_NOT_SUPPORTED", true),
+        (Code::FailedPrecondition, "ORDERING_KEY_NOT_SUPPORTED", true),
+        (Code::FailedPrecondition, "DEDUPLICATION_DISABLED", true),
         (Code::ResourceExhausted, "LIMIT_EXCEEDED", true),
         (Code::ResourceExhausted, "REQUEST_TOO_LARGE", true),
         (Code::ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES", true),

@@ -124,13 +124,16 @@ async fn calls_are_tried_again_and_a_publish_is_known_again() {
     fake.ack().await.answer(Ok(bbq_client::proto::AckResponse::default()));
     let first = fake.publish().await;
     let request = first.request.clone();
-    assert_eq!((request.producer_id.len(), request.call, request.first_open_call), (32, 1, 1));
+    assert_eq!(
+        (request.producer_id.len(), request.request_sequence, request.first_unconfirmed_sequence),
+        (32, 1, 1)
+    );
     first.answer(Err(Status::unavailable("gone")));
     let again = fake.publish().await;
     assert_eq!(again.request, request);
     again.answer(published(1, 1));
     let next = fake.publish().await;
-    assert_eq!((next.request.call, next.request.first_open_call), (2, 2));
+    assert_eq!((next.request.request_sequence, next.request.first_unconfirmed_sequence), (2, 2));
     next.answer(published(2, 1));
     assert_eq!(within(calls).await.unwrap(), (Ok(Vec::new()), Ok(1), Ok(2)));
 }

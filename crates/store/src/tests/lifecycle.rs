@@ -276,9 +276,9 @@ fn a_message_of_4_mib_reads_back() {
 fn publishers_wait_before_grants_do() {
     let directory = tempfile::tempdir().unwrap();
     let small = StoreOptions {
-        overlay_publish_bytes_max: 1 << 20,
-        overlay_grant_bytes_max: 2 << 20,
-        overlay_tracked_max: 3,
+        memtable_publish_bytes_max: 1 << 20,
+        memtable_lease_bytes_max: 2 << 20,
+        memtable_tracked_max: 3,
         ..options()
     };
     let mut opened = open(directory.path(), &small).unwrap();
@@ -317,7 +317,7 @@ fn publishers_wait_before_grants_do() {
 #[test]
 fn a_queue_with_many_leases_leaves_room_for_others() {
     let directory = tempfile::tempdir().unwrap();
-    let small = StoreOptions { overlay_tracked_max: 4, ..options() };
+    let small = StoreOptions { memtable_tracked_max: 4, ..options() };
     let store = &mut open(directory.path(), &small).unwrap().store;
     let settled = |n| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(n) };
     store.apply((0..5).map(settled));

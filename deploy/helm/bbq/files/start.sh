@@ -1,7 +1,7 @@
 #!/bin/sh
 # Starts one of three nodes in the current directory.
 #
-# A node without data gets a ticket from the others and joins them. Only the first node may begin a cluster, and only while
+# A node without data gets a join token from the others and joins them. Only the first node may begin a cluster, and only while
 # there is no profile. Otherwise it would begin a second cluster after it has lost its volume.
 #
 #   NODE         this node's name. That of the first ends with -0
@@ -26,6 +26,6 @@ until invitation=$(bbq cluster invite); do
     sleep 5
 done
 
-# The ticket is the last word. As a variable it isn't in the list of processes.
+# The join token is the last word. As a variable it isn't in the list of processes.
 export BBQ_JOIN="${invitation##* }"
 exec bbq serve

@@ -24,21 +24,21 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Where a message stands in its life.
+// The delivery state of a message.
 type MessageState int32
 
 const (
-	// In a request: every state.
+	// In a request, matches every state.
 	MessageState_MESSAGE_STATE_UNSPECIFIED MessageState = 0
-	// The next consumer gets it. In a BY_KEY queue it may turn out to be blocked when delivery reaches it.
+	// Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches it.
 	MessageState_MESSAGE_STATE_READY MessageState = 1
-	// It waits for its time.
+	// Waiting for its delay or retry backoff to end.
 	MessageState_MESSAGE_STATE_DELAYED MessageState = 2
-	// A consumer holds it.
+	// Leased to a consumer.
 	MessageState_MESSAGE_STATE_LEASED MessageState = 3
-	// It waits behind another message of its key.
+	// Waiting behind an earlier message with the same ordering key.
 	MessageState_MESSAGE_STATE_BLOCKED MessageState = 4
-	// It waits to be moved to the dead-letter queue.
+	// Waiting to be moved to the dead-letter queue.
 	MessageState_MESSAGE_STATE_DEAD MessageState = 5
 )
 
@@ -89,104 +89,105 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{0}
 }
 
-// What keeps a message from being delivered.
-type Obstacle int32
+// What prevents a message from being delivered.
+type BlockedReason int32
 
 const (
-	// Nothing: it is delivered next, or soon.
-	Obstacle_OBSTACLE_UNSPECIFIED Obstacle = 0
+	// Nothing: the message will be delivered soon.
+	BlockedReason_BLOCKED_REASON_UNSPECIFIED BlockedReason = 0
 	// The queue is empty.
-	Obstacle_OBSTACLE_EMPTY Obstacle = 1
-	// The message is not in the queue: it was acked, deleted or expired, or it never was there.
-	Obstacle_OBSTACLE_GONE Obstacle = 2
+	BlockedReason_BLOCKED_REASON_EMPTY BlockedReason = 1
+	// The message is not in the queue: it was acked, deleted or expired, or never existed.
+	BlockedReason_BLOCKED_REASON_GONE BlockedReason = 2
 	// The queue is paused.
-	Obstacle_OBSTACLE_PAUSED Obstacle = 3
-	// Nobody consumes from the queue.
-	Obstacle_OBSTACLE_NO_CONSUMER Obstacle = 4
-	// All consumers hold as much as they want.
-	Obstacle_OBSTACLE_BUSY Obstacle = 5
-	// A consumer has the message.
-	Obstacle_OBSTACLE_LEASED Obstacle = 6
-	// The message waits for its time.
-	Obstacle_OBSTACLE_DELAYED Obstacle = 7
-	// A message before it has to be settled first, because the queue keeps an order.
-	Obstacle_OBSTACLE_ORDER Obstacle = 8
-	// The message was given up and waits for the dead-letter queue.
-	Obstacle_OBSTACLE_DEAD Obstacle = 9
-	// The server has reached a limit.
-	Obstacle_OBSTACLE_LIMIT Obstacle = 10
+	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 3
+	// The queue has no consumers.
+	BlockedReason_BLOCKED_REASON_NO_CONSUMER BlockedReason = 4
+	// All eligible consumers have reached their in-flight limit.
+	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 5
+	// The message is leased to a consumer.
+	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 6
+	// The message is waiting for its delay or retry backoff to end.
+	BlockedReason_BLOCKED_REASON_DELAYED BlockedReason = 7
+	// The queue is ordered, and an earlier message must be settled first.
+	BlockedReason_BLOCKED_REASON_ORDER BlockedReason = 8
+	// The message is waiting to be moved to the dead-letter queue.
+	BlockedReason_BLOCKED_REASON_DEAD BlockedReason = 9
+	// The server has reached a resource limit.
+	BlockedReason_BLOCKED_REASON_LIMIT BlockedReason = 10
 )
 
-// Enum value maps for Obstacle.
+// Enum value maps for BlockedReason.
 var (
-	Obstacle_name = map[int32]string{
-		0:  "OBSTACLE_UNSPECIFIED",
-		1:  "OBSTACLE_EMPTY",
-		2:  "OBSTACLE_GONE",
-		3:  "OBSTACLE_PAUSED",
-		4:  "OBSTACLE_NO_CONSUMER",
-		5:  "OBSTACLE_BUSY",
-		6:  "OBSTACLE_LEASED",
-		7:  "OBSTACLE_DELAYED",
-		8:  "OBSTACLE_ORDER",
-		9:  "OBSTACLE_DEAD",
-		10: "OBSTACLE_LIMIT",
+	BlockedReason_name = map[int32]string{
+		0:  "BLOCKED_REASON_UNSPECIFIED",
+		1:  "BLOCKED_REASON_EMPTY",
+		2:  "BLOCKED_REASON_GONE",
+		3:  "BLOCKED_REASON_PAUSED",
+		4:  "BLOCKED_REASON_NO_CONSUMER",
+		5:  "BLOCKED_REASON_BUSY",
+		6:  "BLOCKED_REASON_LEASED",
+		7:  "BLOCKED_REASON_DELAYED",
+		8:  "BLOCKED_REASON_ORDER",
+		9:  "BLOCKED_REASON_DEAD",
+		10: "BLOCKED_REASON_LIMIT",
 	}
-	Obstacle_value = map[string]int32{
-		"OBSTACLE_UNSPECIFIED": 0,
-		"OBSTACLE_EMPTY":       1,
-		"OBSTACLE_GONE":        2,
-		"OBSTACLE_PAUSED":      3,
-		"OBSTACLE_NO_CONSUMER": 4,
-		"OBSTACLE_BUSY":        5,
-		"OBSTACLE_LEASED":      6,
-		"OBSTACLE_DELAYED":     7,
-		"OBSTACLE_ORDER":       8,
-		"OBSTACLE_DEAD":        9,
-		"OBSTACLE_LIMIT":       10,
+	BlockedReason_value = map[string]int32{
+		"BLOCKED_REASON_UNSPECIFIED": 0,
+		"BLOCKED_REASON_EMPTY":       1,
+		"BLOCKED_REASON_GONE":        2,
+		"BLOCKED_REASON_PAUSED":      3,
+		"BLOCKED_REASON_NO_CONSUMER": 4,
+		"BLOCKED_REASON_BUSY":        5,
+		"BLOCKED_REASON_LEASED":      6,
+		"BLOCKED_REASON_DELAYED":     7,
+		"BLOCKED_REASON_ORDER":       8,
+		"BLOCKED_REASON_DEAD":        9,
+		"BLOCKED_REASON_LIMIT":       10,
 	}
 )
 
-func (x Obstacle) Enum() *Obstacle {
-	p := new(Obstacle)
+func (x BlockedReason) Enum() *BlockedReason {
+	p := new(BlockedReason)
 	*p = x
 	return p
 }
 
-func (x Obstacle) String() string {
+func (x BlockedReason) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Obstacle) Descriptor() protoreflect.EnumDescriptor {
+func (BlockedReason) Descriptor() protoreflect.EnumDescriptor {
 	return file_bbq_v1_admin_service_proto_enumTypes[1].Descriptor()
 }
 
-func (Obstacle) Type() protoreflect.EnumType {
+func (BlockedReason) Type() protoreflect.EnumType {
 	return &file_bbq_v1_admin_service_proto_enumTypes[1]
 }
 
-func (x Obstacle) Number() protoreflect.EnumNumber {
+func (x BlockedReason) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Obstacle.Descriptor instead.
-func (Obstacle) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use BlockedReason.Descriptor instead.
+func (BlockedReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
 }
 
-// What a token lets its bearer do.
+// A set of operations that a token allows.
 type Permission int32
 
 const (
-	// Never valid.
+	// Invalid.
 	Permission_PERMISSION_UNSPECIFIED Permission = 0
-	// Publish.
+	// Allows Publish.
 	Permission_PERMISSION_PUBLISH Permission = 1
-	// Subscribe, Receive, Ack, Nack, Extend.
+	// Allows Subscribe, Receive, Ack, Nack and Extend.
 	Permission_PERMISSION_CONSUME Permission = 2
-	// The data plane, and queues, topics, peeks and leases.
+	// Includes PUBLISH and CONSUME, and allows managing and inspecting queues and topics.
 	Permission_PERMISSION_MANAGE Permission = 3
-	// All of it for every queue, whatever the grant names, and tokens and backups.
+	// Allows everything on every queue, regardless of `queue_pattern`, including tokens, backups and cluster
+	// changes.
 	Permission_PERMISSION_ADMIN Permission = 4
 )
 
@@ -273,13 +274,13 @@ func (*GetServerRequest) Descriptor() ([]byte, []int) {
 
 type GetServerResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The server's version, such as 0.1.0.
+	// The server version, such as `0.1.0`.
 	Version string `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
-	// What it allows.
+	// The server's request limits.
 	Limits *ServerLimits `protobuf:"bytes,2,opt,name=limits,proto3" json:"limits,omitempty"`
-	// What the caller's token is called.
+	// The name of the caller's token.
 	TokenName string `protobuf:"bytes,3,opt,name=token_name,json=tokenName,proto3" json:"token_name,omitempty"`
-	// What the caller may do.
+	// The caller's permissions.
 	Grants        []*Grant `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -343,18 +344,18 @@ func (x *GetServerResponse) GetGrants() []*Grant {
 	return nil
 }
 
-// Bounds that the server's owner sets.
+// The limits configured in the server's `[limits]` section.
 type ServerLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most bytes of a message's body.
+	// The maximum size of a message body, in bytes.
 	MessageBytes uint64 `protobuf:"varint,1,opt,name=message_bytes,json=messageBytes,proto3" json:"message_bytes,omitempty"`
-	// The most bytes of a request.
+	// The maximum size of a request, in bytes.
 	RequestBytes uint64 `protobuf:"varint,2,opt,name=request_bytes,json=requestBytes,proto3" json:"request_bytes,omitempty"`
-	// The most messages of a Publish, and receipts of an Ack, a Nack or an Extend.
+	// The maximum number of messages in a Publish, or of receipts in an Ack, Nack or Extend.
 	BatchItems uint64 `protobuf:"varint,3,opt,name=batch_items,json=batchItems,proto3" json:"batch_items,omitempty"`
-	// The most messages that a stream may hold.
+	// The maximum value of `SubscribeRequest.max_in_flight`.
 	InFlightMessages uint32 `protobuf:"varint,4,opt,name=in_flight_messages,json=inFlightMessages,proto3" json:"in_flight_messages,omitempty"`
-	// The most bytes that a stream may hold.
+	// The maximum value of `SubscribeRequest.max_in_flight_bytes`.
 	InFlightBytes uint64 `protobuf:"varint,5,opt,name=in_flight_bytes,json=inFlightBytes,proto3" json:"in_flight_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -427,11 +428,11 @@ func (x *ServerLimits) GetInFlightBytes() uint64 {
 
 type CreateQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name; see `Queue.name`.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its settings; unset fields take their defaults.
+	// The settings. Unset fields take their defaults.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	// Checks the request and changes nothing: the answer, or the error, is what the call would give now.
+	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly  bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -490,7 +491,7 @@ func (x *CreateQueueRequest) GetValidateOnly() bool {
 
 type CreateQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue as it stands.
+	// The new or existing queue.
 	Queue         *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -535,7 +536,7 @@ func (x *CreateQueueResponse) GetQueue() *Queue {
 
 type GetQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -580,7 +581,7 @@ func (x *GetQueueRequest) GetName() string {
 
 type GetQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue as it stands.
+	// The queue.
 	Queue         *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -625,11 +626,11 @@ func (x *GetQueueResponse) GetQueue() *Queue {
 
 type ListQueuesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most queues to return; 0 means 100, at most 1,000.
+	// The maximum number of results: at most 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` of the page before; empty for the first.
+	// `next_page_token` from the previous response; empty for the first page.
 	PageToken string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Only queues whose name begins so.
+	// Lists only queues whose name starts with this prefix. Empty matches all.
 	Prefix        string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -688,9 +689,9 @@ func (x *ListQueuesRequest) GetPrefix() string {
 
 type ListQueuesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page of queues, by name.
+	// One page of queues, ordered by name.
 	Queues []*Queue `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
-	// Empty on the last page.
+	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -742,13 +743,13 @@ func (x *ListQueuesResponse) GetNextPageToken() string {
 
 type UpdateQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The new values.
+	// The new values of the fields in `update_mask`.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	// Which fields of `settings` to take, such as `paused`; at least one.
+	// The fields of `settings` to change, such as `paused`. Must not be empty.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
-	// Checks the request and changes nothing: the answer, or the error, is what the call would give now.
+	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -814,7 +815,7 @@ func (x *UpdateQueueRequest) GetValidateOnly() bool {
 
 type UpdateQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue as it stands.
+	// The queue after the update.
 	Queue         *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -859,7 +860,7 @@ func (x *UpdateQueueResponse) GetQueue() *Queue {
 
 type DeleteQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -940,7 +941,7 @@ func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
 
 type PurgeQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -985,7 +986,7 @@ func (x *PurgeQueueRequest) GetName() string {
 
 type PurgeQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many messages were removed.
+	// The number of messages deleted.
 	Purged        uint64 `protobuf:"varint,1,opt,name=purged,proto3" json:"purged,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1030,15 +1031,17 @@ func (x *PurgeQueueResponse) GetPurged() uint64 {
 
 type PeekMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Only messages in this state; every state by default.
+	// Matches only messages in this state. Default: every state.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// The most messages to return; 0 means 10, at most 1,000. A page stays below 4 MiB unless a single message is larger.
+	// The maximum number of messages: at most 1,000. 0 means 10. A page stays below 4 MiB unless a single
+	// message is larger.
 	PageSize uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` of the page before; empty for the first.
+	// `next_page_token` from the previous response; empty for the first page.
 	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Only messages that have all of these; at most 16, of 4 KiB in all. A page may then be empty and not be the last.
+	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total. With this
+	// filter, a page can be empty without being the last.
 	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1111,9 +1114,9 @@ func (x *PeekMessagesRequest) GetAttributes() map[string]string {
 
 type PeekMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page of messages, by sequence.
+	// One page of messages, ordered by sequence number.
 	Messages []*PeekedMessage `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
-	// Empty on the last page.
+	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1163,18 +1166,18 @@ func (x *PeekMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
-// A message as it lies in its queue.
+// A stored message and its delivery state.
 type PeekedMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The message's number in its queue.
+	// The sequence number of the message in its queue.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Where it stands.
+	// The current state.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// Its latest attempt, of those that count; 0 if there was none.
+	// The number of attempts counted so far.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When it was published.
+	// When the server accepted the message.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// The message as it was published.
+	// The message as published.
 	Message       *Message `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1247,11 +1250,11 @@ func (x *PeekedMessage) GetMessage() *Message {
 
 type ListLeasesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The most leases to return; 0 means 100, at most 1,000.
+	// The maximum number of results: at most 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` of the page before; empty for the first.
+	// `next_page_token` from the previous response; empty for the first page.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1310,9 +1313,9 @@ func (x *ListLeasesRequest) GetPageToken() string {
 
 type ListLeasesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page of leases, by sequence.
+	// One page of leases, ordered by sequence number.
 	Leases []*Lease `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
-	// Empty on the last page.
+	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1362,25 +1365,25 @@ func (x *ListLeasesResponse) GetNextPageToken() string {
 	return ""
 }
 
-// One message in one consumer's hands.
+// A consumer's lease on one message.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The message's number in its queue.
+	// The sequence number of the message in its queue.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Which attempt this is.
+	// The attempt number, starting at 1.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The name the consumer gave itself.
+	// The `consumer_name` from the consumer's request.
 	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// The consumer's address.
+	// The consumer's network address.
 	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
-	// `h3`, `h2`, `h2c` or `web`.
+	// The consumer's transport: `h3`, `h2`, `h2c` or `web`.
 	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
-	// When the lease began.
+	// When the lease started.
 	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
-	// When it ends unless it is extended.
+	// When the lease expires unless it is extended.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// Whether it was taken with Receive: such a lease ends by its deadline alone.
-	Received      bool `protobuf:"varint,8,opt,name=received,proto3" json:"received,omitempty"`
+	// True if the lease was acquired with Receive, and so is not tied to a stream.
+	ViaReceive    bool `protobuf:"varint,8,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1464,18 +1467,18 @@ func (x *Lease) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *Lease) GetReceived() bool {
+func (x *Lease) GetViaReceive() bool {
 	if x != nil {
-		return x.Received
+		return x.ViaReceive
 	}
 	return false
 }
 
 type ExplainDeliveryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The message's number in its queue; 0 asks about the queue as a whole.
+	// The sequence number of the message. 0 explains the queue as a whole.
 	Sequence      uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1527,11 +1530,11 @@ func (x *ExplainDeliveryRequest) GetSequence() uint64 {
 
 type ExplainDeliveryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What keeps the message from being delivered.
-	Obstacle Obstacle `protobuf:"varint,1,opt,name=obstacle,proto3,enum=bbq.v1.Obstacle" json:"obstacle,omitempty"`
-	// The same as a sentence, with names, numbers and times.
+	// What prevents delivery.
+	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
+	// A human-readable description with the relevant names, counts and times.
 	Explanation string `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	// What to do; empty if there is nothing to do.
+	// A suggested remedy; empty if no action is needed.
 	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1567,11 +1570,11 @@ func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *ExplainDeliveryResponse) GetObstacle() Obstacle {
+func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
 	if x != nil {
-		return x.Obstacle
+		return x.BlockedReason
 	}
-	return Obstacle_OBSTACLE_UNSPECIFIED
+	return BlockedReason_BLOCKED_REASON_UNSPECIFIED
 }
 
 func (x *ExplainDeliveryResponse) GetExplanation() string {
@@ -1588,12 +1591,12 @@ func (x *ExplainDeliveryResponse) GetAdvice() string {
 	return ""
 }
 
-// Which messages to take; a message must match all that is set.
+// Selects messages. A message must match every field that is set.
 type MessageFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only messages in this state; every state by default.
+	// Matches only messages in this state. Default: every state.
 	State MessageState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// Only messages that have all of these; at most 16, of 4 KiB in all.
+	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
 	Attributes    map[string]string `protobuf:"bytes,2,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1645,13 +1648,14 @@ func (x *MessageFilter) GetAttributes() map[string]string {
 
 type DeleteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The messages' numbers in their queue; at most `ServerLimits.batch_items`.
+	// The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
 	Sequences []uint64 `protobuf:"varint,2,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Which messages to delete instead. Each call goes through a part of the queue. PurgeQueue deletes all.
+	// Selects the messages instead of `sequences`. Each call scans a part of the queue. Use PurgeQueue to
+	// delete everything.
 	Filter *MessageFilter `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
-	// With a filter, `next_page_token` of the call before; empty for the first.
+	// With a filter, `next_page_token` from the previous response; empty for the first call.
 	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1717,9 +1721,9 @@ func (x *DeleteMessagesRequest) GetPageToken() string {
 
 type DeleteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many messages were deleted.
+	// The number of messages that this call deleted.
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// Where the next call goes on; empty if the whole queue was looked at.
+	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1769,34 +1773,34 @@ func (x *DeleteMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
-type BringForwardMessagesRequest struct {
+type PromoteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The messages' numbers in their queue; at most `ServerLimits.batch_items`.
+	// The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
 	Sequences []uint64 `protobuf:"varint,2,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Which messages to bring forward instead. Each call goes through a part of the queue.
+	// Selects the messages instead of `sequences`. Each call scans a part of the queue.
 	Filter *MessageFilter `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
-	// With a filter, `next_page_token` of the call before; empty for the first.
+	// With a filter, `next_page_token` from the previous response; empty for the first call.
 	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BringForwardMessagesRequest) Reset() {
-	*x = BringForwardMessagesRequest{}
+func (x *PromoteMessagesRequest) Reset() {
+	*x = PromoteMessagesRequest{}
 	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BringForwardMessagesRequest) String() string {
+func (x *PromoteMessagesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BringForwardMessagesRequest) ProtoMessage() {}
+func (*PromoteMessagesRequest) ProtoMessage() {}
 
-func (x *BringForwardMessagesRequest) ProtoReflect() protoreflect.Message {
+func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1808,63 +1812,63 @@ func (x *BringForwardMessagesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BringForwardMessagesRequest.ProtoReflect.Descriptor instead.
-func (*BringForwardMessagesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
+func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
-func (x *BringForwardMessagesRequest) GetQueue() string {
+func (x *PromoteMessagesRequest) GetQueue() string {
 	if x != nil {
 		return x.Queue
 	}
 	return ""
 }
 
-func (x *BringForwardMessagesRequest) GetSequences() []uint64 {
+func (x *PromoteMessagesRequest) GetSequences() []uint64 {
 	if x != nil {
 		return x.Sequences
 	}
 	return nil
 }
 
-func (x *BringForwardMessagesRequest) GetFilter() *MessageFilter {
+func (x *PromoteMessagesRequest) GetFilter() *MessageFilter {
 	if x != nil {
 		return x.Filter
 	}
 	return nil
 }
 
-func (x *BringForwardMessagesRequest) GetPageToken() string {
+func (x *PromoteMessagesRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
 	}
 	return ""
 }
 
-type BringForwardMessagesResponse struct {
+type PromoteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many messages became ready.
-	BroughtForward uint64 `protobuf:"varint,1,opt,name=brought_forward,json=broughtForward,proto3" json:"brought_forward,omitempty"`
-	// Where the next call goes on; empty if the whole queue was looked at.
+	// The number of messages that this call made ready.
+	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
+	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BringForwardMessagesResponse) Reset() {
-	*x = BringForwardMessagesResponse{}
+func (x *PromoteMessagesResponse) Reset() {
+	*x = PromoteMessagesResponse{}
 	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BringForwardMessagesResponse) String() string {
+func (x *PromoteMessagesResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BringForwardMessagesResponse) ProtoMessage() {}
+func (*PromoteMessagesResponse) ProtoMessage() {}
 
-func (x *BringForwardMessagesResponse) ProtoReflect() protoreflect.Message {
+func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1876,19 +1880,19 @@ func (x *BringForwardMessagesResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BringForwardMessagesResponse.ProtoReflect.Descriptor instead.
-func (*BringForwardMessagesResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
+func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *BringForwardMessagesResponse) GetBroughtForward() uint64 {
+func (x *PromoteMessagesResponse) GetPromoted() uint64 {
 	if x != nil {
-		return x.BroughtForward
+		return x.Promoted
 	}
 	return 0
 }
 
-func (x *BringForwardMessagesResponse) GetNextPageToken() string {
+func (x *PromoteMessagesResponse) GetNextPageToken() string {
 	if x != nil {
 		return x.NextPageToken
 	}
@@ -1897,15 +1901,16 @@ func (x *BringForwardMessagesResponse) GetNextPageToken() string {
 
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The dead-letter queue to take from.
+	// The name of the dead-letter queue.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The most messages to move; 0 means all.
+	// The maximum number of messages to move. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// Only messages that came from this queue.
+	// Moves only messages that were dead-lettered from this queue. Empty matches all.
 	SourceQueue string `protobuf:"bytes,3,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
-	// Where to move them; where each came from by default.
+	// The destination queue. Empty means each message's source queue.
 	TargetQueue string `protobuf:"bytes,4,opt,name=target_queue,json=targetQueue,proto3" json:"target_queue,omitempty"`
-	// Only these messages, by their numbers in the dead-letter queue; at most `ServerLimits.batch_items`.
+	// Moves only the messages with these sequence numbers in the dead-letter queue: at most
+	// `ServerLimits.batch_items`. Empty matches all.
 	Sequences     []uint64 `protobuf:"varint,5,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1978,9 +1983,9 @@ func (x *RedriveMessagesRequest) GetSequences() []uint64 {
 
 type RedriveMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many were moved so far.
+	// The number of messages moved so far.
 	Moved uint64 `protobuf:"varint,1,opt,name=moved,proto3" json:"moved,omitempty"`
-	// How many may still follow.
+	// An upper bound on the number of messages still to be moved.
 	Remaining     uint64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2030,14 +2035,14 @@ func (x *RedriveMessagesResponse) GetRemaining() uint64 {
 	return 0
 }
 
-// A topic and what is bound to it.
+// A topic, which copies published messages to the queues that are bound to it.
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic's name, formed like a queue's.
+	// The topic name, in the same format as a queue name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Its bindings.
+	// The topic's bindings.
 	Bindings []*Binding `protobuf:"bytes,2,rep,name=bindings,proto3" json:"bindings,omitempty"`
-	// When it was created.
+	// When the topic was created.
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2094,14 +2099,15 @@ func (x *Topic) GetCreatedAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Which of a topic's messages a queue takes.
+// Selects the messages of a topic that one queue receives.
 type Binding struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Matches `routing_key`: words joined by dots, `*` for one word, `#` for any number; at most 255 bytes. Empty matches all.
+	// Matched against `routing_key`: dot-separated words, where `*` matches one word and `#` matches zero or
+	// more. At most 255 bytes. Empty matches all.
 	Pattern string `protobuf:"bytes,2,opt,name=pattern,proto3" json:"pattern,omitempty"`
-	// Attributes that must be equal; at most 16, of 4 KiB in all.
+	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
 	Attributes    map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2160,7 +2166,7 @@ func (x *Binding) GetAttributes() map[string]string {
 
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic's name.
+	// The topic name, in the same format as a queue name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2205,7 +2211,7 @@ func (x *CreateTopicRequest) GetName() string {
 
 type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic as it stands.
+	// The new or existing topic.
 	Topic         *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2250,9 +2256,9 @@ func (x *CreateTopicResponse) GetTopic() *Topic {
 
 type ListTopicsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most topics to return; 0 means 100, at most 1,000.
+	// The maximum number of results: at most 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` of the page before; empty for the first.
+	// `next_page_token` from the previous response; empty for the first page.
 	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2304,9 +2310,9 @@ func (x *ListTopicsRequest) GetPageToken() string {
 
 type ListTopicsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page of topics, by name.
+	// One page of topics, ordered by name.
 	Topics []*Topic `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Empty on the last page.
+	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2358,7 +2364,7 @@ func (x *ListTopicsResponse) GetNextPageToken() string {
 
 type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic's name.
+	// The topic name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2439,9 +2445,9 @@ func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
 
 type CreateBindingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic's name.
+	// The topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// What to add.
+	// The binding to add.
 	Binding       *Binding `protobuf:"bytes,2,opt,name=binding,proto3" json:"binding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2529,9 +2535,9 @@ func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
 
 type DeleteBindingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic's name.
+	// The topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// What to take back, exactly as it was bound.
+	// The binding to delete, exactly as it was created.
 	Binding       *Binding `protobuf:"bytes,2,opt,name=binding,proto3" json:"binding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2619,11 +2625,11 @@ func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
 
 type WatchStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name; all queues that the caller may see if empty.
+	// The queue name. Empty means all queues that the caller may access.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// How often to report: 100 ms to 1 h, 1 s by default. The first report comes at once.
+	// The time between reports: 100 ms to 1 h. Default: 1 s. The first report is sent immediately.
 	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
-	// Only queues whose name begins so. Not together with `queue`.
+	// Reports only queues whose name starts with this prefix. Cannot be combined with `queue`.
 	Prefix        string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2682,11 +2688,11 @@ func (x *WatchStatsRequest) GetPrefix() string {
 
 type WatchStatsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When this was read.
+	// When the statistics were sampled.
 	At *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
-	// One for each queue, by name: the first 1,000.
+	// One report per queue, ordered by name: at most 1,000.
 	Queues []*QueueReport `protobuf:"bytes,2,rep,name=queues,proto3" json:"queues,omitempty"`
-	// Whether there are more queues than that.
+	// True if more than 1,000 queues matched.
 	Truncated     bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2743,20 +2749,21 @@ func (x *WatchStatsResponse) GetTruncated() bool {
 	return false
 }
 
-// What a queue holds, and what it did since the report before; rates are 0 in the first.
+// A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
 type QueueReport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// What is in it. If several queues are watched, `oldest_published_at` may be missing while it is read from disk.
+	// The current statistics. When several queues are watched, `oldest_published_at` can be unset until it has
+	// been read from disk.
 	Stats *QueueStats `protobuf:"bytes,2,opt,name=stats,proto3" json:"stats,omitempty"`
-	// Messages published each second.
+	// Messages published per second.
 	PublishedPerSecond float64 `protobuf:"fixed64,3,opt,name=published_per_second,json=publishedPerSecond,proto3" json:"published_per_second,omitempty"`
-	// Messages delivered each second.
+	// Messages delivered per second, including redeliveries.
 	DeliveredPerSecond float64 `protobuf:"fixed64,4,opt,name=delivered_per_second,json=deliveredPerSecond,proto3" json:"delivered_per_second,omitempty"`
-	// Messages acked each second.
+	// Messages acked per second.
 	AckedPerSecond float64 `protobuf:"fixed64,5,opt,name=acked_per_second,json=ackedPerSecond,proto3" json:"acked_per_second,omitempty"`
-	// Messages delivered again each second; `delivered_per_second` counts them too.
+	// Messages redelivered per second.
 	RedeliveredPerSecond float64 `protobuf:"fixed64,6,opt,name=redelivered_per_second,json=redeliveredPerSecond,proto3" json:"redelivered_per_second,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
@@ -2834,12 +2841,12 @@ func (x *QueueReport) GetRedeliveredPerSecond() float64 {
 	return 0
 }
 
-// One permission on some queues.
+// A permission on a set of queues and topics.
 type Grant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is allowed.
+	// The permission. Required.
 	Permission Permission `protobuf:"varint,1,opt,name=permission,proto3,enum=bbq.v1.Permission" json:"permission,omitempty"`
-	// On which queues: a name, or a prefix followed by `*`. Empty means every queue.
+	// A name, or a prefix followed by `*`. Empty matches all.
 	QueuePattern  string `protobuf:"bytes,2,opt,name=queue_pattern,json=queuePattern,proto3" json:"queue_pattern,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2889,22 +2896,22 @@ func (x *Grant) GetQueuePattern() string {
 	return ""
 }
 
-// A bearer token, without its secret.
+// A token, without its secret.
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names the token; not secret.
+	// The unique ID. It is not secret.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// What its maker called it.
+	// The name given at creation. Tokens with the same name share limits, sessions and idempotency IDs.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// What it allows.
+	// The token's permissions.
 	Grants []*Grant `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
-	// When it was made.
+	// When the token was created.
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// When it ends; absent if never.
+	// When the token expires; unset if it never does.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// The client certificates that it is for; empty if it has a secret.
+	// The client certificate identity that the token applies to; empty for a token with a secret.
 	CertificateName string `protobuf:"bytes,6,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
-	// When a call last began with it. A crash may lose the last hour of this.
+	// When a call last used the token; unset if none has. After a crash, this can be up to an hour out of date.
 	LastUsedAt    *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2991,14 +2998,15 @@ func (x *Token) GetLastUsedAt() *timestamppb.Timestamp {
 
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What to call it; 1 to 128 bytes.
+	// The token name: 1 to 128 bytes.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What it allows; 1 to 100.
+	// The token's permissions: 1 to 100 grants.
 	Grants []*Grant `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// How long it lasts; by default as long as the server allows, which may be for ever.
+	// The token's lifetime. Unset means the longest that `auth.token_ttl_max_ms` allows, which is unlimited by
+	// default.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,3,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
-	// Makes a token without a secret, for clients whose certificate has this SPIFFE ID or DNS name.
-	// A star may stand for the end of the ID's path, or for the first label of the DNS name.
+	// If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
+	// `*` can replace the end of the ID's path, or the first label of the DNS name.
 	CertificateName string `protobuf:"bytes,4,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -3064,9 +3072,9 @@ func (x *CreateTokenRequest) GetCertificateName() string {
 
 type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token.
+	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// What to send as `authorization: Bearer <secret>`. The server keeps only its hash.
+	// The value for the `authorization: Bearer <secret>` header. The server stores only its hash.
 	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3118,9 +3126,9 @@ func (x *CreateTokenResponse) GetSecret() string {
 
 type ListTokensRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most tokens to return; 0 means 100, at most 1,000.
+	// The maximum number of results: at most 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` of the page before; empty for the first.
+	// `next_page_token` from the previous response; empty for the first page.
 	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3172,9 +3180,9 @@ func (x *ListTokensRequest) GetPageToken() string {
 
 type ListTokensResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page of tokens, by id.
+	// One page of tokens, ordered by ID.
 	Tokens []*Token `protobuf:"bytes,1,rep,name=tokens,proto3" json:"tokens,omitempty"`
-	// Empty on the last page.
+	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3226,9 +3234,9 @@ func (x *ListTokensResponse) GetNextPageToken() string {
 
 type RotateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The old token's id.
+	// The ID of the token to replace.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// How long the old token still lasts at most; an hour by default.
+	// The maximum time for which the old token remains valid. Default: 1 h.
 	Overlap       *durationpb.Duration `protobuf:"bytes,2,opt,name=overlap,proto3" json:"overlap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3282,7 +3290,7 @@ type RotateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// Its secret, shown this once.
+	// The new token's secret. The server stores only its hash.
 	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3334,7 +3342,7 @@ func (x *RotateTokenResponse) GetSecret() string {
 
 type RevokeTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token's id.
+	// The token ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3451,9 +3459,9 @@ func (*BackupRequest) Descriptor() ([]byte, []int) {
 
 type BackupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The next bytes of the backup file.
+	// The next chunk of the backup file.
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	// How many bytes there will be, as far as is known.
+	// The current estimate of the file size, in bytes.
 	TotalBytes    uint64 `protobuf:"varint,2,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3583,7 +3591,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"c\n" +
 	"\x12ListLeasesResponse\x12%\n" +
 	"\x06leases\x18\x01 \x03(\v2\r.bbq.v1.LeaseR\x06leases\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa4\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa9\x02\n" +
 	"\x05Lease\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x12#\n" +
@@ -3592,13 +3600,14 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\ttransport\x18\x05 \x01(\tR\ttransport\x127\n" +
 	"\tleased_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bleasedAt\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1a\n" +
-	"\breceived\x18\b \x01(\bR\breceived\"J\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1f\n" +
+	"\vvia_receive\x18\b \x01(\bR\n" +
+	"viaReceive\"J\n" +
 	"\x16ExplainDeliveryRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x81\x01\n" +
-	"\x17ExplainDeliveryResponse\x12,\n" +
-	"\bobstacle\x18\x01 \x01(\x0e2\x10.bbq.v1.ObstacleR\bobstacle\x12 \n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x91\x01\n" +
+	"\x17ExplainDeliveryResponse\x12<\n" +
+	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
 	"\x06advice\x18\x03 \x01(\tR\x06advice\"\xc1\x01\n" +
 	"\rMessageFilter\x12*\n" +
@@ -3617,15 +3626,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\"Z\n" +
 	"\x16DeleteMessagesResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9f\x01\n" +
-	"\x1bBringForwardMessagesRequest\x12\x14\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9a\x01\n" +
+	"\x16PromoteMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1c\n" +
 	"\tsequences\x18\x02 \x03(\x04R\tsequences\x12-\n" +
 	"\x06filter\x18\x03 \x01(\v2\x15.bbq.v1.MessageFilterR\x06filter\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"o\n" +
-	"\x1cBringForwardMessagesResponse\x12'\n" +
-	"\x0fbrought_forward\x18\x01 \x01(\x04R\x0ebroughtForward\x12&\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"]\n" +
+	"\x17PromoteMessagesResponse\x12\x1a\n" +
+	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb5\x01\n" +
 	"\x16RedriveMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
@@ -3739,19 +3748,19 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x15MESSAGE_STATE_DELAYED\x10\x02\x12\x18\n" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
-	"\x12MESSAGE_STATE_DEAD\x10\x05*\xf3\x01\n" +
-	"\bObstacle\x12\x18\n" +
-	"\x14OBSTACLE_UNSPECIFIED\x10\x00\x12\x12\n" +
-	"\x0eOBSTACLE_EMPTY\x10\x01\x12\x11\n" +
-	"\rOBSTACLE_GONE\x10\x02\x12\x13\n" +
-	"\x0fOBSTACLE_PAUSED\x10\x03\x12\x18\n" +
-	"\x14OBSTACLE_NO_CONSUMER\x10\x04\x12\x11\n" +
-	"\rOBSTACLE_BUSY\x10\x05\x12\x13\n" +
-	"\x0fOBSTACLE_LEASED\x10\x06\x12\x14\n" +
-	"\x10OBSTACLE_DELAYED\x10\a\x12\x12\n" +
-	"\x0eOBSTACLE_ORDER\x10\b\x12\x11\n" +
-	"\rOBSTACLE_DEAD\x10\t\x12\x12\n" +
-	"\x0eOBSTACLE_LIMIT\x10\n" +
+	"\x12MESSAGE_STATE_DEAD\x10\x05*\xba\x02\n" +
+	"\rBlockedReason\x12\x1e\n" +
+	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14BLOCKED_REASON_EMPTY\x10\x01\x12\x17\n" +
+	"\x13BLOCKED_REASON_GONE\x10\x02\x12\x19\n" +
+	"\x15BLOCKED_REASON_PAUSED\x10\x03\x12\x1e\n" +
+	"\x1aBLOCKED_REASON_NO_CONSUMER\x10\x04\x12\x17\n" +
+	"\x13BLOCKED_REASON_BUSY\x10\x05\x12\x19\n" +
+	"\x15BLOCKED_REASON_LEASED\x10\x06\x12\x1a\n" +
+	"\x16BLOCKED_REASON_DELAYED\x10\a\x12\x18\n" +
+	"\x14BLOCKED_REASON_ORDER\x10\b\x12\x17\n" +
+	"\x13BLOCKED_REASON_DEAD\x10\t\x12\x18\n" +
+	"\x14BLOCKED_REASON_LIMIT\x10\n" +
 	"*\x85\x01\n" +
 	"\n" +
 	"Permission\x12\x1a\n" +
@@ -3759,7 +3768,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xbf\x0e\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xb0\x0e\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -3774,8 +3783,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12W\n" +
 	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12T\n" +
-	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\"\x03\x90\x02\x02\x12f\n" +
-	"\x14BringForwardMessages\x12#.bbq.v1.BringForwardMessagesRequest\x1a$.bbq.v1.BringForwardMessagesResponse\"\x03\x90\x02\x02\x12T\n" +
+	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\"\x03\x90\x02\x02\x12W\n" +
+	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\"\x03\x90\x02\x02\x12T\n" +
 	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse0\x01\x12K\n" +
 	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
 	"\n" +
@@ -3808,76 +3817,76 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
-	(MessageState)(0),                    // 0: bbq.v1.MessageState
-	(Obstacle)(0),                        // 1: bbq.v1.Obstacle
-	(Permission)(0),                      // 2: bbq.v1.Permission
-	(*GetServerRequest)(nil),             // 3: bbq.v1.GetServerRequest
-	(*GetServerResponse)(nil),            // 4: bbq.v1.GetServerResponse
-	(*ServerLimits)(nil),                 // 5: bbq.v1.ServerLimits
-	(*CreateQueueRequest)(nil),           // 6: bbq.v1.CreateQueueRequest
-	(*CreateQueueResponse)(nil),          // 7: bbq.v1.CreateQueueResponse
-	(*GetQueueRequest)(nil),              // 8: bbq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),             // 9: bbq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),            // 10: bbq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),           // 11: bbq.v1.ListQueuesResponse
-	(*UpdateQueueRequest)(nil),           // 12: bbq.v1.UpdateQueueRequest
-	(*UpdateQueueResponse)(nil),          // 13: bbq.v1.UpdateQueueResponse
-	(*DeleteQueueRequest)(nil),           // 14: bbq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),          // 15: bbq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),            // 16: bbq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),           // 17: bbq.v1.PurgeQueueResponse
-	(*PeekMessagesRequest)(nil),          // 18: bbq.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),         // 19: bbq.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),                // 20: bbq.v1.PeekedMessage
-	(*ListLeasesRequest)(nil),            // 21: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),           // 22: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                        // 23: bbq.v1.Lease
-	(*ExplainDeliveryRequest)(nil),       // 24: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil),      // 25: bbq.v1.ExplainDeliveryResponse
-	(*MessageFilter)(nil),                // 26: bbq.v1.MessageFilter
-	(*DeleteMessagesRequest)(nil),        // 27: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),       // 28: bbq.v1.DeleteMessagesResponse
-	(*BringForwardMessagesRequest)(nil),  // 29: bbq.v1.BringForwardMessagesRequest
-	(*BringForwardMessagesResponse)(nil), // 30: bbq.v1.BringForwardMessagesResponse
-	(*RedriveMessagesRequest)(nil),       // 31: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil),      // 32: bbq.v1.RedriveMessagesResponse
-	(*Topic)(nil),                        // 33: bbq.v1.Topic
-	(*Binding)(nil),                      // 34: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),           // 35: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),          // 36: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),            // 37: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),           // 38: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),           // 39: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),          // 40: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),         // 41: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),        // 42: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),         // 43: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),        // 44: bbq.v1.DeleteBindingResponse
-	(*WatchStatsRequest)(nil),            // 45: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),           // 46: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),                  // 47: bbq.v1.QueueReport
-	(*Grant)(nil),                        // 48: bbq.v1.Grant
-	(*Token)(nil),                        // 49: bbq.v1.Token
-	(*CreateTokenRequest)(nil),           // 50: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),          // 51: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),            // 52: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),           // 53: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),           // 54: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),          // 55: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),           // 56: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),          // 57: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),                // 58: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),               // 59: bbq.v1.BackupResponse
-	nil,                                  // 60: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                                  // 61: bbq.v1.MessageFilter.AttributesEntry
-	nil,                                  // 62: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),                // 63: bbq.v1.QueueSettings
-	(*Queue)(nil),                        // 64: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),        // 65: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),        // 66: google.protobuf.Timestamp
-	(*Message)(nil),                      // 67: bbq.v1.Message
-	(*durationpb.Duration)(nil),          // 68: google.protobuf.Duration
-	(*QueueStats)(nil),                   // 69: bbq.v1.QueueStats
+	(MessageState)(0),               // 0: bbq.v1.MessageState
+	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
+	(Permission)(0),                 // 2: bbq.v1.Permission
+	(*GetServerRequest)(nil),        // 3: bbq.v1.GetServerRequest
+	(*GetServerResponse)(nil),       // 4: bbq.v1.GetServerResponse
+	(*ServerLimits)(nil),            // 5: bbq.v1.ServerLimits
+	(*CreateQueueRequest)(nil),      // 6: bbq.v1.CreateQueueRequest
+	(*CreateQueueResponse)(nil),     // 7: bbq.v1.CreateQueueResponse
+	(*GetQueueRequest)(nil),         // 8: bbq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),        // 9: bbq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),       // 10: bbq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),      // 11: bbq.v1.ListQueuesResponse
+	(*UpdateQueueRequest)(nil),      // 12: bbq.v1.UpdateQueueRequest
+	(*UpdateQueueResponse)(nil),     // 13: bbq.v1.UpdateQueueResponse
+	(*DeleteQueueRequest)(nil),      // 14: bbq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),     // 15: bbq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),       // 16: bbq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),      // 17: bbq.v1.PurgeQueueResponse
+	(*PeekMessagesRequest)(nil),     // 18: bbq.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),    // 19: bbq.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),           // 20: bbq.v1.PeekedMessage
+	(*ListLeasesRequest)(nil),       // 21: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 22: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 23: bbq.v1.Lease
+	(*ExplainDeliveryRequest)(nil),  // 24: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 25: bbq.v1.ExplainDeliveryResponse
+	(*MessageFilter)(nil),           // 26: bbq.v1.MessageFilter
+	(*DeleteMessagesRequest)(nil),   // 27: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 28: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 29: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 30: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 31: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 32: bbq.v1.RedriveMessagesResponse
+	(*Topic)(nil),                   // 33: bbq.v1.Topic
+	(*Binding)(nil),                 // 34: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 35: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 36: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 37: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 38: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 39: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 40: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 41: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 42: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 43: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 44: bbq.v1.DeleteBindingResponse
+	(*WatchStatsRequest)(nil),       // 45: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 46: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 47: bbq.v1.QueueReport
+	(*Grant)(nil),                   // 48: bbq.v1.Grant
+	(*Token)(nil),                   // 49: bbq.v1.Token
+	(*CreateTokenRequest)(nil),      // 50: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 51: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 52: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 53: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 54: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 55: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 56: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 57: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 58: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 59: bbq.v1.BackupResponse
+	nil,                             // 60: bbq.v1.PeekMessagesRequest.AttributesEntry
+	nil,                             // 61: bbq.v1.MessageFilter.AttributesEntry
+	nil,                             // 62: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 63: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 64: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 65: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 66: google.protobuf.Timestamp
+	(*Message)(nil),                 // 67: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 68: google.protobuf.Duration
+	(*QueueStats)(nil),              // 69: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	5,  // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
@@ -3898,11 +3907,11 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	23, // 15: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
 	66, // 16: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
 	66, // 17: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	1,  // 18: bbq.v1.ExplainDeliveryResponse.obstacle:type_name -> bbq.v1.Obstacle
+	1,  // 18: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
 	0,  // 19: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
 	61, // 20: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
 	26, // 21: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	26, // 22: bbq.v1.BringForwardMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
+	26, // 22: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
 	34, // 23: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
 	66, // 24: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
 	62, // 25: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
@@ -3936,7 +3945,7 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	21, // 53: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
 	24, // 54: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
 	27, // 55: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	29, // 56: bbq.v1.AdminService.BringForwardMessages:input_type -> bbq.v1.BringForwardMessagesRequest
+	29, // 56: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
 	31, // 57: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
 	35, // 58: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
 	37, // 59: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
@@ -3960,7 +3969,7 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	22, // 77: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
 	25, // 78: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
 	28, // 79: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	30, // 80: bbq.v1.AdminService.BringForwardMessages:output_type -> bbq.v1.BringForwardMessagesResponse
+	30, // 80: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
 	32, // 81: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
 	36, // 82: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
 	38, // 83: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse

@@ -22,17 +22,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// What a node does in its cluster.
+// The Raft role of a node.
 type NodeRole int32
 
 const (
 	// Never sent.
 	NodeRole_NODE_ROLE_UNSPECIFIED NodeRole = 0
-	// It answers all calls, and votes.
+	// The voter that handles all calls.
 	NodeRole_NODE_ROLE_LEADER NodeRole = 1
-	// It has a copy of everything, and votes.
-	NodeRole_NODE_ROLE_VOTER NodeRole = 2
-	// It has a copy, or is getting one, and does not vote yet.
+	// A voter that replicates the leader's journal.
+	NodeRole_NODE_ROLE_FOLLOWER NodeRole = 2
+	// A node that replicates the leader's journal but does not vote.
 	NodeRole_NODE_ROLE_LEARNER NodeRole = 3
 )
 
@@ -41,13 +41,13 @@ var (
 	NodeRole_name = map[int32]string{
 		0: "NODE_ROLE_UNSPECIFIED",
 		1: "NODE_ROLE_LEADER",
-		2: "NODE_ROLE_VOTER",
+		2: "NODE_ROLE_FOLLOWER",
 		3: "NODE_ROLE_LEARNER",
 	}
 	NodeRole_value = map[string]int32{
 		"NODE_ROLE_UNSPECIFIED": 0,
 		"NODE_ROLE_LEADER":      1,
-		"NODE_ROLE_VOTER":       2,
+		"NODE_ROLE_FOLLOWER":    2,
 		"NODE_ROLE_LEARNER":     3,
 	}
 )
@@ -117,10 +117,10 @@ func (*GetClusterRequest) Descriptor() ([]byte, []int) {
 
 type GetClusterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// All nodes, by number. Empty if the server is alone.
+	// All nodes, ordered by ID. Empty for a standalone server.
 	Nodes []*ClusterNode `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// The last entry of the journal that a majority has.
-	Committed     uint64 `protobuf:"varint,2,opt,name=committed,proto3" json:"committed,omitempty"`
+	// The Raft commit index: the last journal entry stored on a majority.
+	CommitIndex   uint64 `protobuf:"varint,2,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -162,29 +162,29 @@ func (x *GetClusterResponse) GetNodes() []*ClusterNode {
 	return nil
 }
 
-func (x *GetClusterResponse) GetCommitted() uint64 {
+func (x *GetClusterResponse) GetCommitIndex() uint64 {
 	if x != nil {
-		return x.Committed
+		return x.CommitIndex
 	}
 	return 0
 }
 
-// A node of a cluster.
+// A member of the cluster.
 type ClusterNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its number. None is ever given to another node.
-	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	// Where clients and other nodes reach it.
+	// The node ID. IDs are never reused.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The `host:port` at which clients and other nodes reach the node.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
-	// What it does.
+	// The node's current role.
 	Role NodeRole `protobuf:"varint,3,opt,name=role,proto3,enum=bbq.v1.NodeRole" json:"role,omitempty"`
-	// Whether the leader has heard of it within the last second.
+	// True if the leader has received a message from the node within the last second.
 	Reachable bool `protobuf:"varint,4,opt,name=reachable,proto3" json:"reachable,omitempty"`
-	// The last entry of the journal that it has on disk.
-	Entry uint64 `protobuf:"varint,5,opt,name=entry,proto3" json:"entry,omitempty"`
-	// Free bytes on its disk, as it last told the leader; 0 if that is not known.
+	// The index of the last journal entry that the node is known to have stored.
+	MatchIndex uint64 `protobuf:"varint,5,opt,name=match_index,json=matchIndex,proto3" json:"match_index,omitempty"`
+	// The free disk space that the node last reported, in bytes. 0 if unknown.
 	DiskFreeBytes uint64 `protobuf:"varint,6,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
-	// Its disk is nearly full.
+	// True if the node's disk is nearly full.
 	DiskLow       bool `protobuf:"varint,7,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -220,9 +220,9 @@ func (*ClusterNode) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *ClusterNode) GetNumber() uint64 {
+func (x *ClusterNode) GetId() uint64 {
 	if x != nil {
-		return x.Number
+		return x.Id
 	}
 	return 0
 }
@@ -248,9 +248,9 @@ func (x *ClusterNode) GetReachable() bool {
 	return false
 }
 
-func (x *ClusterNode) GetEntry() uint64 {
+func (x *ClusterNode) GetMatchIndex() uint64 {
 	if x != nil {
-		return x.Entry
+		return x.MatchIndex
 	}
 	return 0
 }
@@ -307,11 +307,11 @@ func (*InviteNodeRequest) Descriptor() ([]byte, []int) {
 
 type InviteNodeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What goes behind `bbq serve --join`. It lets its bearer do everything, so keep it secret.
-	Ticket string `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// When it ends.
+	// The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret.
+	JoinToken string `protobuf:"bytes,1,opt,name=join_token,json=joinToken,proto3" json:"join_token,omitempty"`
+	// When the join token expires: one hour after its creation.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// The number that the new node gets, unless others join first.
+	// The ID that the new node will receive, unless another node joins first.
 	Node          uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -347,9 +347,9 @@ func (*InviteNodeResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *InviteNodeResponse) GetTicket() string {
+func (x *InviteNodeResponse) GetJoinToken() string {
 	if x != nil {
-		return x.Ticket
+		return x.JoinToken
 	}
 	return ""
 }
@@ -368,28 +368,28 @@ func (x *InviteNodeResponse) GetNode() uint64 {
 	return 0
 }
 
-type MoveLeaderRequest struct {
+type TransferLeaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the node that is to lead; 0 for the best.
+	// The ID of the new leader. 0 lets the current leader choose.
 	Node          uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *MoveLeaderRequest) Reset() {
-	*x = MoveLeaderRequest{}
+func (x *TransferLeaderRequest) Reset() {
+	*x = TransferLeaderRequest{}
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MoveLeaderRequest) String() string {
+func (x *TransferLeaderRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MoveLeaderRequest) ProtoMessage() {}
+func (*TransferLeaderRequest) ProtoMessage() {}
 
-func (x *MoveLeaderRequest) ProtoReflect() protoreflect.Message {
+func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -401,38 +401,38 @@ func (x *MoveLeaderRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MoveLeaderRequest.ProtoReflect.Descriptor instead.
-func (*MoveLeaderRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
+func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *MoveLeaderRequest) GetNode() uint64 {
+func (x *TransferLeaderRequest) GetNode() uint64 {
 	if x != nil {
 		return x.Node
 	}
 	return 0
 }
 
-type MoveLeaderResponse struct {
+type TransferLeaderResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *MoveLeaderResponse) Reset() {
-	*x = MoveLeaderResponse{}
+func (x *TransferLeaderResponse) Reset() {
+	*x = TransferLeaderResponse{}
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MoveLeaderResponse) String() string {
+func (x *TransferLeaderResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MoveLeaderResponse) ProtoMessage() {}
+func (*TransferLeaderResponse) ProtoMessage() {}
 
-func (x *MoveLeaderResponse) ProtoReflect() protoreflect.Message {
+func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -444,14 +444,14 @@ func (x *MoveLeaderResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MoveLeaderResponse.ProtoReflect.Descriptor instead.
-func (*MoveLeaderResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
+func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{6}
 }
 
 type RemoveNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node's number.
+	// The ID of the node to remove.
 	Node          uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -532,11 +532,11 @@ func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
 
 type JoinClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where others reach the new node: a host and a port.
+	// The `host:port` at which clients and other nodes reach the new node.
 	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
-	// More names for its certificate.
+	// Additional subject alternative names for the node's certificate.
 	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
-	// What its clock shows.
+	// The new node's current time, which the leader uses to detect clock skew.
 	Clock         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=clock,proto3" json:"clock,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -595,19 +595,19 @@ func (x *JoinClusterRequest) GetClock() *timestamppb.Timestamp {
 
 type JoinClusterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster's number.
+	// The cluster ID.
 	Cluster uint64 `protobuf:"varint,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// The new node's number.
+	// The ID assigned to the new node.
 	Node uint64 `protobuf:"varint,2,opt,name=node,proto3" json:"node,omitempty"`
-	// Where the other nodes are.
+	// The addresses of the other nodes.
 	Addresses []string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	// PEM: the authority that all nodes' certificates are of.
+	// The certificate of the cluster's CA, which signs all node certificates, in PEM format.
 	Ca string `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`
-	// PEM: its key.
+	// The CA's private key, in PEM format.
 	CaKey string `protobuf:"bytes,5,opt,name=ca_key,json=caKey,proto3" json:"ca_key,omitempty"`
-	// PEM: the new node's certificate.
+	// The new node's certificate, in PEM format.
 	Certificate string `protobuf:"bytes,6,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// PEM: its key.
+	// The new node's private key, in PEM format.
 	Key           string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -697,27 +697,29 @@ var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x13\n" +
-	"\x11GetClusterRequest\"]\n" +
+	"\x11GetClusterRequest\"b\n" +
 	"\x12GetClusterResponse\x12)\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12\x1c\n" +
-	"\tcommitted\x18\x02 \x01(\x04R\tcommitted\"\xdc\x01\n" +
-	"\vClusterNode\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x18\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
+	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\"\xdf\x01\n" +
+	"\vClusterNode\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
 	"\x04role\x18\x03 \x01(\x0e2\x10.bbq.v1.NodeRoleR\x04role\x12\x1c\n" +
-	"\treachable\x18\x04 \x01(\bR\treachable\x12\x14\n" +
-	"\x05entry\x18\x05 \x01(\x04R\x05entry\x12&\n" +
+	"\treachable\x18\x04 \x01(\bR\treachable\x12\x1f\n" +
+	"\vmatch_index\x18\x05 \x01(\x04R\n" +
+	"matchIndex\x12&\n" +
 	"\x0fdisk_free_bytes\x18\x06 \x01(\x04R\rdiskFreeBytes\x12\x19\n" +
 	"\bdisk_low\x18\a \x01(\bR\adiskLow\"\x13\n" +
-	"\x11InviteNodeRequest\"{\n" +
-	"\x12InviteNodeResponse\x12\x16\n" +
-	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
+	"\x11InviteNodeRequest\"\x82\x01\n" +
+	"\x12InviteNodeResponse\x12\x1d\n" +
+	"\n" +
+	"join_token\x18\x01 \x01(\tR\tjoinToken\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\x04R\x04node\"'\n" +
-	"\x11MoveLeaderRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
-	"\x12MoveLeaderResponse\"'\n" +
+	"\x04node\x18\x03 \x01(\x04R\x04node\"+\n" +
+	"\x15TransferLeaderRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\x04R\x04node\"\x18\n" +
+	"\x16TransferLeaderResponse\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
 	"\x12RemoveNodeResponse\"v\n" +
@@ -732,19 +734,18 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x02ca\x18\x04 \x01(\tR\x02ca\x12\x15\n" +
 	"\x06ca_key\x18\x05 \x01(\tR\x05caKey\x12 \n" +
 	"\vcertificate\x18\x06 \x01(\tR\vcertificate\x12\x10\n" +
-	"\x03key\x18\a \x01(\tR\x03key*g\n" +
+	"\x03key\x18\a \x01(\tR\x03key*j\n" +
 	"\bNodeRole\x12\x19\n" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10NODE_ROLE_LEADER\x10\x01\x12\x13\n" +
-	"\x0fNODE_ROLE_VOTER\x10\x02\x12\x15\n" +
-	"\x11NODE_ROLE_LEARNER\x10\x032\xf1\x02\n" +
+	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +
+	"\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n" +
+	"\x11NODE_ROLE_LEARNER\x10\x032\xfd\x02\n" +
 	"\x0eClusterService\x12H\n" +
 	"\n" +
 	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12C\n" +
 	"\n" +
-	"InviteNode\x12\x19.bbq.v1.InviteNodeRequest\x1a\x1a.bbq.v1.InviteNodeResponse\x12C\n" +
-	"\n" +
-	"MoveLeader\x12\x19.bbq.v1.MoveLeaderRequest\x1a\x1a.bbq.v1.MoveLeaderResponse\x12C\n" +
+	"InviteNode\x12\x19.bbq.v1.InviteNodeRequest\x1a\x1a.bbq.v1.InviteNodeResponse\x12O\n" +
+	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12F\n" +
 	"\vJoinCluster\x12\x1a.bbq.v1.JoinClusterRequest\x1a\x1b.bbq.v1.JoinClusterResponseB0\n" +
@@ -765,19 +766,19 @@ func file_bbq_v1_cluster_service_proto_rawDescGZIP() []byte {
 var file_bbq_v1_cluster_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_bbq_v1_cluster_service_proto_goTypes = []any{
-	(NodeRole)(0),                 // 0: bbq.v1.NodeRole
-	(*GetClusterRequest)(nil),     // 1: bbq.v1.GetClusterRequest
-	(*GetClusterResponse)(nil),    // 2: bbq.v1.GetClusterResponse
-	(*ClusterNode)(nil),           // 3: bbq.v1.ClusterNode
-	(*InviteNodeRequest)(nil),     // 4: bbq.v1.InviteNodeRequest
-	(*InviteNodeResponse)(nil),    // 5: bbq.v1.InviteNodeResponse
-	(*MoveLeaderRequest)(nil),     // 6: bbq.v1.MoveLeaderRequest
-	(*MoveLeaderResponse)(nil),    // 7: bbq.v1.MoveLeaderResponse
-	(*RemoveNodeRequest)(nil),     // 8: bbq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),    // 9: bbq.v1.RemoveNodeResponse
-	(*JoinClusterRequest)(nil),    // 10: bbq.v1.JoinClusterRequest
-	(*JoinClusterResponse)(nil),   // 11: bbq.v1.JoinClusterResponse
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(NodeRole)(0),                  // 0: bbq.v1.NodeRole
+	(*GetClusterRequest)(nil),      // 1: bbq.v1.GetClusterRequest
+	(*GetClusterResponse)(nil),     // 2: bbq.v1.GetClusterResponse
+	(*ClusterNode)(nil),            // 3: bbq.v1.ClusterNode
+	(*InviteNodeRequest)(nil),      // 4: bbq.v1.InviteNodeRequest
+	(*InviteNodeResponse)(nil),     // 5: bbq.v1.InviteNodeResponse
+	(*TransferLeaderRequest)(nil),  // 6: bbq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 7: bbq.v1.TransferLeaderResponse
+	(*RemoveNodeRequest)(nil),      // 8: bbq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),     // 9: bbq.v1.RemoveNodeResponse
+	(*JoinClusterRequest)(nil),     // 10: bbq.v1.JoinClusterRequest
+	(*JoinClusterResponse)(nil),    // 11: bbq.v1.JoinClusterResponse
+	(*timestamppb.Timestamp)(nil),  // 12: google.protobuf.Timestamp
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
 	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
@@ -786,12 +787,12 @@ var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
 	12, // 3: bbq.v1.JoinClusterRequest.clock:type_name -> google.protobuf.Timestamp
 	1,  // 4: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
 	4,  // 5: bbq.v1.ClusterService.InviteNode:input_type -> bbq.v1.InviteNodeRequest
-	6,  // 6: bbq.v1.ClusterService.MoveLeader:input_type -> bbq.v1.MoveLeaderRequest
+	6,  // 6: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
 	8,  // 7: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
 	10, // 8: bbq.v1.ClusterService.JoinCluster:input_type -> bbq.v1.JoinClusterRequest
 	2,  // 9: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
 	5,  // 10: bbq.v1.ClusterService.InviteNode:output_type -> bbq.v1.InviteNodeResponse
-	7,  // 11: bbq.v1.ClusterService.MoveLeader:output_type -> bbq.v1.MoveLeaderResponse
+	7,  // 11: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
 	9,  // 12: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
 	11, // 13: bbq.v1.ClusterService.JoinCluster:output_type -> bbq.v1.JoinClusterResponse
 	9,  // [9:14] is the sub-list for method output_type

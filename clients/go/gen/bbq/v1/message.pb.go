@@ -23,19 +23,20 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Why a receipt settled nothing.
+// Why a receipt had no effect.
 type ReceiptFailureReason int32
 
 const (
 	// Never sent.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_UNSPECIFIED ReceiptFailureReason = 0
-	// A later attempt holds, or held, the message.
+	// The message has since been leased again, under a newer receipt.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED ReceiptFailureReason = 1
-	// Nack or Extend: the lease ended and the message waits for its next delivery.
+	// The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this state.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_EXPIRED ReceiptFailureReason = 2
-	// Nack or Extend: the message has been settled, dead-lettered, purged or dropped.
+	// The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
+	// state.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_GONE ReceiptFailureReason = 3
-	// Not a receipt, one of another queue, or of an attempt that never was.
+	// The receipt is malformed, belongs to another queue, or was never issued.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_INVALID ReceiptFailureReason = 4
 )
 
@@ -84,24 +85,29 @@ func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{0}
 }
 
-// What a producer hands over and a consumer gets.
+// A message as a producer publishes it and a consumer receives it.
 type Message struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The payload, opaque to the server; may be empty. At most `limits.message_bytes` (4 MiB by default).
+	// The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4 MiB by
+	// default).
 	Body []byte `protobuf:"bytes,1,opt,name=body,proto3" json:"body,omitempty"`
-	// Small facts about the message. At most 64 entries and 64 KiB in all. No key is empty, and those that begin with `bbq-` are
-	// the server's.
+	// Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
+	// `bbq-` is reserved for the server.
 	Attributes map[string]string `protobuf:"bytes,2,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Messages of one key keep their order in a BY_KEY queue. At most 256 bytes.
+	// In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
+	// queues reject a key with ORDERING_KEY_NOT_SUPPORTED.
 	OrderingKey string `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// 0 (default) to 9; higher goes first.
+	// 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
+	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	// How long the message waits before it can be delivered: at most 30 days, and less than its time to live. Not in queues that keep
-	// an order.
+	// The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
+	// means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
-	// How long the message may wait to be delivered; shortens the queue's `time_to_live`. More than 0; no limit by default.
+	// The time from the publish until the message expires. Must be positive, and can only shorten the queue's
+	// `time_to_live`. Unset means the queue's setting.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,6,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
-	// The same id within the queue's `deduplication_window` is stored once. At most 256 bytes.
+	// Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
+	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -186,25 +192,26 @@ func (x *Message) GetDeduplicationId() string {
 	return ""
 }
 
-// One message, leased to one consumer until it is settled or the lease ends.
+// A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names this attempt at this message: what Ack, Nack and Extend want. Empty in AT_MOST_ONCE queues.
+	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
-	// The message's number in its queue, from 1, in the order of publishing.
+	// The sequence number of the message in its queue. Starts at 1 and follows publish order.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// 1 for the first attempt. A delivery that no consumer began to work on doesn't count, so a number may come twice.
+	// The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
+	// number can repeat.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When the server took the message.
+	// When the server accepted the message.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// When the lease ends unless it is extended. Absent in AT_MOST_ONCE queues.
+	// When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
-	// The message as it was published.
+	// The message as published.
 	Message *Message `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
-	// How long the lease lasts from the moment when the server sends this, unless it is extended. Count it from the arrival, by a
-	// clock that nobody sets: `lease_expires_at` is the server's time, and clocks differ. Absent in AT_MOST_ONCE queues.
+	// The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
+	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues.
 	LeaseRemaining *durationpb.Duration `protobuf:"bytes,7,opt,name=lease_remaining,json=leaseRemaining,proto3" json:"lease_remaining,omitempty"`
-	// Whether `max_attempts` of the queue allows no further attempt.
+	// True if the queue's `max_attempts` allows no further attempt.
 	LastAttempt   bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -296,12 +303,12 @@ func (x *Delivery) GetLastAttempt() bool {
 	return false
 }
 
-// One receipt that settled nothing, and why.
+// A receipt that had no effect.
 type ReceiptFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipt as it was sent.
+	// The receipt as sent.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
-	// Why it settled nothing.
+	// Why it had no effect.
 	Reason        ReceiptFailureReason `protobuf:"varint,2,opt,name=reason,proto3,enum=bbq.v1.ReceiptFailureReason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -23,17 +23,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Which order a queue promises.
+// The delivery order that a queue guarantees.
 type Ordering int32
 
 const (
-	// The default: UNORDERED.
+	// Selects the default, UNORDERED.
 	Ordering_ORDERING_UNSPECIFIED Ordering = 0
-	// No promise; in practice close to the order of publishing.
+	// No guarantee; in practice close to publish order.
 	Ordering_ORDERING_UNORDERED Ordering = 1
-	// One order for all messages.
+	// All messages are delivered in publish order.
 	Ordering_ORDERING_FIFO Ordering = 2
-	// One order for each `ordering_key`.
+	// Messages with the same `ordering_key` are delivered in publish order.
 	Ordering_ORDERING_BY_KEY Ordering = 3
 )
 
@@ -80,15 +80,15 @@ func (Ordering) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{0}
 }
 
-// How often a message may be delivered.
+// The delivery guarantee of a queue.
 type DeliveryMode int32
 
 const (
-	// The default: AT_LEAST_ONCE.
+	// Selects the default, AT_LEAST_ONCE.
 	DeliveryMode_DELIVERY_MODE_UNSPECIFIED DeliveryMode = 0
-	// Until it is acked.
+	// A message is redelivered until it is acked.
 	DeliveryMode_DELIVERY_MODE_AT_LEAST_ONCE DeliveryMode = 1
-	// Once or never: gone when it is leased.
+	// A message is removed when it is delivered, and is lost if the consumer fails.
 	DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE DeliveryMode = 2
 )
 
@@ -133,15 +133,16 @@ func (DeliveryMode) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{1}
 }
 
-// What a confirmed publish has survived.
+// The failures that a confirmed publish survives on a single node. A cluster always confirms after a majority
+// has synced.
 type Durability int32
 
 const (
-	// The default: SYNCED.
+	// Selects the default, SYNCED.
 	Durability_DURABILITY_UNSPECIFIED Durability = 0
-	// Confirmed after fsync: survives a power cut.
+	// Confirmed after fsync. Survives a power loss.
 	Durability_DURABILITY_SYNCED Durability = 1
-	// Confirmed after write: survives a kill of the server, not a power cut.
+	// Confirmed after the write. Survives a crash of the server process, but not a power loss.
 	Durability_DURABILITY_BUFFERED Durability = 2
 )
 
@@ -186,15 +187,15 @@ func (Durability) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
 }
 
-// What happens to a publish beyond `max_messages` or `max_bytes`.
+// What happens to a publish that would exceed `max_messages` or `max_bytes`.
 type Overflow int32
 
 const (
-	// The default: REJECT.
+	// Selects the default, REJECT.
 	Overflow_OVERFLOW_UNSPECIFIED Overflow = 0
-	// The publish fails with RESOURCE_EXHAUSTED.
+	// The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL).
 	Overflow_OVERFLOW_REJECT Overflow = 1
-	// The oldest ready messages make room.
+	// The oldest ready messages are dropped until the publish fits.
 	Overflow_OVERFLOW_DROP_OLDEST Overflow = 2
 )
 
@@ -239,14 +240,14 @@ func (Overflow) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
 }
 
-// The delay before the next attempt after a nack or an expired lease.
+// Exponential backoff between attempts, applied after a nack or an expired lease.
 type RetryBackoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The delay after the first attempt; at least 1 ms.
+	// The delay after the first attempt: at least 1 ms.
 	Initial *durationpb.Duration `protobuf:"bytes,1,opt,name=initial,proto3" json:"initial,omitempty"`
-	// By how much each further delay grows: 1, the default, to 1,000, in steps of a thousandth.
+	// The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1.
 	Multiplier float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
-	// No delay is longer than this; 12 h by default and at most.
+	// The upper bound on the delay: at most 12 h. Unset means 12 h.
 	Max           *durationpb.Duration `protobuf:"bytes,3,opt,name=max,proto3" json:"max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -303,38 +304,39 @@ func (x *RetryBackoff) GetMax() *durationpb.Duration {
 	return nil
 }
 
-// How a queue behaves. An unset field means its default.
+// The configuration of a queue. An unset field takes its default.
 type QueueSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which order the queue promises.
+	// The ordering guarantee. Default: UNORDERED.
 	Ordering Ordering `protobuf:"varint,1,opt,name=ordering,proto3,enum=bbq.v1.Ordering" json:"ordering,omitempty"`
-	// How often a message may be delivered.
+	// The delivery guarantee. Default: AT_LEAST_ONCE.
 	Delivery DeliveryMode `protobuf:"varint,2,opt,name=delivery,proto3,enum=bbq.v1.DeliveryMode" json:"delivery,omitempty"`
-	// What a confirmed publish has survived.
+	// When a publish is confirmed. Default: SYNCED.
 	Durability Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=bbq.v1.Durability" json:"durability,omitempty"`
-	// How long a lease lasts: 1 s to 12 h, 30 s by default.
+	// The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// After so many attempts a message is dead-lettered or dropped; 0 means no limit.
+	// The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
+	// queue. 0 means no limit.
 	MaxAttempts uint32 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// The delay before the next attempt; none by default.
+	// The delay between attempts. Default: none.
 	RetryBackoff *RetryBackoff `protobuf:"bytes,6,opt,name=retry_backoff,json=retryBackoff,proto3" json:"retry_backoff,omitempty"`
-	// The name of the queue that takes what could not be handled, in the same namespace; none by default.
+	// The queue that receives failed and expired messages. Must be in the same namespace. Default: none.
 	DeadLetterQueue string `protobuf:"bytes,7,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	// How long a message may wait to be delivered, from its publishing on; no limit by default.
+	// The time from the publish until a message expires. Default: no limit.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,8,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
-	// The most messages the queue may hold; 0 means no limit.
+	// The maximum number of messages in the queue. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,9,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// The most bytes the queue may hold; 0 means no limit.
+	// The maximum total size of the messages in the queue, in bytes. 0 means no limit.
 	MaxBytes uint64 `protobuf:"varint,10,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// What happens to a publish beyond a limit.
+	// What happens to a publish that exceeds one of these two limits. Default: REJECT.
 	Overflow Overflow `protobuf:"varint,11,opt,name=overflow,proto3,enum=bbq.v1.Overflow" json:"overflow,omitempty"`
-	// For how long deduplication ids are remembered, at most 24 h; none by default.
+	// How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,12,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
-	// One consumer at a time; the others wait for their turn.
+	// If true, only one consumer receives messages at a time and the others are on standby.
 	SingleActiveConsumer bool `protobuf:"varint,13,opt,name=single_active_consumer,json=singleActiveConsumer,proto3" json:"single_active_consumer,omitempty"`
-	// Publishes go in, nothing goes out.
+	// If true, the queue accepts publishes but delivers nothing.
 	Paused bool `protobuf:"varint,14,opt,name=paused,proto3" json:"paused,omitempty"`
-	// What the queue is for, in your words: up to 256 bytes.
+	// Free text: at most 256 bytes.
 	Description   string `protobuf:"bytes,15,opt,name=description,proto3" json:"description,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -475,16 +477,16 @@ func (x *QueueSettings) GetDescription() string {
 	return ""
 }
 
-// A queue and what is in it.
+// A queue with its settings and statistics.
 type Queue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`.
+	// 1 to 128 characters from `[A-Za-z0-9._-]`, optionally in the form `namespace/name`.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// All settings, with the defaults filled in.
+	// All settings, with defaults filled in.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// When the queue was created.
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// What is in the queue now.
+	// The current statistics.
 	Stats         *QueueStats `protobuf:"bytes,4,opt,name=stats,proto3" json:"stats,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -548,25 +550,26 @@ func (x *Queue) GetStats() *QueueStats {
 	return nil
 }
 
-// What is in a queue at one moment.
+// A snapshot of the contents of a queue.
 type QueueStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Messages that the next consumer gets.
+	// The number of messages available for delivery.
 	Ready uint64 `protobuf:"varint,1,opt,name=ready,proto3" json:"ready,omitempty"`
-	// Messages that wait for their time.
+	// The number of messages waiting for a delay or retry backoff to end.
 	Delayed uint64 `protobuf:"varint,2,opt,name=delayed,proto3" json:"delayed,omitempty"`
-	// Messages that a consumer holds.
+	// The number of messages leased to consumers.
 	Leased uint64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
-	// Bytes of all messages in the queue.
+	// The total size of all messages in the queue, in bytes.
 	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Subscribe streams and waiting Receive calls.
+	// The number of Subscribe streams and waiting Receive calls.
 	Consumers uint64 `protobuf:"varint,5,opt,name=consumers,proto3" json:"consumers,omitempty"`
-	// When the oldest message that is still in the queue and was never delivered was published, or when its delay
-	// ended; absent if there is none. Only GetQueue and WatchStats fill it in.
+	// When the oldest message that has never been delivered was published or, if it was delayed, became ready.
+	// Unset if there is no such message. Only GetQueue and WatchStats set this field.
 	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
-	// Messages that wait to be moved to the dead-letter queue, for a moment, or until that queue is there.
+	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue does
+	// not exist.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
-	// Messages that wait behind others of their ordering key, in a BY_KEY queue.
+	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
 	Blocked       uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -24,27 +24,31 @@ const (
 
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where the messages go.
+	// The destination. Required.
 	//
 	// Types that are valid to be assigned to Target:
 	//
 	//	*PublishRequest_Queue
 	//	*PublishRequest_Topic
 	Target isPublishRequest_Target `protobuf_oneof:"target"`
-	// What a topic's bindings match, words joined by dots, at most 255 bytes; for topics only.
+	// Dot-separated words that binding patterns are matched against: at most 255 bytes. For topics only.
 	RoutingKey string `protobuf:"bytes,3,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
-	// One to 10,000 messages.
+	// 1 to 10,000 messages (`limits.batch_items`).
 	Messages []*Message `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
-	// Makes a repeated call safe: a random id that the producer draws when it starts, at most 64 bytes. A call with the same
-	// `producer_id` and `call` as an earlier one stores nothing, and gets the first outcome again, for 10 minutes.
+	// Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
+	// request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
+	// the original result. The server remembers a producer for 10 minutes after its last request. Empty
+	// disables this.
 	ProducerId string `protobuf:"bytes,5,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
-	// The number of this call among the producer's, from 1. A repeated call has the number that it had.
-	Call uint64 `protobuf:"varint,6,opt,name=call,proto3" json:"call,omitempty"`
-	// The lowest number of a call that the producer still waits for or may repeat. The server forgets the outcomes before it; at
-	// most 10,000 calls may be open.
-	FirstOpenCall uint64 `protobuf:"varint,7,opt,name=first_open_call,json=firstOpenCall,proto3" json:"first_open_call,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The producer's sequence number for this request, starting at 1. A retry uses the same number. Required
+	// with `producer_id`, otherwise 0. Reusing a number for different content fails with SEQUENCE_REUSED.
+	RequestSequence uint64 `protobuf:"varint,6,opt,name=request_sequence,json=requestSequence,proto3" json:"request_sequence,omitempty"`
+	// The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards
+	// the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
+	// `request_sequence`, and less than 10,000 below it. 0 means 1.
+	FirstUnconfirmedSequence uint64 `protobuf:"varint,7,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
@@ -123,16 +127,16 @@ func (x *PublishRequest) GetProducerId() string {
 	return ""
 }
 
-func (x *PublishRequest) GetCall() uint64 {
+func (x *PublishRequest) GetRequestSequence() uint64 {
 	if x != nil {
-		return x.Call
+		return x.RequestSequence
 	}
 	return 0
 }
 
-func (x *PublishRequest) GetFirstOpenCall() uint64 {
+func (x *PublishRequest) GetFirstUnconfirmedSequence() uint64 {
 	if x != nil {
-		return x.FirstOpenCall
+		return x.FirstUnconfirmedSequence
 	}
 	return 0
 }
@@ -142,12 +146,12 @@ type isPublishRequest_Target interface {
 }
 
 type PublishRequest_Queue struct {
-	// A queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3,oneof"`
 }
 
 type PublishRequest_Topic struct {
-	// A topic's name; every queue bound to it gets what its binding matches.
+	// The topic name. Each bound queue receives a copy of the messages that match its binding.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
 }
 
@@ -157,7 +161,7 @@ func (*PublishRequest_Topic) isPublishRequest_Target() {}
 
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each message, in the same order.
+	// One result per message, in request order.
 	Results       []*PublishResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -200,14 +204,15 @@ func (x *PublishResponse) GetResults() []*PublishResult {
 	return nil
 }
 
-// Where one message went.
+// The result of publishing one message.
 type PublishResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The message's number in its queue; 0 for a topic.
+	// The sequence number of the message in its queue; 0 for a publish to a topic.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// A message with the same deduplication id was there before; `sequence` is its number.
+	// True if the message was not stored because its deduplication ID was already known. `sequence` is then
+	// that of the original.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	// For topics: the queues that took the message. Empty if none did.
+	// For a publish to a topic, the queues that received the message. Empty if no binding matched.
 	Routed        []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -264,12 +269,12 @@ func (x *PublishResult) GetRouted() []*RoutedMessage {
 	return nil
 }
 
-// One queue that took a message published to a topic.
+// A queue that received a message published to a topic.
 type RoutedMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The message's number there.
+	// The sequence number of the message in its queue.
 	Sequence      uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -321,27 +326,35 @@ func (x *RoutedMessage) GetSequence() uint64 {
 
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The most messages this stream holds unsettled; 0 means 100, at most 10,000.
+	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
+	// means 100.
 	MaxInFlight uint32 `protobuf:"varint,2,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
-	// The most bytes this stream holds unsettled; 0 means 16 MiB, at most 256 MiB. One message always fits.
+	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
+	// (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size.
 	MaxInFlightBytes uint64 `protobuf:"varint,3,opt,name=max_in_flight_bytes,json=maxInFlightBytes,proto3" json:"max_in_flight_bytes,omitempty"`
-	// How long each lease lasts: 1 s to 12 h; the queue's setting by default.
+	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// Shown by ListLeases; at most 128 bytes.
+	// A label that ListLeases shows: at most 128 bytes. Optional.
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// How many messages the consumer works on at once. If its stream breaks, only so many attempts count: those of the first
-	// messages that it was sent and has not settled. In a FIFO or BY_KEY queue it gets the next message of an order only when it has
-	// settled the one before. 0 means that all attempts count, and that it handles the messages of an order one after the other.
+	// The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
+	// counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
+	// receives the next message of the queue or key only after it has settled the previous one.
+	//
+	// 0 means that an attempt is counted for every delivery, and that the consumer itself processes ordered
+	// messages sequentially.
 	Concurrency uint32 `protobuf:"varint,6,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// A random id that the consumer draws when it starts, at most 64 bytes. If the server ends the stream, its messages stay leased
-	// for `broker.session_grace_ms`. A stream of the same session takes them over.
+	// A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
+	// its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
+	// over. Empty means no session.
 	Session string `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	// With a session: receipts of the messages from its earlier stream that the consumer still works on, at most 10,000. It keeps
-	// these. All others go to the next consumer at once, and their attempts don't count.
+	// Requires `session`. The receipts from the previous stream that the consumer is still processing: at most
+	// 10,000. It keeps these leases. The session's other messages are requeued immediately, without counting an
+	// attempt.
 	Receipts []string `protobuf:"bytes,8,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// With a session: the consumer is about to leave. It keeps the messages in `receipts` and gets no others, whatever `max_in_flight` says.
+	// Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
+	// new ones, regardless of `max_in_flight`.
 	Closing       bool `protobuf:"varint,9,opt,name=closing,proto3" json:"closing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -440,12 +453,13 @@ func (x *SubscribeRequest) GetClosing() bool {
 	return false
 }
 
-// Empty if the stream was silent for `limits.stream_heartbeat_ms`: that keeps proxies from closing it.
+// An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so that
+// proxies keep the stream open.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Deliveries, below 4 MiB encoded unless a single message is larger.
+	// New deliveries. Their encoded size is below 4 MiB unless a single message is larger.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// Messages that the consumer no longer holds, although it has not settled them: stop working on them.
+	// Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
 	Lost          []*ReceiptFailure `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -497,15 +511,15 @@ func (x *SubscribeResponse) GetLost() []*ReceiptFailure {
 
 type ReceiveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The most messages to return; 0 means 1, at most 1,000.
+	// The maximum number of messages to return: at most 1,000. 0 means 1.
 	MaxMessages uint32 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// How long to wait for the first message, at most 60 s; none by default.
+	// How long to wait for the first message: at most 60 s. Unset or zero returns immediately.
 	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
-	// How long each lease lasts: 1 s to 12 h; the queue's setting by default.
+	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// Shown by ListLeases; at most 128 bytes.
+	// A label that ListLeases shows: at most 128 bytes. Optional.
 	ConsumerName  string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -578,7 +592,7 @@ func (x *ReceiveRequest) GetConsumerName() string {
 
 type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if none came in time. Below 4 MiB encoded unless a single message is larger.
+	// Empty if no message arrived in time. The encoded size is below 4 MiB unless a single message is larger.
 	Deliveries    []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -623,9 +637,9 @@ func (x *ReceiveResponse) GetDeliveries() []*Delivery {
 
 type AckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// One to 10,000 receipts.
+	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts      []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -677,7 +691,7 @@ func (x *AckRequest) GetReceipts() []string {
 
 type AckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Receipts that settled nothing; the others did.
+	// The receipts that had no effect. All others succeeded.
 	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -722,18 +736,18 @@ func (x *AckResponse) GetFailures() []*ReceiptFailure {
 
 type NackRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// One to 10,000 receipts.
+	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// How long the messages wait before their next attempt, at most 12 h; the queue's backoff by default.
+	// The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Dead-letter now instead of another attempt.
+	// If true, the messages are dead-lettered instead of retried.
 	DeadLetter bool `protobuf:"varint,4,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
-	// Kept with a dead-lettered message; at most 1 KiB.
+	// Stored with a dead-lettered message: at most 1 KiB.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Nobody began to work on the messages: they are ready at once, and the attempt doesn't count. Not together with `delay`,
-	// `dead_letter` or `reason`.
+	// If true, the consumer has not started to process the messages: they are ready immediately and the attempt
+	// is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`.
 	Unstarted     bool `protobuf:"varint,6,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -813,7 +827,7 @@ func (x *NackRequest) GetUnstarted() bool {
 
 type NackResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Receipts that settled nothing; the others did.
+	// The receipts that had no effect. All others succeeded.
 	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -858,11 +872,11 @@ func (x *NackResponse) GetFailures() []*ReceiptFailure {
 
 type ExtendRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue's name.
+	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// One to 10,000 receipts.
+	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// How long each lease lasts from now: 1 s to 12 h; the queue's setting by default.
+	// The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -921,7 +935,7 @@ func (x *ExtendRequest) GetLeaseDuration() *durationpb.Duration {
 
 type ExtendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Receipts that extended nothing; the others did.
+	// The receipts that had no effect. All others succeeded.
 	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -966,12 +980,15 @@ func (x *ExtendResponse) GetFailures() []*ReceiptFailure {
 
 type TransactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What to settle; one stale receipt aborts all, also one whose message is gone.
+	// The messages to ack. One stale receipt aborts the transaction, even if its message has already been
+	// acked.
 	Acks []*AckRequest `protobuf:"bytes,1,rep,name=acks,proto3" json:"acks,omitempty"`
-	// What to publish; messages and receipts together are at most 10,000.
+	// The messages to publish, without a `producer_id`. Messages and receipts total at most 10,000
+	// (`limits.batch_items`).
 	Publishes []*PublishRequest `protobuf:"bytes,2,rep,name=publishes,proto3" json:"publishes,omitempty"`
-	// Makes a retry safe: the same request under the same id gives the first outcome again, for an hour, unless the caller's token makes
-	// very many meanwhile. Ids belong to the token's name, so a new token of that name finds them. At most 256 bytes.
+	// Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
+	// ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
+	// fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation.
 	TransactionId string `protobuf:"bytes,3,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1030,7 +1047,7 @@ func (x *TransactRequest) GetTransactionId() string {
 
 type TransactResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each publish, in the same order.
+	// One response per publish, in request order.
 	Publishes     []*PublishResponse `protobuf:"bytes,1,rep,name=publishes,proto3" json:"publishes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1077,7 +1094,7 @@ var File_bbq_v1_queue_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xf5\x01\n" +
+	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xa2\x02\n" +
 	"\x0ePublishRequest\x12\x16\n" +
 	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
 	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1f\n" +
@@ -1085,9 +1102,9 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"routingKey\x12+\n" +
 	"\bmessages\x18\x04 \x03(\v2\x0f.bbq.v1.MessageR\bmessages\x12\x1f\n" +
 	"\vproducer_id\x18\x05 \x01(\tR\n" +
-	"producerId\x12\x12\n" +
-	"\x04call\x18\x06 \x01(\x04R\x04call\x12&\n" +
-	"\x0ffirst_open_call\x18\a \x01(\x04R\rfirstOpenCallB\b\n" +
+	"producerId\x12)\n" +
+	"\x10request_sequence\x18\x06 \x01(\x04R\x0frequestSequence\x12<\n" +
+	"\x1afirst_unconfirmed_sequence\x18\a \x01(\x04R\x18firstUnconfirmedSequenceB\b\n" +
 	"\x06target\"B\n" +
 	"\x0fPublishResponse\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.bbq.v1.PublishResultR\aresults\"x\n" +

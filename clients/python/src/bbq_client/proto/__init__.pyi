@@ -17,37 +17,43 @@ from .._schema import Request as _Request
 from .._schema import StreamRequest as _StreamRequest
 
 class ReceiptFailureReason(IntEnum):
-    """Why a receipt settled nothing."""
+    """Why a receipt had no effect."""
     UNSPECIFIED = 0
     """Never sent."""
     SUPERSEDED = 1
-    """A later attempt holds, or held, the message."""
+    """The message has since been leased again, under a newer receipt."""
     EXPIRED = 2
-    """Nack or Extend: the lease ended and the message waits for its next delivery."""
+    """The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this
+    state."""
     GONE = 3
-    """Nack or Extend: the message has been settled, dead-lettered, purged or dropped."""
+    """The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
+    state."""
     INVALID = 4
-    """Not a receipt, one of another queue, or of an attempt that never was."""
+    """The receipt is malformed, belongs to another queue, or was never issued."""
 
 class Message(_Message):
-    """What a producer hands over and a consumer gets."""
+    """A message as a producer publishes it and a consumer receives it."""
     body: bytes
-    """The payload, opaque to the server; may be empty. At most `limits.message_bytes` (4 MiB by default)."""
+    """The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4 MiB by
+    default)."""
     attributes: ScalarMap[str, str]
-    """Small facts about the message. At most 64 entries and 64 KiB in all. No key is empty, and those that
-    begin with `bbq-` are the server's."""
+    """Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
+    `bbq-` is reserved for the server."""
     ordering_key: str
-    """Messages of one key keep their order in a BY_KEY queue. At most 256 bytes."""
+    """In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
+    queues reject a key with ORDERING_KEY_NOT_SUPPORTED."""
     priority: int
-    """0 (default) to 9; higher goes first."""
+    """0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
+    above 0 with PRIORITY_NOT_SUPPORTED."""
     delay: Duration
-    """How long the message waits before it can be delivered: at most 30 days, and less than its time to live.
-    Not in queues that keep an order."""
+    """The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or
+    zero means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED."""
     time_to_live: Duration
-    """How long the message may wait to be delivered; shortens the queue's `time_to_live`. More than 0; no
-    limit by default."""
+    """The time from the publish until the message expires. Must be positive, and can only shorten the queue's
+    `time_to_live`. Unset means the queue's setting."""
     deduplication_id: str
-    """The same id within the queue's `deduplication_window` is stored once. At most 256 bytes."""
+    """Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
+    empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED."""
     def __init__(
         self,
         *,
@@ -61,26 +67,25 @@ class Message(_Message):
     ) -> None: ...
 
 class Delivery(_Message):
-    """One message, leased to one consumer until it is settled or the lease ends."""
+    """A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends."""
     receipt: str
-    """Names this attempt at this message: what Ack, Nack and Extend want. Empty in AT_MOST_ONCE queues."""
+    """Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues."""
     sequence: int
-    """The message's number in its queue, from 1, in the order of publishing."""
+    """The sequence number of the message in its queue. Starts at 1 and follows publish order."""
     attempt: int
-    """1 for the first attempt. A delivery that no consumer began to work on doesn't count, so a number may
-    come twice."""
+    """The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
+    number can repeat."""
     published_at: Timestamp
-    """When the server took the message."""
+    """When the server accepted the message."""
     lease_expires_at: Timestamp
-    """When the lease ends unless it is extended. Absent in AT_MOST_ONCE queues."""
+    """When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues."""
     message: Message
-    """The message as it was published."""
+    """The message as published."""
     lease_remaining: Duration
-    """How long the lease lasts from the moment when the server sends this, unless it is extended. Count it
-    from the arrival, by a clock that nobody sets: `lease_expires_at` is the server's time, and clocks differ.
-    Absent in AT_MOST_ONCE queues."""
+    """The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
+    clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues."""
     last_attempt: bool
-    """Whether `max_attempts` of the queue allows no further attempt."""
+    """True if the queue's `max_attempts` allows no further attempt."""
     def __init__(
         self,
         *,
@@ -95,11 +100,11 @@ class Delivery(_Message):
     ) -> None: ...
 
 class ReceiptFailure(_Message):
-    """One receipt that settled nothing, and why."""
+    """A receipt that had no effect."""
     receipt: str
-    """The receipt as it was sent."""
+    """The receipt as sent."""
     reason: int
-    """Why it settled nothing."""
+    """Why it had no effect."""
     def __init__(
         self,
         *,
@@ -108,51 +113,52 @@ class ReceiptFailure(_Message):
     ) -> None: ...
 
 class Ordering(IntEnum):
-    """Which order a queue promises."""
+    """The delivery order that a queue guarantees."""
     UNSPECIFIED = 0
-    """The default: UNORDERED."""
+    """Selects the default, UNORDERED."""
     UNORDERED = 1
-    """No promise; in practice close to the order of publishing."""
+    """No guarantee; in practice close to publish order."""
     FIFO = 2
-    """One order for all messages."""
+    """All messages are delivered in publish order."""
     BY_KEY = 3
-    """One order for each `ordering_key`."""
+    """Messages with the same `ordering_key` are delivered in publish order."""
 
 class DeliveryMode(IntEnum):
-    """How often a message may be delivered."""
+    """The delivery guarantee of a queue."""
     UNSPECIFIED = 0
-    """The default: AT_LEAST_ONCE."""
+    """Selects the default, AT_LEAST_ONCE."""
     AT_LEAST_ONCE = 1
-    """Until it is acked."""
+    """A message is redelivered until it is acked."""
     AT_MOST_ONCE = 2
-    """Once or never: gone when it is leased."""
+    """A message is removed when it is delivered, and is lost if the consumer fails."""
 
 class Durability(IntEnum):
-    """What a confirmed publish has survived."""
+    """The failures that a confirmed publish survives on a single node. A cluster always confirms after a
+    majority has synced."""
     UNSPECIFIED = 0
-    """The default: SYNCED."""
+    """Selects the default, SYNCED."""
     SYNCED = 1
-    """Confirmed after fsync: survives a power cut."""
+    """Confirmed after fsync. Survives a power loss."""
     BUFFERED = 2
-    """Confirmed after write: survives a kill of the server, not a power cut."""
+    """Confirmed after the write. Survives a crash of the server process, but not a power loss."""
 
 class Overflow(IntEnum):
-    """What happens to a publish beyond `max_messages` or `max_bytes`."""
+    """What happens to a publish that would exceed `max_messages` or `max_bytes`."""
     UNSPECIFIED = 0
-    """The default: REJECT."""
+    """Selects the default, REJECT."""
     REJECT = 1
-    """The publish fails with RESOURCE_EXHAUSTED."""
+    """The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL)."""
     DROP_OLDEST = 2
-    """The oldest ready messages make room."""
+    """The oldest ready messages are dropped until the publish fits."""
 
 class RetryBackoff(_Message):
-    """The delay before the next attempt after a nack or an expired lease."""
+    """Exponential backoff between attempts, applied after a nack or an expired lease."""
     initial: Duration
-    """The delay after the first attempt; at least 1 ms."""
+    """The delay after the first attempt: at least 1 ms."""
     multiplier: float
-    """By how much each further delay grows: 1, the default, to 1,000, in steps of a thousandth."""
+    """The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1."""
     max: Duration
-    """No delay is longer than this; 12 h by default and at most."""
+    """The upper bound on the delay: at most 12 h. Unset means 12 h."""
     def __init__(
         self,
         *,
@@ -162,37 +168,38 @@ class RetryBackoff(_Message):
     ) -> None: ...
 
 class QueueSettings(_Message):
-    """How a queue behaves. An unset field means its default."""
+    """The configuration of a queue. An unset field takes its default."""
     ordering: int
-    """Which order the queue promises."""
+    """The ordering guarantee. Default: UNORDERED."""
     delivery: int
-    """How often a message may be delivered."""
+    """The delivery guarantee. Default: AT_LEAST_ONCE."""
     durability: int
-    """What a confirmed publish has survived."""
+    """When a publish is confirmed. Default: SYNCED."""
     lease_duration: Duration
-    """How long a lease lasts: 1 s to 12 h, 30 s by default."""
+    """The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s."""
     max_attempts: int
-    """After so many attempts a message is dead-lettered or dropped; 0 means no limit."""
+    """The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
+    queue. 0 means no limit."""
     retry_backoff: RetryBackoff
-    """The delay before the next attempt; none by default."""
+    """The delay between attempts. Default: none."""
     dead_letter_queue: str
-    """The name of the queue that takes what could not be handled, in the same namespace; none by default."""
+    """The queue that receives failed and expired messages. Must be in the same namespace. Default: none."""
     time_to_live: Duration
-    """How long a message may wait to be delivered, from its publishing on; no limit by default."""
+    """The time from the publish until a message expires. Default: no limit."""
     max_messages: int
-    """The most messages the queue may hold; 0 means no limit."""
+    """The maximum number of messages in the queue. 0 means no limit."""
     max_bytes: int
-    """The most bytes the queue may hold; 0 means no limit."""
+    """The maximum total size of the messages in the queue, in bytes. 0 means no limit."""
     overflow: int
-    """What happens to a publish beyond a limit."""
+    """What happens to a publish that exceeds one of these two limits. Default: REJECT."""
     deduplication_window: Duration
-    """For how long deduplication ids are remembered, at most 24 h; none by default."""
+    """How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled."""
     single_active_consumer: bool
-    """One consumer at a time; the others wait for their turn."""
+    """If true, only one consumer receives messages at a time and the others are on standby."""
     paused: bool
-    """Publishes go in, nothing goes out."""
+    """If true, the queue accepts publishes but delivers nothing."""
     description: str
-    """What the queue is for, in your words: up to 256 bytes."""
+    """Free text: at most 256 bytes."""
     def __init__(
         self,
         *,
@@ -214,15 +221,15 @@ class QueueSettings(_Message):
     ) -> None: ...
 
 class Queue(_Message):
-    """A queue and what is in it."""
+    """A queue with its settings and statistics."""
     name: str
-    """1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`."""
+    """1 to 128 characters from `[A-Za-z0-9._-]`, optionally in the form `namespace/name`."""
     settings: QueueSettings
-    """All settings, with the defaults filled in."""
+    """All settings, with defaults filled in."""
     created_at: Timestamp
     """When the queue was created."""
     stats: QueueStats
-    """What is in the queue now."""
+    """The current statistics."""
     def __init__(
         self,
         *,
@@ -233,24 +240,26 @@ class Queue(_Message):
     ) -> None: ...
 
 class QueueStats(_Message):
-    """What is in a queue at one moment."""
+    """A snapshot of the contents of a queue."""
     ready: int
-    """Messages that the next consumer gets."""
+    """The number of messages available for delivery."""
     delayed: int
-    """Messages that wait for their time."""
+    """The number of messages waiting for a delay or retry backoff to end."""
     leased: int
-    """Messages that a consumer holds."""
+    """The number of messages leased to consumers."""
     bytes: int
-    """Bytes of all messages in the queue."""
+    """The total size of all messages in the queue, in bytes."""
     consumers: int
-    """Subscribe streams and waiting Receive calls."""
+    """The number of Subscribe streams and waiting Receive calls."""
     oldest_published_at: Timestamp
-    """When the oldest message that is still in the queue and was never delivered was published, or when its
-    delay ended; absent if there is none. Only GetQueue and WatchStats fill it in."""
+    """When the oldest message that has never been delivered was published or, if it was delayed, became
+    ready. Unset if there is no such message. Only GetQueue and WatchStats set this field."""
     dead: int
-    """Messages that wait to be moved to the dead-letter queue, for a moment, or until that queue is there."""
+    """The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue
+    does not exist."""
     blocked: int
-    """Messages that wait behind others of their ordering key, in a BY_KEY queue."""
+    """The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY
+    queue."""
     def __init__(
         self,
         *,
@@ -265,70 +274,72 @@ class QueueStats(_Message):
     ) -> None: ...
 
 class MessageState(IntEnum):
-    """Where a message stands in its life."""
+    """The delivery state of a message."""
     UNSPECIFIED = 0
-    """In a request: every state."""
+    """In a request, matches every state."""
     READY = 1
-    """The next consumer gets it. In a BY_KEY queue it may turn out to be blocked when delivery reaches it."""
+    """Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches
+    it."""
     DELAYED = 2
-    """It waits for its time."""
+    """Waiting for its delay or retry backoff to end."""
     LEASED = 3
-    """A consumer holds it."""
+    """Leased to a consumer."""
     BLOCKED = 4
-    """It waits behind another message of its key."""
+    """Waiting behind an earlier message with the same ordering key."""
     DEAD = 5
-    """It waits to be moved to the dead-letter queue."""
+    """Waiting to be moved to the dead-letter queue."""
 
-class Obstacle(IntEnum):
-    """What keeps a message from being delivered."""
+class BlockedReason(IntEnum):
+    """What prevents a message from being delivered."""
     UNSPECIFIED = 0
-    """Nothing: it is delivered next, or soon."""
+    """Nothing: the message will be delivered soon."""
     EMPTY = 1
     """The queue is empty."""
     GONE = 2
-    """The message is not in the queue: it was acked, deleted or expired, or it never was there."""
+    """The message is not in the queue: it was acked, deleted or expired, or never existed."""
     PAUSED = 3
     """The queue is paused."""
     NO_CONSUMER = 4
-    """Nobody consumes from the queue."""
+    """The queue has no consumers."""
     BUSY = 5
-    """All consumers hold as much as they want."""
+    """All eligible consumers have reached their in-flight limit."""
     LEASED = 6
-    """A consumer has the message."""
+    """The message is leased to a consumer."""
     DELAYED = 7
-    """The message waits for its time."""
+    """The message is waiting for its delay or retry backoff to end."""
     ORDER = 8
-    """A message before it has to be settled first, because the queue keeps an order."""
+    """The queue is ordered, and an earlier message must be settled first."""
     DEAD = 9
-    """The message was given up and waits for the dead-letter queue."""
+    """The message is waiting to be moved to the dead-letter queue."""
     LIMIT = 10
-    """The server has reached a limit."""
+    """The server has reached a resource limit."""
 
 class Permission(IntEnum):
-    """What a token lets its bearer do."""
+    """A set of operations that a token allows."""
     UNSPECIFIED = 0
-    """Never valid."""
+    """Invalid."""
     PUBLISH = 1
-    """Publish."""
+    """Allows Publish."""
     CONSUME = 2
-    """Subscribe, Receive, Ack, Nack, Extend."""
+    """Allows Subscribe, Receive, Ack, Nack and Extend."""
     MANAGE = 3
-    """The data plane, and queues, topics, peeks and leases."""
+    """Includes PUBLISH and CONSUME, and allows managing and inspecting queues and topics."""
     ADMIN = 4
-    """All of it for every queue, whatever the grant names, and tokens and backups."""
+    """Allows everything on every queue, regardless of `queue_pattern`, including tokens, backups and cluster
+    changes."""
 
 class GetServerRequest(_Request[GetServerResponse]):
     def __init__(self) -> None: ...
 
 class GetServerResponse(_Message):
     version: str
-    """The server's version, such as 0.1.0."""
+    """The server version, such as `0.1.0`."""
     limits: ServerLimits
-    """What it allows."""
+    """The server's request limits."""
     token_name: str
-    """What the caller's token is called."""
+    """The name of the caller's token."""
     grants: RepeatedCompositeFieldContainer[Grant]
-    """What the caller may do."""
+    """The caller's permissions."""
     def __init__(
         self,
         *,
@@ -339,17 +350,17 @@ class GetServerResponse(_Message):
     ) -> None: ...
 
 class ServerLimits(_Message):
-    """Bounds that the server's owner sets."""
+    """The limits configured in the server's `[limits]` section."""
     message_bytes: int
-    """The most bytes of a message's body."""
+    """The maximum size of a message body, in bytes."""
     request_bytes: int
-    """The most bytes of a request."""
+    """The maximum size of a request, in bytes."""
     batch_items: int
-    """The most messages of a Publish, and receipts of an Ack, a Nack or an Extend."""
+    """The maximum number of messages in a Publish, or of receipts in an Ack, Nack or Extend."""
     in_flight_messages: int
-    """The most messages that a stream may hold."""
+    """The maximum value of `SubscribeRequest.max_in_flight`."""
     in_flight_bytes: int
-    """The most bytes that a stream may hold."""
+    """The maximum value of `SubscribeRequest.max_in_flight_bytes`."""
     def __init__(
         self,
         *,
@@ -362,11 +373,11 @@ class ServerLimits(_Message):
 
 class CreateQueueRequest(_Request[CreateQueueResponse]):
     name: str
-    """The queue's name."""
+    """The queue name; see `Queue.name`."""
     settings: QueueSettings
-    """Its settings; unset fields take their defaults."""
+    """The settings. Unset fields take their defaults."""
     validate_only: bool
-    """Checks the request and changes nothing: the answer, or the error, is what the call would give now."""
+    """Dry run: returns the response or error that the call would produce now, and changes nothing."""
     def __init__(
         self,
         *,
@@ -377,7 +388,7 @@ class CreateQueueRequest(_Request[CreateQueueResponse]):
 
 class CreateQueueResponse(_Message):
     queue: Queue
-    """The queue as it stands."""
+    """The new or existing queue."""
     def __init__(
         self,
         *,
@@ -386,7 +397,7 @@ class CreateQueueResponse(_Message):
 
 class GetQueueRequest(_Request[GetQueueResponse]):
     name: str
-    """The queue's name."""
+    """The queue name."""
     def __init__(
         self,
         *,
@@ -395,7 +406,7 @@ class GetQueueRequest(_Request[GetQueueResponse]):
 
 class GetQueueResponse(_Message):
     queue: Queue
-    """The queue as it stands."""
+    """The queue."""
     def __init__(
         self,
         *,
@@ -404,11 +415,11 @@ class GetQueueResponse(_Message):
 
 class ListQueuesRequest(_Request[ListQueuesResponse]):
     page_size: int
-    """The most queues to return; 0 means 100, at most 1,000."""
+    """The maximum number of results: at most 1,000. 0 means 100."""
     page_token: str
-    """`next_page_token` of the page before; empty for the first."""
+    """`next_page_token` from the previous response; empty for the first page."""
     prefix: str
-    """Only queues whose name begins so."""
+    """Lists only queues whose name starts with this prefix. Empty matches all."""
     def __init__(
         self,
         *,
@@ -419,9 +430,9 @@ class ListQueuesRequest(_Request[ListQueuesResponse]):
 
 class ListQueuesResponse(_Message):
     queues: RepeatedCompositeFieldContainer[Queue]
-    """A page of queues, by name."""
+    """One page of queues, ordered by name."""
     next_page_token: str
-    """Empty on the last page."""
+    """The `page_token` for the next page; empty on the last page."""
     def __init__(
         self,
         *,
@@ -431,13 +442,13 @@ class ListQueuesResponse(_Message):
 
 class UpdateQueueRequest(_Request[UpdateQueueResponse]):
     name: str
-    """The queue's name."""
+    """The queue name."""
     settings: QueueSettings
-    """The new values."""
+    """The new values of the fields in `update_mask`."""
     update_mask: FieldMask
-    """Which fields of `settings` to take, such as `paused`; at least one."""
+    """The fields of `settings` to change, such as `paused`. Must not be empty."""
     validate_only: bool
-    """Checks the request and changes nothing: the answer, or the error, is what the call would give now."""
+    """Dry run: returns the response or error that the call would produce now, and changes nothing."""
     def __init__(
         self,
         *,
@@ -449,7 +460,7 @@ class UpdateQueueRequest(_Request[UpdateQueueResponse]):
 
 class UpdateQueueResponse(_Message):
     queue: Queue
-    """The queue as it stands."""
+    """The queue after the update."""
     def __init__(
         self,
         *,
@@ -458,7 +469,7 @@ class UpdateQueueResponse(_Message):
 
 class DeleteQueueRequest(_Request[DeleteQueueResponse]):
     name: str
-    """The queue's name."""
+    """The queue name."""
     def __init__(
         self,
         *,
@@ -470,7 +481,7 @@ class DeleteQueueResponse(_Message):
 
 class PurgeQueueRequest(_Request[PurgeQueueResponse]):
     name: str
-    """The queue's name."""
+    """The queue name."""
     def __init__(
         self,
         *,
@@ -479,7 +490,7 @@ class PurgeQueueRequest(_Request[PurgeQueueResponse]):
 
 class PurgeQueueResponse(_Message):
     purged: int
-    """How many messages were removed."""
+    """The number of messages deleted."""
     def __init__(
         self,
         *,
@@ -488,17 +499,17 @@ class PurgeQueueResponse(_Message):
 
 class PeekMessagesRequest(_Request[PeekMessagesResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     state: int
-    """Only messages in this state; every state by default."""
+    """Matches only messages in this state. Default: every state."""
     page_size: int
-    """The most messages to return; 0 means 10, at most 1,000. A page stays below 4 MiB unless a single
+    """The maximum number of messages: at most 1,000. 0 means 10. A page stays below 4 MiB unless a single
     message is larger."""
     page_token: str
-    """`next_page_token` of the page before; empty for the first."""
+    """`next_page_token` from the previous response; empty for the first page."""
     attributes: ScalarMap[str, str]
-    """Only messages that have all of these; at most 16, of 4 KiB in all. A page may then be empty and not be
-    the last."""
+    """Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total. With
+    this filter, a page can be empty without being the last."""
     def __init__(
         self,
         *,
@@ -511,9 +522,9 @@ class PeekMessagesRequest(_Request[PeekMessagesResponse]):
 
 class PeekMessagesResponse(_Message):
     messages: RepeatedCompositeFieldContainer[PeekedMessage]
-    """A page of messages, by sequence."""
+    """One page of messages, ordered by sequence number."""
     next_page_token: str
-    """Empty on the last page."""
+    """The `page_token` for the next page; empty on the last page."""
     def __init__(
         self,
         *,
@@ -522,17 +533,17 @@ class PeekMessagesResponse(_Message):
     ) -> None: ...
 
 class PeekedMessage(_Message):
-    """A message as it lies in its queue."""
+    """A stored message and its delivery state."""
     sequence: int
-    """The message's number in its queue."""
+    """The sequence number of the message in its queue."""
     state: int
-    """Where it stands."""
+    """The current state."""
     attempt: int
-    """Its latest attempt, of those that count; 0 if there was none."""
+    """The number of attempts counted so far."""
     published_at: Timestamp
-    """When it was published."""
+    """When the server accepted the message."""
     message: Message
-    """The message as it was published."""
+    """The message as published."""
     def __init__(
         self,
         *,
@@ -545,11 +556,11 @@ class PeekedMessage(_Message):
 
 class ListLeasesRequest(_Request[ListLeasesResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     page_size: int
-    """The most leases to return; 0 means 100, at most 1,000."""
+    """The maximum number of results: at most 1,000. 0 means 100."""
     page_token: str
-    """`next_page_token` of the page before; empty for the first."""
+    """`next_page_token` from the previous response; empty for the first page."""
     def __init__(
         self,
         *,
@@ -560,9 +571,9 @@ class ListLeasesRequest(_Request[ListLeasesResponse]):
 
 class ListLeasesResponse(_Message):
     leases: RepeatedCompositeFieldContainer[Lease]
-    """A page of leases, by sequence."""
+    """One page of leases, ordered by sequence number."""
     next_page_token: str
-    """Empty on the last page."""
+    """The `page_token` for the next page; empty on the last page."""
     def __init__(
         self,
         *,
@@ -571,23 +582,23 @@ class ListLeasesResponse(_Message):
     ) -> None: ...
 
 class Lease(_Message):
-    """One message in one consumer's hands."""
+    """A consumer's lease on one message."""
     sequence: int
-    """The message's number in its queue."""
+    """The sequence number of the message in its queue."""
     attempt: int
-    """Which attempt this is."""
+    """The attempt number, starting at 1."""
     consumer_name: str
-    """The name the consumer gave itself."""
+    """The `consumer_name` from the consumer's request."""
     peer: str
-    """The consumer's address."""
+    """The consumer's network address."""
     transport: str
-    """`h3`, `h2`, `h2c` or `web`."""
+    """The consumer's transport: `h3`, `h2`, `h2c` or `web`."""
     leased_at: Timestamp
-    """When the lease began."""
+    """When the lease started."""
     expires_at: Timestamp
-    """When it ends unless it is extended."""
-    received: bool
-    """Whether it was taken with Receive: such a lease ends by its deadline alone."""
+    """When the lease expires unless it is extended."""
+    via_receive: bool
+    """True if the lease was acquired with Receive, and so is not tied to a stream."""
     def __init__(
         self,
         *,
@@ -598,14 +609,14 @@ class Lease(_Message):
         transport: str = ...,
         leased_at: Timestamp | None = ...,
         expires_at: Timestamp | None = ...,
-        received: bool = ...,
+        via_receive: bool = ...,
     ) -> None: ...
 
 class ExplainDeliveryRequest(_Request[ExplainDeliveryResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     sequence: int
-    """The message's number in its queue; 0 asks about the queue as a whole."""
+    """The sequence number of the message. 0 explains the queue as a whole."""
     def __init__(
         self,
         *,
@@ -614,26 +625,26 @@ class ExplainDeliveryRequest(_Request[ExplainDeliveryResponse]):
     ) -> None: ...
 
 class ExplainDeliveryResponse(_Message):
-    obstacle: int
-    """What keeps the message from being delivered."""
+    blocked_reason: int
+    """What prevents delivery."""
     explanation: str
-    """The same as a sentence, with names, numbers and times."""
+    """A human-readable description with the relevant names, counts and times."""
     advice: str
-    """What to do; empty if there is nothing to do."""
+    """A suggested remedy; empty if no action is needed."""
     def __init__(
         self,
         *,
-        obstacle: int = ...,
+        blocked_reason: int = ...,
         explanation: str = ...,
         advice: str = ...,
     ) -> None: ...
 
 class MessageFilter(_Message):
-    """Which messages to take; a message must match all that is set."""
+    """Selects messages. A message must match every field that is set."""
     state: int
-    """Only messages in this state; every state by default."""
+    """Matches only messages in this state. Default: every state."""
     attributes: ScalarMap[str, str]
-    """Only messages that have all of these; at most 16, of 4 KiB in all."""
+    """Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total."""
     def __init__(
         self,
         *,
@@ -643,14 +654,14 @@ class MessageFilter(_Message):
 
 class DeleteMessagesRequest(_Request[DeleteMessagesResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     sequences: RepeatedScalarFieldContainer[int]
-    """The messages' numbers in their queue; at most `ServerLimits.batch_items`."""
+    """The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`."""
     filter: MessageFilter
-    """Which messages to delete instead. Each call goes through a part of the queue. PurgeQueue deletes
-    all."""
+    """Selects the messages instead of `sequences`. Each call scans a part of the queue. Use PurgeQueue to
+    delete everything."""
     page_token: str
-    """With a filter, `next_page_token` of the call before; empty for the first."""
+    """With a filter, `next_page_token` from the previous response; empty for the first call."""
     def __init__(
         self,
         *,
@@ -662,9 +673,9 @@ class DeleteMessagesRequest(_Request[DeleteMessagesResponse]):
 
 class DeleteMessagesResponse(_Message):
     deleted: int
-    """How many messages were deleted."""
+    """The number of messages that this call deleted."""
     next_page_token: str
-    """Where the next call goes on; empty if the whole queue was looked at."""
+    """The `page_token` that continues the scan; empty once the whole queue has been scanned."""
     def __init__(
         self,
         *,
@@ -672,15 +683,15 @@ class DeleteMessagesResponse(_Message):
         next_page_token: str = ...,
     ) -> None: ...
 
-class BringForwardMessagesRequest(_Request[BringForwardMessagesResponse]):
+class PromoteMessagesRequest(_Request[PromoteMessagesResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     sequences: RepeatedScalarFieldContainer[int]
-    """The messages' numbers in their queue; at most `ServerLimits.batch_items`."""
+    """The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`."""
     filter: MessageFilter
-    """Which messages to bring forward instead. Each call goes through a part of the queue."""
+    """Selects the messages instead of `sequences`. Each call scans a part of the queue."""
     page_token: str
-    """With a filter, `next_page_token` of the call before; empty for the first."""
+    """With a filter, `next_page_token` from the previous response; empty for the first call."""
     def __init__(
         self,
         *,
@@ -690,29 +701,30 @@ class BringForwardMessagesRequest(_Request[BringForwardMessagesResponse]):
         page_token: str = ...,
     ) -> None: ...
 
-class BringForwardMessagesResponse(_Message):
-    brought_forward: int
-    """How many messages became ready."""
+class PromoteMessagesResponse(_Message):
+    promoted: int
+    """The number of messages that this call made ready."""
     next_page_token: str
-    """Where the next call goes on; empty if the whole queue was looked at."""
+    """The `page_token` that continues the scan; empty once the whole queue has been scanned."""
     def __init__(
         self,
         *,
-        brought_forward: int = ...,
+        promoted: int = ...,
         next_page_token: str = ...,
     ) -> None: ...
 
 class RedriveMessagesRequest(_StreamRequest[RedriveMessagesResponse]):
     queue: str
-    """The dead-letter queue to take from."""
+    """The name of the dead-letter queue."""
     max_messages: int
-    """The most messages to move; 0 means all."""
+    """The maximum number of messages to move. 0 means no limit."""
     source_queue: str
-    """Only messages that came from this queue."""
+    """Moves only messages that were dead-lettered from this queue. Empty matches all."""
     target_queue: str
-    """Where to move them; where each came from by default."""
+    """The destination queue. Empty means each message's source queue."""
     sequences: RepeatedScalarFieldContainer[int]
-    """Only these messages, by their numbers in the dead-letter queue; at most `ServerLimits.batch_items`."""
+    """Moves only the messages with these sequence numbers in the dead-letter queue: at most
+    `ServerLimits.batch_items`. Empty matches all."""
     def __init__(
         self,
         *,
@@ -725,9 +737,9 @@ class RedriveMessagesRequest(_StreamRequest[RedriveMessagesResponse]):
 
 class RedriveMessagesResponse(_Message):
     moved: int
-    """How many were moved so far."""
+    """The number of messages moved so far."""
     remaining: int
-    """How many may still follow."""
+    """An upper bound on the number of messages still to be moved."""
     def __init__(
         self,
         *,
@@ -736,13 +748,13 @@ class RedriveMessagesResponse(_Message):
     ) -> None: ...
 
 class Topic(_Message):
-    """A topic and what is bound to it."""
+    """A topic, which copies published messages to the queues that are bound to it."""
     name: str
-    """The topic's name, formed like a queue's."""
+    """The topic name, in the same format as a queue name."""
     bindings: RepeatedCompositeFieldContainer[Binding]
-    """Its bindings."""
+    """The topic's bindings."""
     created_at: Timestamp
-    """When it was created."""
+    """When the topic was created."""
     def __init__(
         self,
         *,
@@ -752,14 +764,14 @@ class Topic(_Message):
     ) -> None: ...
 
 class Binding(_Message):
-    """Which of a topic's messages a queue takes."""
+    """Selects the messages of a topic that one queue receives."""
     queue: str
-    """The queue's name."""
+    """The queue name."""
     pattern: str
-    """Matches `routing_key`: words joined by dots, `*` for one word, `#` for any number; at most 255 bytes.
-    Empty matches all."""
+    """Matched against `routing_key`: dot-separated words, where `*` matches one word and `#` matches zero or
+    more. At most 255 bytes. Empty matches all."""
     attributes: ScalarMap[str, str]
-    """Attributes that must be equal; at most 16, of 4 KiB in all."""
+    """Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total."""
     def __init__(
         self,
         *,
@@ -770,7 +782,7 @@ class Binding(_Message):
 
 class CreateTopicRequest(_Request[CreateTopicResponse]):
     name: str
-    """The topic's name."""
+    """The topic name, in the same format as a queue name."""
     def __init__(
         self,
         *,
@@ -779,7 +791,7 @@ class CreateTopicRequest(_Request[CreateTopicResponse]):
 
 class CreateTopicResponse(_Message):
     topic: Topic
-    """The topic as it stands."""
+    """The new or existing topic."""
     def __init__(
         self,
         *,
@@ -788,9 +800,9 @@ class CreateTopicResponse(_Message):
 
 class ListTopicsRequest(_Request[ListTopicsResponse]):
     page_size: int
-    """The most topics to return; 0 means 100, at most 1,000."""
+    """The maximum number of results: at most 1,000. 0 means 100."""
     page_token: str
-    """`next_page_token` of the page before; empty for the first."""
+    """`next_page_token` from the previous response; empty for the first page."""
     def __init__(
         self,
         *,
@@ -800,9 +812,9 @@ class ListTopicsRequest(_Request[ListTopicsResponse]):
 
 class ListTopicsResponse(_Message):
     topics: RepeatedCompositeFieldContainer[Topic]
-    """A page of topics, by name."""
+    """One page of topics, ordered by name."""
     next_page_token: str
-    """Empty on the last page."""
+    """The `page_token` for the next page; empty on the last page."""
     def __init__(
         self,
         *,
@@ -812,7 +824,7 @@ class ListTopicsResponse(_Message):
 
 class DeleteTopicRequest(_Request[DeleteTopicResponse]):
     name: str
-    """The topic's name."""
+    """The topic name."""
     def __init__(
         self,
         *,
@@ -824,9 +836,9 @@ class DeleteTopicResponse(_Message):
 
 class CreateBindingRequest(_Request[CreateBindingResponse]):
     topic: str
-    """The topic's name."""
+    """The topic name."""
     binding: Binding
-    """What to add."""
+    """The binding to add."""
     def __init__(
         self,
         *,
@@ -839,9 +851,9 @@ class CreateBindingResponse(_Message):
 
 class DeleteBindingRequest(_Request[DeleteBindingResponse]):
     topic: str
-    """The topic's name."""
+    """The topic name."""
     binding: Binding
-    """What to take back, exactly as it was bound."""
+    """The binding to delete, exactly as it was created."""
     def __init__(
         self,
         *,
@@ -854,11 +866,11 @@ class DeleteBindingResponse(_Message):
 
 class WatchStatsRequest(_StreamRequest[WatchStatsResponse]):
     queue: str
-    """The queue's name; all queues that the caller may see if empty."""
+    """The queue name. Empty means all queues that the caller may access."""
     interval: Duration
-    """How often to report: 100 ms to 1 h, 1 s by default. The first report comes at once."""
+    """The time between reports: 100 ms to 1 h. Default: 1 s. The first report is sent immediately."""
     prefix: str
-    """Only queues whose name begins so. Not together with `queue`."""
+    """Reports only queues whose name starts with this prefix. Cannot be combined with `queue`."""
     def __init__(
         self,
         *,
@@ -869,11 +881,11 @@ class WatchStatsRequest(_StreamRequest[WatchStatsResponse]):
 
 class WatchStatsResponse(_Message):
     at: Timestamp
-    """When this was read."""
+    """When the statistics were sampled."""
     queues: RepeatedCompositeFieldContainer[QueueReport]
-    """One for each queue, by name: the first 1,000."""
+    """One report per queue, ordered by name: at most 1,000."""
     truncated: bool
-    """Whether there are more queues than that."""
+    """True if more than 1,000 queues matched."""
     def __init__(
         self,
         *,
@@ -883,20 +895,20 @@ class WatchStatsResponse(_Message):
     ) -> None: ...
 
 class QueueReport(_Message):
-    """What a queue holds, and what it did since the report before; rates are 0 in the first."""
+    """A queue's statistics, and its rates since the previous report. Rates are 0 in the first report."""
     queue: str
-    """The queue's name."""
+    """The queue name."""
     stats: QueueStats
-    """What is in it. If several queues are watched, `oldest_published_at` may be missing while it is read
-    from disk."""
+    """The current statistics. When several queues are watched, `oldest_published_at` can be unset until it
+    has been read from disk."""
     published_per_second: float
-    """Messages published each second."""
+    """Messages published per second."""
     delivered_per_second: float
-    """Messages delivered each second."""
+    """Messages delivered per second, including redeliveries."""
     acked_per_second: float
-    """Messages acked each second."""
+    """Messages acked per second."""
     redelivered_per_second: float
-    """Messages delivered again each second; `delivered_per_second` counts them too."""
+    """Messages redelivered per second."""
     def __init__(
         self,
         *,
@@ -909,11 +921,11 @@ class QueueReport(_Message):
     ) -> None: ...
 
 class Grant(_Message):
-    """One permission on some queues."""
+    """A permission on a set of queues and topics."""
     permission: int
-    """What is allowed."""
+    """The permission. Required."""
     queue_pattern: str
-    """On which queues: a name, or a prefix followed by `*`. Empty means every queue."""
+    """A name, or a prefix followed by `*`. Empty matches all."""
     def __init__(
         self,
         *,
@@ -922,21 +934,22 @@ class Grant(_Message):
     ) -> None: ...
 
 class Token(_Message):
-    """A bearer token, without its secret."""
+    """A token, without its secret."""
     id: str
-    """Names the token; not secret."""
+    """The unique ID. It is not secret."""
     name: str
-    """What its maker called it."""
+    """The name given at creation. Tokens with the same name share limits, sessions and idempotency IDs."""
     grants: RepeatedCompositeFieldContainer[Grant]
-    """What it allows."""
+    """The token's permissions."""
     created_at: Timestamp
-    """When it was made."""
+    """When the token was created."""
     expires_at: Timestamp
-    """When it ends; absent if never."""
+    """When the token expires; unset if it never does."""
     certificate_name: str
-    """The client certificates that it is for; empty if it has a secret."""
+    """The client certificate identity that the token applies to; empty for a token with a secret."""
     last_used_at: Timestamp
-    """When a call last began with it. A crash may lose the last hour of this."""
+    """When a call last used the token; unset if none has. After a crash, this can be up to an hour out of
+    date."""
     def __init__(
         self,
         *,
@@ -951,14 +964,15 @@ class Token(_Message):
 
 class CreateTokenRequest(_Request[CreateTokenResponse]):
     name: str
-    """What to call it; 1 to 128 bytes."""
+    """The token name: 1 to 128 bytes."""
     grants: RepeatedCompositeFieldContainer[Grant]
-    """What it allows; 1 to 100."""
+    """The token's permissions: 1 to 100 grants."""
     time_to_live: Duration
-    """How long it lasts; by default as long as the server allows, which may be for ever."""
+    """The token's lifetime. Unset means the longest that `auth.token_ttl_max_ms` allows, which is unlimited
+    by default."""
     certificate_name: str
-    """Makes a token without a secret, for clients whose certificate has this SPIFFE ID or DNS name. A star
-    may stand for the end of the ID's path, or for the first label of the DNS name."""
+    """If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS
+    name. `*` can replace the end of the ID's path, or the first label of the DNS name."""
     def __init__(
         self,
         *,
@@ -970,9 +984,9 @@ class CreateTokenRequest(_Request[CreateTokenResponse]):
 
 class CreateTokenResponse(_Message):
     token: Token
-    """The token."""
+    """The new token."""
     secret: str
-    """What to send as `authorization: Bearer <secret>`. The server keeps only its hash."""
+    """The value for the `authorization: Bearer <secret>` header. The server stores only its hash."""
     def __init__(
         self,
         *,
@@ -982,9 +996,9 @@ class CreateTokenResponse(_Message):
 
 class ListTokensRequest(_Request[ListTokensResponse]):
     page_size: int
-    """The most tokens to return; 0 means 100, at most 1,000."""
+    """The maximum number of results: at most 1,000. 0 means 100."""
     page_token: str
-    """`next_page_token` of the page before; empty for the first."""
+    """`next_page_token` from the previous response; empty for the first page."""
     def __init__(
         self,
         *,
@@ -994,9 +1008,9 @@ class ListTokensRequest(_Request[ListTokensResponse]):
 
 class ListTokensResponse(_Message):
     tokens: RepeatedCompositeFieldContainer[Token]
-    """A page of tokens, by id."""
+    """One page of tokens, ordered by ID."""
     next_page_token: str
-    """Empty on the last page."""
+    """The `page_token` for the next page; empty on the last page."""
     def __init__(
         self,
         *,
@@ -1006,9 +1020,9 @@ class ListTokensResponse(_Message):
 
 class RotateTokenRequest(_Request[RotateTokenResponse]):
     id: str
-    """The old token's id."""
+    """The ID of the token to replace."""
     overlap: Duration
-    """How long the old token still lasts at most; an hour by default."""
+    """The maximum time for which the old token remains valid. Default: 1 h."""
     def __init__(
         self,
         *,
@@ -1020,7 +1034,7 @@ class RotateTokenResponse(_Message):
     token: Token
     """The new token."""
     secret: str
-    """Its secret, shown this once."""
+    """The new token's secret. The server stores only its hash."""
     def __init__(
         self,
         *,
@@ -1030,7 +1044,7 @@ class RotateTokenResponse(_Message):
 
 class RevokeTokenRequest(_Request[RevokeTokenResponse]):
     id: str
-    """The token's id."""
+    """The token ID."""
     def __init__(
         self,
         *,
@@ -1045,9 +1059,9 @@ class BackupRequest(_StreamRequest[BackupResponse]):
 
 class BackupResponse(_Message):
     data: bytes
-    """The next bytes of the backup file."""
+    """The next chunk of the backup file."""
     total_bytes: int
-    """How many bytes there will be, as far as is known."""
+    """The current estimate of the file size, in bytes."""
     def __init__(
         self,
         *,
@@ -1056,55 +1070,55 @@ class BackupResponse(_Message):
     ) -> None: ...
 
 class NodeRole(IntEnum):
-    """What a node does in its cluster."""
+    """The Raft role of a node."""
     UNSPECIFIED = 0
     """Never sent."""
     LEADER = 1
-    """It answers all calls, and votes."""
-    VOTER = 2
-    """It has a copy of everything, and votes."""
+    """The voter that handles all calls."""
+    FOLLOWER = 2
+    """A voter that replicates the leader's journal."""
     LEARNER = 3
-    """It has a copy, or is getting one, and does not vote yet."""
+    """A node that replicates the leader's journal but does not vote."""
 
 class GetClusterRequest(_Request[GetClusterResponse]):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_Message):
     nodes: RepeatedCompositeFieldContainer[ClusterNode]
-    """All nodes, by number. Empty if the server is alone."""
-    committed: int
-    """The last entry of the journal that a majority has."""
+    """All nodes, ordered by ID. Empty for a standalone server."""
+    commit_index: int
+    """The Raft commit index: the last journal entry stored on a majority."""
     def __init__(
         self,
         *,
         nodes: Iterable[ClusterNode] = ...,
-        committed: int = ...,
+        commit_index: int = ...,
     ) -> None: ...
 
 class ClusterNode(_Message):
-    """A node of a cluster."""
-    number: int
-    """Its number. None is ever given to another node."""
+    """A member of the cluster."""
+    id: int
+    """The node ID. IDs are never reused."""
     address: str
-    """Where clients and other nodes reach it."""
+    """The `host:port` at which clients and other nodes reach the node."""
     role: int
-    """What it does."""
+    """The node's current role."""
     reachable: bool
-    """Whether the leader has heard of it within the last second."""
-    entry: int
-    """The last entry of the journal that it has on disk."""
+    """True if the leader has received a message from the node within the last second."""
+    match_index: int
+    """The index of the last journal entry that the node is known to have stored."""
     disk_free_bytes: int
-    """Free bytes on its disk, as it last told the leader; 0 if that is not known."""
+    """The free disk space that the node last reported, in bytes. 0 if unknown."""
     disk_low: bool
-    """Its disk is nearly full."""
+    """True if the node's disk is nearly full."""
     def __init__(
         self,
         *,
-        number: int = ...,
+        id: int = ...,
         address: str = ...,
         role: int = ...,
         reachable: bool = ...,
-        entry: int = ...,
+        match_index: int = ...,
         disk_free_bytes: int = ...,
         disk_low: bool = ...,
     ) -> None: ...
@@ -1113,35 +1127,35 @@ class InviteNodeRequest(_Request[InviteNodeResponse]):
     def __init__(self) -> None: ...
 
 class InviteNodeResponse(_Message):
-    ticket: str
-    """What goes behind `bbq serve --join`. It lets its bearer do everything, so keep it secret."""
+    join_token: str
+    """The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret."""
     expires_at: Timestamp
-    """When it ends."""
+    """When the join token expires: one hour after its creation."""
     node: int
-    """The number that the new node gets, unless others join first."""
+    """The ID that the new node will receive, unless another node joins first."""
     def __init__(
         self,
         *,
-        ticket: str = ...,
+        join_token: str = ...,
         expires_at: Timestamp | None = ...,
         node: int = ...,
     ) -> None: ...
 
-class MoveLeaderRequest(_Request[MoveLeaderResponse]):
+class TransferLeaderRequest(_Request[TransferLeaderResponse]):
     node: int
-    """The number of the node that is to lead; 0 for the best."""
+    """The ID of the new leader. 0 lets the current leader choose."""
     def __init__(
         self,
         *,
         node: int = ...,
     ) -> None: ...
 
-class MoveLeaderResponse(_Message):
+class TransferLeaderResponse(_Message):
     def __init__(self) -> None: ...
 
 class RemoveNodeRequest(_Request[RemoveNodeResponse]):
     node: int
-    """The node's number."""
+    """The ID of the node to remove."""
     def __init__(
         self,
         *,
@@ -1153,11 +1167,11 @@ class RemoveNodeResponse(_Message):
 
 class JoinClusterRequest(_Request[JoinClusterResponse]):
     address: str
-    """Where others reach the new node: a host and a port."""
+    """The `host:port` at which clients and other nodes reach the new node."""
     names: RepeatedScalarFieldContainer[str]
-    """More names for its certificate."""
+    """Additional subject alternative names for the node's certificate."""
     clock: Timestamp
-    """What its clock shows."""
+    """The new node's current time, which the leader uses to detect clock skew."""
     def __init__(
         self,
         *,
@@ -1168,19 +1182,19 @@ class JoinClusterRequest(_Request[JoinClusterResponse]):
 
 class JoinClusterResponse(_Message):
     cluster: int
-    """The cluster's number."""
+    """The cluster ID."""
     node: int
-    """The new node's number."""
+    """The ID assigned to the new node."""
     addresses: RepeatedScalarFieldContainer[str]
-    """Where the other nodes are."""
+    """The addresses of the other nodes."""
     ca: str
-    """PEM: the authority that all nodes' certificates are of."""
+    """The certificate of the cluster's CA, which signs all node certificates, in PEM format."""
     ca_key: str
-    """PEM: its key."""
+    """The CA's private key, in PEM format."""
     certificate: str
-    """PEM: the new node's certificate."""
+    """The new node's certificate, in PEM format."""
     key: str
-    """PEM: its key."""
+    """The new node's private key, in PEM format."""
     def __init__(
         self,
         *,
@@ -1195,22 +1209,25 @@ class JoinClusterResponse(_Message):
 
 class PublishRequest(_Request[PublishResponse]):
     queue: str
-    """A queue's name."""
+    """The queue name."""
     topic: str
-    """A topic's name; every queue bound to it gets what its binding matches."""
+    """The topic name. Each bound queue receives a copy of the messages that match its binding."""
     routing_key: str
-    """What a topic's bindings match, words joined by dots, at most 255 bytes; for topics only."""
+    """Dot-separated words that binding patterns are matched against: at most 255 bytes. For topics only."""
     messages: RepeatedCompositeFieldContainer[Message]
-    """One to 10,000 messages."""
+    """1 to 10,000 messages (`limits.batch_items`)."""
     producer_id: str
-    """Makes a repeated call safe: a random id that the producer draws when it starts, at most 64 bytes. A
-    call with the same `producer_id` and `call` as an earlier one stores nothing, and gets the first outcome
-    again, for 10 minutes."""
-    call: int
-    """The number of this call among the producer's, from 1. A repeated call has the number that it had."""
-    first_open_call: int
-    """The lowest number of a call that the producer still waits for or may repeat. The server forgets the
-    outcomes before it; at most 10,000 calls may be open."""
+    """Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
+    request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
+    the original result. The server remembers a producer for 10 minutes after its last request. Empty disables
+    this."""
+    request_sequence: int
+    """The producer's sequence number for this request, starting at 1. A retry uses the same number. Required
+    with `producer_id`, otherwise 0. Reusing a number for different content fails with SEQUENCE_REUSED."""
+    first_unconfirmed_sequence: int
+    """The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards
+    the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
+    `request_sequence`, and less than 10,000 below it. 0 means 1."""
     def __init__(
         self,
         *,
@@ -1219,13 +1236,13 @@ class PublishRequest(_Request[PublishResponse]):
         routing_key: str = ...,
         messages: Iterable[Message] = ...,
         producer_id: str = ...,
-        call: int = ...,
-        first_open_call: int = ...,
+        request_sequence: int = ...,
+        first_unconfirmed_sequence: int = ...,
     ) -> None: ...
 
 class PublishResponse(_Message):
     results: RepeatedCompositeFieldContainer[PublishResult]
-    """One for each message, in the same order."""
+    """One result per message, in request order."""
     def __init__(
         self,
         *,
@@ -1233,13 +1250,14 @@ class PublishResponse(_Message):
     ) -> None: ...
 
 class PublishResult(_Message):
-    """Where one message went."""
+    """The result of publishing one message."""
     sequence: int
-    """The message's number in its queue; 0 for a topic."""
+    """The sequence number of the message in its queue; 0 for a publish to a topic."""
     duplicate: bool
-    """A message with the same deduplication id was there before; `sequence` is its number."""
+    """True if the message was not stored because its deduplication ID was already known. `sequence` is then
+    that of the original."""
     routed: RepeatedCompositeFieldContainer[RoutedMessage]
-    """For topics: the queues that took the message. Empty if none did."""
+    """For a publish to a topic, the queues that received the message. Empty if no binding matched."""
     def __init__(
         self,
         *,
@@ -1249,11 +1267,11 @@ class PublishResult(_Message):
     ) -> None: ...
 
 class RoutedMessage(_Message):
-    """One queue that took a message published to a topic."""
+    """A queue that received a message published to a topic."""
     queue: str
-    """The queue's name."""
+    """The queue name."""
     sequence: int
-    """The message's number there."""
+    """The sequence number of the message in its queue."""
     def __init__(
         self,
         *,
@@ -1263,31 +1281,34 @@ class RoutedMessage(_Message):
 
 class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     max_in_flight: int
-    """The most messages this stream holds unsettled; 0 means 100, at most 10,000."""
+    """The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`).
+    0 means 100."""
     max_in_flight_bytes: int
-    """The most bytes this stream holds unsettled; 0 means 16 MiB, at most 256 MiB. One message always
-    fits."""
+    """The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
+    (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size."""
     lease_duration: Duration
-    """How long each lease lasts: 1 s to 12 h; the queue's setting by default."""
+    """The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`."""
     consumer_name: str
-    """Shown by ListLeases; at most 128 bytes."""
+    """A label that ListLeases shows: at most 128 bytes. Optional."""
     concurrency: int
-    """How many messages the consumer works on at once. If its stream breaks, only so many attempts count:
-    those of the first messages that it was sent and has not settled. In a FIFO or BY_KEY queue it gets the
-    next message of an order only when it has settled the one before. 0 means that all attempts count, and
-    that it handles the messages of an order one after the other."""
+    """The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
+    counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
+    receives the next message of the queue or key only after it has settled the previous one. 0 means that an
+    attempt is counted for every delivery, and that the consumer itself processes ordered messages
+    sequentially."""
     session: str
-    """A random id that the consumer draws when it starts, at most 64 bytes. If the server ends the stream,
-    its messages stay leased for `broker.session_grace_ms`. A stream of the same session takes them over."""
+    """A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
+    its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
+    over. Empty means no session."""
     receipts: RepeatedScalarFieldContainer[str]
-    """With a session: receipts of the messages from its earlier stream that the consumer still works on, at
-    most 10,000. It keeps these. All others go to the next consumer at once, and their attempts don't
-    count."""
+    """Requires `session`. The receipts from the previous stream that the consumer is still processing: at
+    most 10,000. It keeps these leases. The session's other messages are requeued immediately, without
+    counting an attempt."""
     closing: bool
-    """With a session: the consumer is about to leave. It keeps the messages in `receipts` and gets no others,
-    whatever `max_in_flight` says."""
+    """Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
+    new ones, regardless of `max_in_flight`."""
     def __init__(
         self,
         *,
@@ -1303,11 +1324,12 @@ class SubscribeRequest(_StreamRequest[SubscribeResponse]):
     ) -> None: ...
 
 class SubscribeResponse(_Message):
-    """Empty if the stream was silent for `limits.stream_heartbeat_ms`: that keeps proxies from closing it."""
+    """An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so
+    that proxies keep the stream open."""
     deliveries: RepeatedCompositeFieldContainer[Delivery]
-    """Deliveries, below 4 MiB encoded unless a single message is larger."""
+    """New deliveries. Their encoded size is below 4 MiB unless a single message is larger."""
     lost: RepeatedCompositeFieldContainer[ReceiptFailure]
-    """Messages that the consumer no longer holds, although it has not settled them: stop working on them."""
+    """Unsettled deliveries whose lease the consumer has lost. It should stop processing them."""
     def __init__(
         self,
         *,
@@ -1317,15 +1339,15 @@ class SubscribeResponse(_Message):
 
 class ReceiveRequest(_Request[ReceiveResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     max_messages: int
-    """The most messages to return; 0 means 1, at most 1,000."""
+    """The maximum number of messages to return: at most 1,000. 0 means 1."""
     wait: Duration
-    """How long to wait for the first message, at most 60 s; none by default."""
+    """How long to wait for the first message: at most 60 s. Unset or zero returns immediately."""
     lease_duration: Duration
-    """How long each lease lasts: 1 s to 12 h; the queue's setting by default."""
+    """The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`."""
     consumer_name: str
-    """Shown by ListLeases; at most 128 bytes."""
+    """A label that ListLeases shows: at most 128 bytes. Optional."""
     def __init__(
         self,
         *,
@@ -1338,7 +1360,8 @@ class ReceiveRequest(_Request[ReceiveResponse]):
 
 class ReceiveResponse(_Message):
     deliveries: RepeatedCompositeFieldContainer[Delivery]
-    """Empty if none came in time. Below 4 MiB encoded unless a single message is larger."""
+    """Empty if no message arrived in time. The encoded size is below 4 MiB unless a single message is
+    larger."""
     def __init__(
         self,
         *,
@@ -1347,9 +1370,9 @@ class ReceiveResponse(_Message):
 
 class AckRequest(_Request[AckResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     receipts: RepeatedScalarFieldContainer[str]
-    """One to 10,000 receipts."""
+    """1 to 10,000 receipts (`limits.batch_items`)."""
     def __init__(
         self,
         *,
@@ -1359,7 +1382,7 @@ class AckRequest(_Request[AckResponse]):
 
 class AckResponse(_Message):
     failures: RepeatedCompositeFieldContainer[ReceiptFailure]
-    """Receipts that settled nothing; the others did."""
+    """The receipts that had no effect. All others succeeded."""
     def __init__(
         self,
         *,
@@ -1368,18 +1391,18 @@ class AckResponse(_Message):
 
 class NackRequest(_Request[NackResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     receipts: RepeatedScalarFieldContainer[str]
-    """One to 10,000 receipts."""
+    """1 to 10,000 receipts (`limits.batch_items`)."""
     delay: Duration
-    """How long the messages wait before their next attempt, at most 12 h; the queue's backoff by default."""
+    """The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`."""
     dead_letter: bool
-    """Dead-letter now instead of another attempt."""
+    """If true, the messages are dead-lettered instead of retried."""
     reason: str
-    """Kept with a dead-lettered message; at most 1 KiB."""
+    """Stored with a dead-lettered message: at most 1 KiB."""
     unstarted: bool
-    """Nobody began to work on the messages: they are ready at once, and the attempt doesn't count. Not
-    together with `delay`, `dead_letter` or `reason`."""
+    """If true, the consumer has not started to process the messages: they are ready immediately and the
+    attempt is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`."""
     def __init__(
         self,
         *,
@@ -1393,7 +1416,7 @@ class NackRequest(_Request[NackResponse]):
 
 class NackResponse(_Message):
     failures: RepeatedCompositeFieldContainer[ReceiptFailure]
-    """Receipts that settled nothing; the others did."""
+    """The receipts that had no effect. All others succeeded."""
     def __init__(
         self,
         *,
@@ -1402,11 +1425,12 @@ class NackResponse(_Message):
 
 class ExtendRequest(_Request[ExtendResponse]):
     queue: str
-    """The queue's name."""
+    """The queue name."""
     receipts: RepeatedScalarFieldContainer[str]
-    """One to 10,000 receipts."""
+    """1 to 10,000 receipts (`limits.batch_items`)."""
     lease_duration: Duration
-    """How long each lease lasts from now: 1 s to 12 h; the queue's setting by default."""
+    """The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's
+    `lease_duration`."""
     def __init__(
         self,
         *,
@@ -1417,7 +1441,7 @@ class ExtendRequest(_Request[ExtendResponse]):
 
 class ExtendResponse(_Message):
     failures: RepeatedCompositeFieldContainer[ReceiptFailure]
-    """Receipts that extended nothing; the others did."""
+    """The receipts that had no effect. All others succeeded."""
     def __init__(
         self,
         *,
@@ -1426,13 +1450,16 @@ class ExtendResponse(_Message):
 
 class TransactRequest(_Request[TransactResponse]):
     acks: RepeatedCompositeFieldContainer[AckRequest]
-    """What to settle; one stale receipt aborts all, also one whose message is gone."""
+    """The messages to ack. One stale receipt aborts the transaction, even if its message has already been
+    acked."""
     publishes: RepeatedCompositeFieldContainer[PublishRequest]
-    """What to publish; messages and receipts together are at most 10,000."""
+    """The messages to publish, without a `producer_id`. Messages and receipts total at most 10,000
+    (`limits.batch_items`)."""
     transaction_id: str
-    """Makes a retry safe: the same request under the same id gives the first outcome again, for an hour,
-    unless the caller's token makes very many meanwhile. Ids belong to the token's name, so a new token of
-    that name finds them. At most 256 bytes."""
+    """Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the
+    same ID returns the original result for an hour, or less if the caller uses very many IDs. A different
+    request fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token
+    rotation."""
     def __init__(
         self,
         *,
@@ -1443,7 +1470,7 @@ class TransactRequest(_Request[TransactResponse]):
 
 class TransactResponse(_Message):
     publishes: RepeatedCompositeFieldContainer[PublishResponse]
-    """One for each publish, in the same order."""
+    """One response per publish, in request order."""
     def __init__(
         self,
         *,

@@ -61,9 +61,9 @@ const (
 	// AdminServiceDeleteMessagesProcedure is the fully-qualified name of the AdminService's
 	// DeleteMessages RPC.
 	AdminServiceDeleteMessagesProcedure = "/bbq.v1.AdminService/DeleteMessages"
-	// AdminServiceBringForwardMessagesProcedure is the fully-qualified name of the AdminService's
-	// BringForwardMessages RPC.
-	AdminServiceBringForwardMessagesProcedure = "/bbq.v1.AdminService/BringForwardMessages"
+	// AdminServicePromoteMessagesProcedure is the fully-qualified name of the AdminService's
+	// PromoteMessages RPC.
+	AdminServicePromoteMessagesProcedure = "/bbq.v1.AdminService/PromoteMessages"
 	// AdminServiceRedriveMessagesProcedure is the fully-qualified name of the AdminService's
 	// RedriveMessages RPC.
 	AdminServiceRedriveMessagesProcedure = "/bbq.v1.AdminService/RedriveMessages"
@@ -100,53 +100,62 @@ const (
 
 // AdminServiceClient is a client for the bbq.v1.AdminService service.
 type AdminServiceClient interface {
-	// Which server this is, what it allows, and who asks.
+	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
-	// Makes a queue. One that is there with the same settings is a success.
+	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
+	// (QUEUE_EXISTS) if they differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
-	// A queue's settings and what is in it.
+	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
-	// All queues that the caller may see, by name, a page at a time.
+	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
-	// Changes settings of a queue in use; `ordering` and `delivery` only while it is empty.
+	// Changes a queue's settings. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
+	// (QUEUE_NOT_EMPTY) unless the queue is empty.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
-	// Removes a queue and all that is in it; its streams and waiting Receive calls end with NOT_FOUND.
+	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
+	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
+	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Removes all messages that nobody holds.
+	// Deletes all messages that are not leased.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Shows messages in every state and changes nothing.
+	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
-	// Who holds what, since when, until when.
+	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Why a queue's messages, or one of them, are not delivered, and what to do.
+	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes messages in any state, by number or by filter. A consumer that has one is told.
+	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
+	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready now, by number or by filter.
-	BringForwardMessages(context.Context, *v1.BringForwardMessagesRequest) (*v1.BringForwardMessagesResponse, error)
-	// Moves dead-lettered messages back to where they came from.
+	// Makes delayed messages ready immediately, by sequence number or filter.
+	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
+	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
+	// stop.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*connect.ServerStreamForClient[v1.RedriveMessagesResponse], error)
-	// Makes a topic. One that is there already is a success.
+	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
-	// All topics with their bindings, by name, a page at a time.
+	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
-	// Removes a topic and its bindings.
+	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Lets a queue take what a topic gets.
+	// Binds a queue to a topic.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
-	// Takes a binding back.
+	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Depths, rates, ages and consumers at a chosen interval.
+	// Streams queue statistics and rates at a fixed interval.
 	WatchStats(context.Context, *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error)
-	// Makes a bearer token. Its secret is shown this once.
+	// Creates a token. Its secret is returned only by this call.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
-	// All tokens, without their secrets.
+	// Lists tokens, without their secrets.
 	ListTokens(context.Context, *v1.ListTokensRequest) (*v1.ListTokensResponse, error)
-	// Makes a token with the name, grants and length of life of another one, which ends after an overlap.
+	// Creates a token with the same name, grants and lifetime as an existing one, which expires after an
+	// overlap period.
 	RotateToken(context.Context, *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error)
-	// Ends a token for every call that begins from now on.
+	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
+	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
-	// A consistent copy of everything, without stopping.
+	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
+	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error)
 }
 
@@ -236,10 +245,10 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
-		bringForwardMessages: connect.NewClient[v1.BringForwardMessagesRequest, v1.BringForwardMessagesResponse](
+		promoteMessages: connect.NewClient[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse](
 			httpClient,
-			baseURL+AdminServiceBringForwardMessagesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("BringForwardMessages")),
+			baseURL+AdminServicePromoteMessagesProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
 			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
@@ -326,30 +335,30 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 
 // adminServiceClient implements AdminServiceClient.
 type adminServiceClient struct {
-	getServer            *connect.Client[v1.GetServerRequest, v1.GetServerResponse]
-	createQueue          *connect.Client[v1.CreateQueueRequest, v1.CreateQueueResponse]
-	getQueue             *connect.Client[v1.GetQueueRequest, v1.GetQueueResponse]
-	listQueues           *connect.Client[v1.ListQueuesRequest, v1.ListQueuesResponse]
-	updateQueue          *connect.Client[v1.UpdateQueueRequest, v1.UpdateQueueResponse]
-	deleteQueue          *connect.Client[v1.DeleteQueueRequest, v1.DeleteQueueResponse]
-	purgeQueue           *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
-	peekMessages         *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
-	listLeases           *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
-	explainDelivery      *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
-	deleteMessages       *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
-	bringForwardMessages *connect.Client[v1.BringForwardMessagesRequest, v1.BringForwardMessagesResponse]
-	redriveMessages      *connect.Client[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse]
-	createTopic          *connect.Client[v1.CreateTopicRequest, v1.CreateTopicResponse]
-	listTopics           *connect.Client[v1.ListTopicsRequest, v1.ListTopicsResponse]
-	deleteTopic          *connect.Client[v1.DeleteTopicRequest, v1.DeleteTopicResponse]
-	createBinding        *connect.Client[v1.CreateBindingRequest, v1.CreateBindingResponse]
-	deleteBinding        *connect.Client[v1.DeleteBindingRequest, v1.DeleteBindingResponse]
-	watchStats           *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
-	createToken          *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
-	listTokens           *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
-	rotateToken          *connect.Client[v1.RotateTokenRequest, v1.RotateTokenResponse]
-	revokeToken          *connect.Client[v1.RevokeTokenRequest, v1.RevokeTokenResponse]
-	backup               *connect.Client[v1.BackupRequest, v1.BackupResponse]
+	getServer       *connect.Client[v1.GetServerRequest, v1.GetServerResponse]
+	createQueue     *connect.Client[v1.CreateQueueRequest, v1.CreateQueueResponse]
+	getQueue        *connect.Client[v1.GetQueueRequest, v1.GetQueueResponse]
+	listQueues      *connect.Client[v1.ListQueuesRequest, v1.ListQueuesResponse]
+	updateQueue     *connect.Client[v1.UpdateQueueRequest, v1.UpdateQueueResponse]
+	deleteQueue     *connect.Client[v1.DeleteQueueRequest, v1.DeleteQueueResponse]
+	purgeQueue      *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
+	peekMessages    *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
+	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
+	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
+	deleteMessages  *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
+	promoteMessages *connect.Client[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse]
+	redriveMessages *connect.Client[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse]
+	createTopic     *connect.Client[v1.CreateTopicRequest, v1.CreateTopicResponse]
+	listTopics      *connect.Client[v1.ListTopicsRequest, v1.ListTopicsResponse]
+	deleteTopic     *connect.Client[v1.DeleteTopicRequest, v1.DeleteTopicResponse]
+	createBinding   *connect.Client[v1.CreateBindingRequest, v1.CreateBindingResponse]
+	deleteBinding   *connect.Client[v1.DeleteBindingRequest, v1.DeleteBindingResponse]
+	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
+	createToken     *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
+	listTokens      *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
+	rotateToken     *connect.Client[v1.RotateTokenRequest, v1.RotateTokenResponse]
+	revokeToken     *connect.Client[v1.RevokeTokenRequest, v1.RevokeTokenResponse]
+	backup          *connect.Client[v1.BackupRequest, v1.BackupResponse]
 }
 
 // GetServer calls bbq.v1.AdminService.GetServer.
@@ -451,9 +460,9 @@ func (c *adminServiceClient) DeleteMessages(ctx context.Context, req *v1.DeleteM
 	return nil, err
 }
 
-// BringForwardMessages calls bbq.v1.AdminService.BringForwardMessages.
-func (c *adminServiceClient) BringForwardMessages(ctx context.Context, req *v1.BringForwardMessagesRequest) (*v1.BringForwardMessagesResponse, error) {
-	response, err := c.bringForwardMessages.CallUnary(ctx, connect.NewRequest(req))
+// PromoteMessages calls bbq.v1.AdminService.PromoteMessages.
+func (c *adminServiceClient) PromoteMessages(ctx context.Context, req *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error) {
+	response, err := c.promoteMessages.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -558,53 +567,62 @@ func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) 
 
 // AdminServiceHandler is an implementation of the bbq.v1.AdminService service.
 type AdminServiceHandler interface {
-	// Which server this is, what it allows, and who asks.
+	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
-	// Makes a queue. One that is there with the same settings is a success.
+	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
+	// (QUEUE_EXISTS) if they differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
-	// A queue's settings and what is in it.
+	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
-	// All queues that the caller may see, by name, a page at a time.
+	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
-	// Changes settings of a queue in use; `ordering` and `delivery` only while it is empty.
+	// Changes a queue's settings. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
+	// (QUEUE_NOT_EMPTY) unless the queue is empty.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
-	// Removes a queue and all that is in it; its streams and waiting Receive calls end with NOT_FOUND.
+	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
+	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
+	// queue (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
-	// Removes all messages that nobody holds.
+	// Deletes all messages that are not leased.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Shows messages in every state and changes nothing.
+	// Returns messages in any state without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
-	// Who holds what, since when, until when.
+	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Why a queue's messages, or one of them, are not delivered, and what to do.
+	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes messages in any state, by number or by filter. A consumer that has one is told.
+	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
+	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes delayed messages ready now, by number or by filter.
-	BringForwardMessages(context.Context, *v1.BringForwardMessagesRequest) (*v1.BringForwardMessagesResponse, error)
-	// Moves dead-lettered messages back to where they came from.
+	// Makes delayed messages ready immediately, by sequence number or filter.
+	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
+	// Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
+	// stop.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error
-	// Makes a topic. One that is there already is a success.
+	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
-	// All topics with their bindings, by name, a page at a time.
+	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
-	// Removes a topic and its bindings.
+	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Lets a queue take what a topic gets.
+	// Binds a queue to a topic.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
-	// Takes a binding back.
+	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Depths, rates, ages and consumers at a chosen interval.
+	// Streams queue statistics and rates at a fixed interval.
 	WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error
-	// Makes a bearer token. Its secret is shown this once.
+	// Creates a token. Its secret is returned only by this call.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
-	// All tokens, without their secrets.
+	// Lists tokens, without their secrets.
 	ListTokens(context.Context, *v1.ListTokensRequest) (*v1.ListTokensResponse, error)
-	// Makes a token with the name, grants and length of life of another one, which ends after an overlap.
+	// Creates a token with the same name, grants and lifetime as an existing one, which expires after an
+	// overlap period.
 	RotateToken(context.Context, *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error)
-	// Ends a token for every call that begins from now on.
+	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
+	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
-	// A consistent copy of everything, without stopping.
+	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
+	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error
 }
 
@@ -690,10 +708,10 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
-	adminServiceBringForwardMessagesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceBringForwardMessagesProcedure,
-		svc.BringForwardMessages,
-		connect.WithSchema(adminServiceMethods.ByName("BringForwardMessages")),
+	adminServicePromoteMessagesHandler := connect.NewUnaryHandlerSimple(
+		AdminServicePromoteMessagesProcedure,
+		svc.PromoteMessages,
+		connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
 		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
@@ -799,8 +817,8 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteMessagesProcedure:
 			adminServiceDeleteMessagesHandler.ServeHTTP(w, r)
-		case AdminServiceBringForwardMessagesProcedure:
-			adminServiceBringForwardMessagesHandler.ServeHTTP(w, r)
+		case AdminServicePromoteMessagesProcedure:
+			adminServicePromoteMessagesHandler.ServeHTTP(w, r)
 		case AdminServiceRedriveMessagesProcedure:
 			adminServiceRedriveMessagesHandler.ServeHTTP(w, r)
 		case AdminServiceCreateTopicProcedure:
@@ -878,8 +896,8 @@ func (UnimplementedAdminServiceHandler) DeleteMessages(context.Context, *v1.Dele
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteMessages is not implemented"))
 }
 
-func (UnimplementedAdminServiceHandler) BringForwardMessages(context.Context, *v1.BringForwardMessagesRequest) (*v1.BringForwardMessagesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.BringForwardMessages is not implemented"))
+func (UnimplementedAdminServiceHandler) PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PromoteMessages is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error {

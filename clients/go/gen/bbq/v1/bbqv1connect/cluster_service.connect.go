@@ -39,9 +39,9 @@ const (
 	// ClusterServiceInviteNodeProcedure is the fully-qualified name of the ClusterService's InviteNode
 	// RPC.
 	ClusterServiceInviteNodeProcedure = "/bbq.v1.ClusterService/InviteNode"
-	// ClusterServiceMoveLeaderProcedure is the fully-qualified name of the ClusterService's MoveLeader
-	// RPC.
-	ClusterServiceMoveLeaderProcedure = "/bbq.v1.ClusterService/MoveLeader"
+	// ClusterServiceTransferLeaderProcedure is the fully-qualified name of the ClusterService's
+	// TransferLeader RPC.
+	ClusterServiceTransferLeaderProcedure = "/bbq.v1.ClusterService/TransferLeader"
 	// ClusterServiceRemoveNodeProcedure is the fully-qualified name of the ClusterService's RemoveNode
 	// RPC.
 	ClusterServiceRemoveNodeProcedure = "/bbq.v1.ClusterService/RemoveNode"
@@ -52,15 +52,17 @@ const (
 
 // ClusterServiceClient is a client for the bbq.v1.ClusterService service.
 type ClusterServiceClient interface {
-	// How the cluster and its nodes are.
+	// Returns the nodes of the cluster and their replication status.
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
-	// Makes a ticket with which one more node can join. A server that is alone becomes the first node of a cluster.
+	// Creates a join token for a new node. A standalone server becomes the first node of a cluster.
 	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
-	// Lets another node lead.
-	MoveLeader(context.Context, *v1.MoveLeaderRequest) (*v1.MoveLeaderResponse, error)
-	// Takes a node out of the cluster for good.
+	// Transfers Raft leadership to another node.
+	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
+	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// What `bbq serve --join` calls with its ticket.
+	// Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
+	// token.
 	JoinCluster(context.Context, *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error)
 }
 
@@ -88,10 +90,10 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 			connect.WithSchema(clusterServiceMethods.ByName("InviteNode")),
 			connect.WithClientOptions(opts...),
 		),
-		moveLeader: connect.NewClient[v1.MoveLeaderRequest, v1.MoveLeaderResponse](
+		transferLeader: connect.NewClient[v1.TransferLeaderRequest, v1.TransferLeaderResponse](
 			httpClient,
-			baseURL+ClusterServiceMoveLeaderProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("MoveLeader")),
+			baseURL+ClusterServiceTransferLeaderProcedure,
+			connect.WithSchema(clusterServiceMethods.ByName("TransferLeader")),
 			connect.WithClientOptions(opts...),
 		),
 		removeNode: connect.NewClient[v1.RemoveNodeRequest, v1.RemoveNodeResponse](
@@ -111,11 +113,11 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 
 // clusterServiceClient implements ClusterServiceClient.
 type clusterServiceClient struct {
-	getCluster  *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
-	inviteNode  *connect.Client[v1.InviteNodeRequest, v1.InviteNodeResponse]
-	moveLeader  *connect.Client[v1.MoveLeaderRequest, v1.MoveLeaderResponse]
-	removeNode  *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
-	joinCluster *connect.Client[v1.JoinClusterRequest, v1.JoinClusterResponse]
+	getCluster     *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
+	inviteNode     *connect.Client[v1.InviteNodeRequest, v1.InviteNodeResponse]
+	transferLeader *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
+	removeNode     *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
+	joinCluster    *connect.Client[v1.JoinClusterRequest, v1.JoinClusterResponse]
 }
 
 // GetCluster calls bbq.v1.ClusterService.GetCluster.
@@ -136,9 +138,9 @@ func (c *clusterServiceClient) InviteNode(ctx context.Context, req *v1.InviteNod
 	return nil, err
 }
 
-// MoveLeader calls bbq.v1.ClusterService.MoveLeader.
-func (c *clusterServiceClient) MoveLeader(ctx context.Context, req *v1.MoveLeaderRequest) (*v1.MoveLeaderResponse, error) {
-	response, err := c.moveLeader.CallUnary(ctx, connect.NewRequest(req))
+// TransferLeader calls bbq.v1.ClusterService.TransferLeader.
+func (c *clusterServiceClient) TransferLeader(ctx context.Context, req *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
+	response, err := c.transferLeader.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -165,15 +167,17 @@ func (c *clusterServiceClient) JoinCluster(ctx context.Context, req *v1.JoinClus
 
 // ClusterServiceHandler is an implementation of the bbq.v1.ClusterService service.
 type ClusterServiceHandler interface {
-	// How the cluster and its nodes are.
+	// Returns the nodes of the cluster and their replication status.
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
-	// Makes a ticket with which one more node can join. A server that is alone becomes the first node of a cluster.
+	// Creates a join token for a new node. A standalone server becomes the first node of a cluster.
 	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
-	// Lets another node lead.
-	MoveLeader(context.Context, *v1.MoveLeaderRequest) (*v1.MoveLeaderResponse, error)
-	// Takes a node out of the cluster for good.
+	// Transfers Raft leadership to another node.
+	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
+	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// What `bbq serve --join` calls with its ticket.
+	// Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
+	// token.
 	JoinCluster(context.Context, *v1.JoinClusterRequest) (*v1.JoinClusterResponse, error)
 }
 
@@ -197,10 +201,10 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		connect.WithSchema(clusterServiceMethods.ByName("InviteNode")),
 		connect.WithHandlerOptions(opts...),
 	)
-	clusterServiceMoveLeaderHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceMoveLeaderProcedure,
-		svc.MoveLeader,
-		connect.WithSchema(clusterServiceMethods.ByName("MoveLeader")),
+	clusterServiceTransferLeaderHandler := connect.NewUnaryHandlerSimple(
+		ClusterServiceTransferLeaderProcedure,
+		svc.TransferLeader,
+		connect.WithSchema(clusterServiceMethods.ByName("TransferLeader")),
 		connect.WithHandlerOptions(opts...),
 	)
 	clusterServiceRemoveNodeHandler := connect.NewUnaryHandlerSimple(
@@ -221,8 +225,8 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 			clusterServiceGetClusterHandler.ServeHTTP(w, r)
 		case ClusterServiceInviteNodeProcedure:
 			clusterServiceInviteNodeHandler.ServeHTTP(w, r)
-		case ClusterServiceMoveLeaderProcedure:
-			clusterServiceMoveLeaderHandler.ServeHTTP(w, r)
+		case ClusterServiceTransferLeaderProcedure:
+			clusterServiceTransferLeaderHandler.ServeHTTP(w, r)
 		case ClusterServiceRemoveNodeProcedure:
 			clusterServiceRemoveNodeHandler.ServeHTTP(w, r)
 		case ClusterServiceJoinClusterProcedure:
@@ -244,8 +248,8 @@ func (UnimplementedClusterServiceHandler) InviteNode(context.Context, *v1.Invite
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.InviteNode is not implemented"))
 }
 
-func (UnimplementedClusterServiceHandler) MoveLeader(context.Context, *v1.MoveLeaderRequest) (*v1.MoveLeaderResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.MoveLeader is not implemented"))
+func (UnimplementedClusterServiceHandler) TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.TransferLeader is not implemented"))
 }
 
 func (UnimplementedClusterServiceHandler) RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error) {

@@ -51,19 +51,23 @@ const (
 
 // QueueServiceClient is a client for the bbq.v1.QueueService service.
 type QueueServiceClient interface {
-	// Stores messages, all or none, in order. The reply says that they survive what the queue's durability promises.
+	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
+	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Delivers messages as they come, each leased to this stream. When the stream ends, what it still holds is ready again.
+	// Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
+	// requeued.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
-	// Waits for messages and returns them leased by deadline alone.
+	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
+	// expire.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Settles messages for good.
+	// Acknowledges messages, which removes them from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Gives messages back for another attempt.
+	// Returns messages to the queue for another attempt, or dead-letters them.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
-	// Moves the end of leases to `lease_duration` from now.
+	// Resets leases to expire `lease_duration` from now.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
-	// Settles and publishes over several queues of one namespace, both or neither.
+	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
+	// (STALE_RECEIPT) if any receipt is no longer valid.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
 }
 
@@ -198,19 +202,23 @@ func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactReque
 
 // QueueServiceHandler is an implementation of the bbq.v1.QueueService service.
 type QueueServiceHandler interface {
-	// Stores messages, all or none, in order. The reply says that they survive what the queue's durability promises.
+	// Stores messages atomically and in order. The response confirms that they are as durable as the queue's
+	// `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Delivers messages as they come, each leased to this stream. When the stream ends, what it still holds is ready again.
+	// Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
+	// requeued.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
-	// Waits for messages and returns them leased by deadline alone.
+	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
+	// expire.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Settles messages for good.
+	// Acknowledges messages, which removes them from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Gives messages back for another attempt.
+	// Returns messages to the queue for another attempt, or dead-letters them.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
-	// Moves the end of leases to `lease_duration` from now.
+	// Resets leases to expire `lease_duration` from now.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
-	// Settles and publishes over several queues of one namespace, both or neither.
+	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
+	// (STALE_RECEIPT) if any receipt is no longer valid.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
 }
 

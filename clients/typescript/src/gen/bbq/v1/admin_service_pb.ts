@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/admin_service.proto.
  */
 export const file_bbq_v1_admin_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSKrAQoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZSJJChFMaXN0TGVhc2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglwYWdlX3NpemUYAiABKA0SEgoKcGFnZV90b2tlbhgDIAEoCSJMChJMaXN0TGVhc2VzUmVzcG9uc2USHQoGbGVhc2VzGAEgAygLMg0uYmJxLnYxLkxlYXNlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLTAQoFTGVhc2USEAoIc2VxdWVuY2UYASABKAQSDwoHYXR0ZW1wdBgCIAEoDRIVCg1jb25zdW1lcl9uYW1lGAMgASgJEgwKBHBlZXIYBCABKAkSEQoJdHJhbnNwb3J0GAUgASgJEi0KCWxlYXNlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKZXhwaXJlc19hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEAoIcmVjZWl2ZWQYCCABKAgiOQoWRXhwbGFpbkRlbGl2ZXJ5UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghzZXF1ZW5jZRgCIAEoBCJiChdFeHBsYWluRGVsaXZlcnlSZXNwb25zZRIiCghvYnN0YWNsZRgBIAEoDjIQLmJicS52MS5PYnN0YWNsZRITCgtleHBsYW5hdGlvbhgCIAEoCRIOCgZhZHZpY2UYAyABKAkiogEKDU1lc3NhZ2VGaWx0ZXISIwoFc3RhdGUYASABKA4yFC5iYnEudjEuTWVzc2FnZVN0YXRlEjkKCmF0dHJpYnV0ZXMYAiADKAsyJS5iYnEudjEuTWVzc2FnZUZpbHRlci5BdHRyaWJ1dGVzRW50cnkaMQoPQXR0cmlidXRlc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEidAoVRGVsZXRlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXNlcXVlbmNlcxgCIAMoBBIlCgZmaWx0ZXIYAyABKAsyFS5iYnEudjEuTWVzc2FnZUZpbHRlchISCgpwYWdlX3Rva2VuGAQgASgJIkIKFkRlbGV0ZU1lc3NhZ2VzUmVzcG9uc2USDwoHZGVsZXRlZBgBIAEoBBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiegobQnJpbmdGb3J3YXJkTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXNlcXVlbmNlcxgCIAMoBBIlCgZmaWx0ZXIYAyABKAsyFS5iYnEudjEuTWVzc2FnZUZpbHRlchISCgpwYWdlX3Rva2VuGAQgASgJIlAKHEJyaW5nRm9yd2FyZE1lc3NhZ2VzUmVzcG9uc2USFwoPYnJvdWdodF9mb3J3YXJkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJ8ChZSZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhQKDG1heF9tZXNzYWdlcxgCIAEoBBIUCgxzb3VyY2VfcXVldWUYAyABKAkSFAoMdGFyZ2V0X3F1ZXVlGAQgASgJEhEKCXNlcXVlbmNlcxgFIAMoBCI7ChdSZWRyaXZlTWVzc2FnZXNSZXNwb25zZRINCgVtb3ZlZBgBIAEoBBIRCglyZW1haW5pbmcYAiABKAQiaAoFVG9waWMSDAoEbmFtZRgBIAEoCRIhCghiaW5kaW5ncxgCIAMoCzIPLmJicS52MS5CaW5kaW5nEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIpEBCgdCaW5kaW5nEg0KBXF1ZXVlGAEgASgJEg8KB3BhdHRlcm4YAiABKAkSMwoKYXR0cmlidXRlcxgDIAMoCzIfLmJicS52MS5CaW5kaW5nLkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIiChJDcmVhdGVUb3BpY1JlcXVlc3QSDAoEbmFtZRgBIAEoCSIzChNDcmVhdGVUb3BpY1Jlc3BvbnNlEhwKBXRvcGljGAEgASgLMg0uYmJxLnYxLlRvcGljIjoKEUxpc3RUb3BpY3NSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJIkwKEkxpc3RUb3BpY3NSZXNwb25zZRIdCgZ0b3BpY3MYASADKAsyDS5iYnEudjEuVG9waWMSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIiIKEkRlbGV0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIhUKE0RlbGV0ZVRvcGljUmVzcG9uc2UiRwoUQ3JlYXRlQmluZGluZ1JlcXVlc3QSDQoFdG9waWMYASABKAkSIAoHYmluZGluZxgCIAEoCzIPLmJicS52MS5CaW5kaW5nIhcKFUNyZWF0ZUJpbmRpbmdSZXNwb25zZSJHChREZWxldGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVRGVsZXRlQmluZGluZ1Jlc3BvbnNlIl8KEVdhdGNoU3RhdHNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEisKCGludGVydmFsGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg4KBnByZWZpeBgDIAEoCSJ0ChJXYXRjaFN0YXRzUmVzcG9uc2USJgoCYXQYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiMKBnF1ZXVlcxgCIAMoCzITLmJicS52MS5RdWV1ZVJlcG9ydBIRCgl0cnVuY2F0ZWQYAyABKAgitQEKC1F1ZXVlUmVwb3J0Eg0KBXF1ZXVlGAEgASgJEiEKBXN0YXRzGAIgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMSHAoUcHVibGlzaGVkX3Blcl9zZWNvbmQYAyABKAESHAoUZGVsaXZlcmVkX3Blcl9zZWNvbmQYBCABKAESGAoQYWNrZWRfcGVyX3NlY29uZBgFIAEoARIeChZyZWRlbGl2ZXJlZF9wZXJfc2Vjb25kGAYgASgBIkYKBUdyYW50EiYKCnBlcm1pc3Npb24YASABKA4yEi5iYnEudjEuUGVybWlzc2lvbhIVCg1xdWV1ZV9wYXR0ZXJuGAIgASgJIuwBCgVUb2tlbhIKCgJpZBgBIAEoCRIMCgRuYW1lGAIgASgJEh0KBmdyYW50cxgDIAMoCzINLmJicS52MS5HcmFudBIuCgpjcmVhdGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIYChBjZXJ0aWZpY2F0ZV9uYW1lGAYgASgJEjAKDGxhc3RfdXNlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAijAEKEkNyZWF0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJEh0KBmdyYW50cxgCIAMoCzINLmJicS52MS5HcmFudBIvCgx0aW1lX3RvX2xpdmUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGAoQY2VydGlmaWNhdGVfbmFtZRgEIAEoCSJDChNDcmVhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSI6ChFMaXN0VG9rZW5zUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCSJMChJMaXN0VG9rZW5zUmVzcG9uc2USHQoGdG9rZW5zGAEgAygLMg0uYmJxLnYxLlRva2VuEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJMChJSb3RhdGVUb2tlblJlcXVlc3QSCgoCaWQYASABKAkSKgoHb3ZlcmxhcBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJDChNSb3RhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSIgChJSZXZva2VUb2tlblJlcXVlc3QSCgoCaWQYASABKAkiFQoTUmV2b2tlVG9rZW5SZXNwb25zZSIPCg1CYWNrdXBSZXF1ZXN0IjMKDkJhY2t1cFJlc3BvbnNlEgwKBGRhdGEYASABKAwSEwoLdG90YWxfYnl0ZXMYAiABKAQqrgEKDE1lc3NhZ2VTdGF0ZRIdChlNRVNTQUdFX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTTUVTU0FHRV9TVEFURV9SRUFEWRABEhkKFU1FU1NBR0VfU1RBVEVfREVMQVlFRBACEhgKFE1FU1NBR0VfU1RBVEVfTEVBU0VEEAMSGQoVTUVTU0FHRV9TVEFURV9CTE9DS0VEEAQSFgoSTUVTU0FHRV9TVEFURV9ERUFEEAUq8wEKCE9ic3RhY2xlEhgKFE9CU1RBQ0xFX1VOU1BFQ0lGSUVEEAASEgoOT0JTVEFDTEVfRU1QVFkQARIRCg1PQlNUQUNMRV9HT05FEAISEwoPT0JTVEFDTEVfUEFVU0VEEAMSGAoUT0JTVEFDTEVfTk9fQ09OU1VNRVIQBBIRCg1PQlNUQUNMRV9CVVNZEAUSEwoPT0JTVEFDTEVfTEVBU0VEEAYSFAoQT0JTVEFDTEVfREVMQVlFRBAHEhIKDk9CU1RBQ0xFX09SREVSEAgSEQoNT0JTVEFDTEVfREVBRBAJEhIKDk9CU1RBQ0xFX0xJTUlUEAoqhQEKClBlcm1pc3Npb24SGgoWUEVSTUlTU0lPTl9VTlNQRUNJRklFRBAAEhYKElBFUk1JU1NJT05fUFVCTElTSBABEhYKElBFUk1JU1NJT05fQ09OU1VNRRACEhUKEVBFUk1JU1NJT05fTUFOQUdFEAMSFAoQUEVSTUlTU0lPTl9BRE1JThAEMr8OCgxBZG1pblNlcnZpY2USRQoJR2V0U2VydmVyEhguYmJxLnYxLkdldFNlcnZlclJlcXVlc3QaGS5iYnEudjEuR2V0U2VydmVyUmVzcG9uc2UiA5ACARJLCgtDcmVhdGVRdWV1ZRIaLmJicS52MS5DcmVhdGVRdWV1ZVJlcXVlc3QaGy5iYnEudjEuQ3JlYXRlUXVldWVSZXNwb25zZSIDkAICEkIKCEdldFF1ZXVlEhcuYmJxLnYxLkdldFF1ZXVlUmVxdWVzdBoYLmJicS52MS5HZXRRdWV1ZVJlc3BvbnNlIgOQAgESSAoKTGlzdFF1ZXVlcxIZLmJicS52MS5MaXN0UXVldWVzUmVxdWVzdBoaLmJicS52MS5MaXN0UXVldWVzUmVzcG9uc2UiA5ACARJLCgtVcGRhdGVRdWV1ZRIaLmJicS52MS5VcGRhdGVRdWV1ZVJlcXVlc3QaGy5iYnEudjEuVXBkYXRlUXVldWVSZXNwb25zZSIDkAICEkYKC0RlbGV0ZVF1ZXVlEhouYmJxLnYxLkRlbGV0ZVF1ZXVlUmVxdWVzdBobLmJicS52MS5EZWxldGVRdWV1ZVJlc3BvbnNlEkMKClB1cmdlUXVldWUSGS5iYnEudjEuUHVyZ2VRdWV1ZVJlcXVlc3QaGi5iYnEudjEuUHVyZ2VRdWV1ZVJlc3BvbnNlEk4KDFBlZWtNZXNzYWdlcxIbLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0GhwuYmJxLnYxLlBlZWtNZXNzYWdlc1Jlc3BvbnNlIgOQAgESSAoKTGlzdExlYXNlcxIZLmJicS52MS5MaXN0TGVhc2VzUmVxdWVzdBoaLmJicS52MS5MaXN0TGVhc2VzUmVzcG9uc2UiA5ACARJXCg9FeHBsYWluRGVsaXZlcnkSHi5iYnEudjEuRXhwbGFpbkRlbGl2ZXJ5UmVxdWVzdBofLmJicS52MS5FeHBsYWluRGVsaXZlcnlSZXNwb25zZSIDkAIBElQKDkRlbGV0ZU1lc3NhZ2VzEh0uYmJxLnYxLkRlbGV0ZU1lc3NhZ2VzUmVxdWVzdBoeLmJicS52MS5EZWxldGVNZXNzYWdlc1Jlc3BvbnNlIgOQAgISZgoUQnJpbmdGb3J3YXJkTWVzc2FnZXMSIy5iYnEudjEuQnJpbmdGb3J3YXJkTWVzc2FnZXNSZXF1ZXN0GiQuYmJxLnYxLkJyaW5nRm9yd2FyZE1lc3NhZ2VzUmVzcG9uc2UiA5ACAhJUCg9SZWRyaXZlTWVzc2FnZXMSHi5iYnEudjEuUmVkcml2ZU1lc3NhZ2VzUmVxdWVzdBofLmJicS52MS5SZWRyaXZlTWVzc2FnZXNSZXNwb25zZTABEksKC0NyZWF0ZVRvcGljEhouYmJxLnYxLkNyZWF0ZVRvcGljUmVxdWVzdBobLmJicS52MS5DcmVhdGVUb3BpY1Jlc3BvbnNlIgOQAgISSAoKTGlzdFRvcGljcxIZLmJicS52MS5MaXN0VG9waWNzUmVxdWVzdBoaLmJicS52MS5MaXN0VG9waWNzUmVzcG9uc2UiA5ACARJGCgtEZWxldGVUb3BpYxIaLmJicS52MS5EZWxldGVUb3BpY1JlcXVlc3QaGy5iYnEudjEuRGVsZXRlVG9waWNSZXNwb25zZRJRCg1DcmVhdGVCaW5kaW5nEhwuYmJxLnYxLkNyZWF0ZUJpbmRpbmdSZXF1ZXN0Gh0uYmJxLnYxLkNyZWF0ZUJpbmRpbmdSZXNwb25zZSIDkAICEkwKDURlbGV0ZUJpbmRpbmcSHC5iYnEudjEuRGVsZXRlQmluZGluZ1JlcXVlc3QaHS5iYnEudjEuRGVsZXRlQmluZGluZ1Jlc3BvbnNlEkoKCldhdGNoU3RhdHMSGS5iYnEudjEuV2F0Y2hTdGF0c1JlcXVlc3QaGi5iYnEudjEuV2F0Y2hTdGF0c1Jlc3BvbnNlIgOQAgEwARJGCgtDcmVhdGVUb2tlbhIaLmJicS52MS5DcmVhdGVUb2tlblJlcXVlc3QaGy5iYnEudjEuQ3JlYXRlVG9rZW5SZXNwb25zZRJICgpMaXN0VG9rZW5zEhkuYmJxLnYxLkxpc3RUb2tlbnNSZXF1ZXN0GhouYmJxLnYxLkxpc3RUb2tlbnNSZXNwb25zZSIDkAIBEkYKC1JvdGF0ZVRva2VuEhouYmJxLnYxLlJvdGF0ZVRva2VuUmVxdWVzdBobLmJicS52MS5Sb3RhdGVUb2tlblJlc3BvbnNlEkYKC1Jldm9rZVRva2VuEhouYmJxLnYxLlJldm9rZVRva2VuUmVxdWVzdBobLmJicS52MS5SZXZva2VUb2tlblJlc3BvbnNlEj4KBkJhY2t1cBIVLmJicS52MS5CYWNrdXBSZXF1ZXN0GhYuYmJxLnYxLkJhY2t1cFJlc3BvbnNlIgOQAgEwAUIwCgZiYnEudjFQAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
+  fileDesc("ChpiYnEvdjEvYWRtaW5fc2VydmljZS5wcm90bxIGYmJxLnYxIhIKEEdldFNlcnZlclJlcXVlc3QifQoRR2V0U2VydmVyUmVzcG9uc2USDwoHdmVyc2lvbhgBIAEoCRIkCgZsaW1pdHMYAiABKAsyFC5iYnEudjEuU2VydmVyTGltaXRzEhIKCnRva2VuX25hbWUYAyABKAkSHQoGZ3JhbnRzGAQgAygLMg0uYmJxLnYxLkdyYW50IoYBCgxTZXJ2ZXJMaW1pdHMSFQoNbWVzc2FnZV9ieXRlcxgBIAEoBBIVCg1yZXF1ZXN0X2J5dGVzGAIgASgEEhMKC2JhdGNoX2l0ZW1zGAMgASgEEhoKEmluX2ZsaWdodF9tZXNzYWdlcxgEIAEoDRIXCg9pbl9mbGlnaHRfYnl0ZXMYBSABKAQiYgoSQ3JlYXRlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIVCg12YWxpZGF0ZV9vbmx5GAMgASgIIjMKE0NyZWF0ZVF1ZXVlUmVzcG9uc2USHAoFcXVldWUYASABKAsyDS5iYnEudjEuUXVldWUiHwoPR2V0UXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiMAoQR2V0UXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSJKChFMaXN0UXVldWVzUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCRIOCgZwcmVmaXgYAyABKAkiTAoSTGlzdFF1ZXVlc1Jlc3BvbnNlEh0KBnF1ZXVlcxgBIAMoCzINLmJicS52MS5RdWV1ZRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkikwEKElVwZGF0ZVF1ZXVlUmVxdWVzdBIMCgRuYW1lGAEgASgJEicKCHNldHRpbmdzGAIgASgLMhUuYmJxLnYxLlF1ZXVlU2V0dGluZ3MSLwoLdXBkYXRlX21hc2sYAyABKAsyGi5nb29nbGUucHJvdG9idWYuRmllbGRNYXNrEhUKDXZhbGlkYXRlX29ubHkYBCABKAgiMwoTVXBkYXRlUXVldWVSZXNwb25zZRIcCgVxdWV1ZRgBIAEoCzINLmJicS52MS5RdWV1ZSIiChJEZWxldGVRdWV1ZVJlcXVlc3QSDAoEbmFtZRgBIAEoCSIVChNEZWxldGVRdWV1ZVJlc3BvbnNlIiEKEVB1cmdlUXVldWVSZXF1ZXN0EgwKBG5hbWUYASABKAkiJAoSUHVyZ2VRdWV1ZVJlc3BvbnNlEg4KBnB1cmdlZBgBIAEoBCLkAQoTUGVla01lc3NhZ2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSEQoJcGFnZV9zaXplGAMgASgNEhIKCnBhZ2VfdG9rZW4YBCABKAkSPwoKYXR0cmlidXRlcxgFIAMoCzIrLmJicS52MS5QZWVrTWVzc2FnZXNSZXF1ZXN0LkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJYChRQZWVrTWVzc2FnZXNSZXNwb25zZRInCghtZXNzYWdlcxgBIAMoCzIVLmJicS52MS5QZWVrZWRNZXNzYWdlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSKrAQoNUGVla2VkTWVzc2FnZRIQCghzZXF1ZW5jZRgBIAEoBBIjCgVzdGF0ZRgCIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBSABKAsyDy5iYnEudjEuTWVzc2FnZSJJChFMaXN0TGVhc2VzUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIRCglwYWdlX3NpemUYAiABKA0SEgoKcGFnZV90b2tlbhgDIAEoCSJMChJMaXN0TGVhc2VzUmVzcG9uc2USHQoGbGVhc2VzGAEgAygLMg0uYmJxLnYxLkxlYXNlEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLWAQoFTGVhc2USEAoIc2VxdWVuY2UYASABKAQSDwoHYXR0ZW1wdBgCIAEoDRIVCg1jb25zdW1lcl9uYW1lGAMgASgJEgwKBHBlZXIYBCABKAkSEQoJdHJhbnNwb3J0GAUgASgJEi0KCWxlYXNlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKZXhwaXJlc19hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEwoLdmlhX3JlY2VpdmUYCCABKAgiOQoWRXhwbGFpbkRlbGl2ZXJ5UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghzZXF1ZW5jZRgCIAEoBCJtChdFeHBsYWluRGVsaXZlcnlSZXNwb25zZRItCg5ibG9ja2VkX3JlYXNvbhgBIAEoDjIVLmJicS52MS5CbG9ja2VkUmVhc29uEhMKC2V4cGxhbmF0aW9uGAIgASgJEg4KBmFkdmljZRgDIAEoCSKiAQoNTWVzc2FnZUZpbHRlchIjCgVzdGF0ZRgBIAEoDjIULmJicS52MS5NZXNzYWdlU3RhdGUSOQoKYXR0cmlidXRlcxgCIAMoCzIlLmJicS52MS5NZXNzYWdlRmlsdGVyLkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJ0ChVEZWxldGVNZXNzYWdlc1JlcXVlc3QSDQoFcXVldWUYASABKAkSEQoJc2VxdWVuY2VzGAIgAygEEiUKBmZpbHRlchgDIAEoCzIVLmJicS52MS5NZXNzYWdlRmlsdGVyEhIKCnBhZ2VfdG9rZW4YBCABKAkiQgoWRGVsZXRlTWVzc2FnZXNSZXNwb25zZRIPCgdkZWxldGVkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJ1ChZQcm9tb3RlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhEKCXNlcXVlbmNlcxgCIAMoBBIlCgZmaWx0ZXIYAyABKAsyFS5iYnEudjEuTWVzc2FnZUZpbHRlchISCgpwYWdlX3Rva2VuGAQgASgJIkQKF1Byb21vdGVNZXNzYWdlc1Jlc3BvbnNlEhAKCHByb21vdGVkGAEgASgEEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJ8ChZSZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhQKDG1heF9tZXNzYWdlcxgCIAEoBBIUCgxzb3VyY2VfcXVldWUYAyABKAkSFAoMdGFyZ2V0X3F1ZXVlGAQgASgJEhEKCXNlcXVlbmNlcxgFIAMoBCI7ChdSZWRyaXZlTWVzc2FnZXNSZXNwb25zZRINCgVtb3ZlZBgBIAEoBBIRCglyZW1haW5pbmcYAiABKAQiaAoFVG9waWMSDAoEbmFtZRgBIAEoCRIhCghiaW5kaW5ncxgCIAMoCzIPLmJicS52MS5CaW5kaW5nEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIpEBCgdCaW5kaW5nEg0KBXF1ZXVlGAEgASgJEg8KB3BhdHRlcm4YAiABKAkSMwoKYXR0cmlidXRlcxgDIAMoCzIfLmJicS52MS5CaW5kaW5nLkF0dHJpYnV0ZXNFbnRyeRoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIiChJDcmVhdGVUb3BpY1JlcXVlc3QSDAoEbmFtZRgBIAEoCSIzChNDcmVhdGVUb3BpY1Jlc3BvbnNlEhwKBXRvcGljGAEgASgLMg0uYmJxLnYxLlRvcGljIjoKEUxpc3RUb3BpY3NSZXF1ZXN0EhEKCXBhZ2Vfc2l6ZRgBIAEoDRISCgpwYWdlX3Rva2VuGAIgASgJIkwKEkxpc3RUb3BpY3NSZXNwb25zZRIdCgZ0b3BpY3MYASADKAsyDS5iYnEudjEuVG9waWMSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIiIKEkRlbGV0ZVRvcGljUmVxdWVzdBIMCgRuYW1lGAEgASgJIhUKE0RlbGV0ZVRvcGljUmVzcG9uc2UiRwoUQ3JlYXRlQmluZGluZ1JlcXVlc3QSDQoFdG9waWMYASABKAkSIAoHYmluZGluZxgCIAEoCzIPLmJicS52MS5CaW5kaW5nIhcKFUNyZWF0ZUJpbmRpbmdSZXNwb25zZSJHChREZWxldGVCaW5kaW5nUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIgCgdiaW5kaW5nGAIgASgLMg8uYmJxLnYxLkJpbmRpbmciFwoVRGVsZXRlQmluZGluZ1Jlc3BvbnNlIl8KEVdhdGNoU3RhdHNSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEisKCGludGVydmFsGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg4KBnByZWZpeBgDIAEoCSJ0ChJXYXRjaFN0YXRzUmVzcG9uc2USJgoCYXQYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiMKBnF1ZXVlcxgCIAMoCzITLmJicS52MS5RdWV1ZVJlcG9ydBIRCgl0cnVuY2F0ZWQYAyABKAgitQEKC1F1ZXVlUmVwb3J0Eg0KBXF1ZXVlGAEgASgJEiEKBXN0YXRzGAIgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMSHAoUcHVibGlzaGVkX3Blcl9zZWNvbmQYAyABKAESHAoUZGVsaXZlcmVkX3Blcl9zZWNvbmQYBCABKAESGAoQYWNrZWRfcGVyX3NlY29uZBgFIAEoARIeChZyZWRlbGl2ZXJlZF9wZXJfc2Vjb25kGAYgASgBIkYKBUdyYW50EiYKCnBlcm1pc3Npb24YASABKA4yEi5iYnEudjEuUGVybWlzc2lvbhIVCg1xdWV1ZV9wYXR0ZXJuGAIgASgJIuwBCgVUb2tlbhIKCgJpZBgBIAEoCRIMCgRuYW1lGAIgASgJEh0KBmdyYW50cxgDIAMoCzINLmJicS52MS5HcmFudBIuCgpjcmVhdGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpleHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIYChBjZXJ0aWZpY2F0ZV9uYW1lGAYgASgJEjAKDGxhc3RfdXNlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAijAEKEkNyZWF0ZVRva2VuUmVxdWVzdBIMCgRuYW1lGAEgASgJEh0KBmdyYW50cxgCIAMoCzINLmJicS52MS5HcmFudBIvCgx0aW1lX3RvX2xpdmUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGAoQY2VydGlmaWNhdGVfbmFtZRgEIAEoCSJDChNDcmVhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSI6ChFMaXN0VG9rZW5zUmVxdWVzdBIRCglwYWdlX3NpemUYASABKA0SEgoKcGFnZV90b2tlbhgCIAEoCSJMChJMaXN0VG9rZW5zUmVzcG9uc2USHQoGdG9rZW5zGAEgAygLMg0uYmJxLnYxLlRva2VuEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJMChJSb3RhdGVUb2tlblJlcXVlc3QSCgoCaWQYASABKAkSKgoHb3ZlcmxhcBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJDChNSb3RhdGVUb2tlblJlc3BvbnNlEhwKBXRva2VuGAEgASgLMg0uYmJxLnYxLlRva2VuEg4KBnNlY3JldBgCIAEoCSIgChJSZXZva2VUb2tlblJlcXVlc3QSCgoCaWQYASABKAkiFQoTUmV2b2tlVG9rZW5SZXNwb25zZSIPCg1CYWNrdXBSZXF1ZXN0IjMKDkJhY2t1cFJlc3BvbnNlEgwKBGRhdGEYASABKAwSEwoLdG90YWxfYnl0ZXMYAiABKAQqrgEKDE1lc3NhZ2VTdGF0ZRIdChlNRVNTQUdFX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTTUVTU0FHRV9TVEFURV9SRUFEWRABEhkKFU1FU1NBR0VfU1RBVEVfREVMQVlFRBACEhgKFE1FU1NBR0VfU1RBVEVfTEVBU0VEEAMSGQoVTUVTU0FHRV9TVEFURV9CTE9DS0VEEAQSFgoSTUVTU0FHRV9TVEFURV9ERUFEEAUqugIKDUJsb2NrZWRSZWFzb24SHgoaQkxPQ0tFRF9SRUFTT05fVU5TUEVDSUZJRUQQABIYChRCTE9DS0VEX1JFQVNPTl9FTVBUWRABEhcKE0JMT0NLRURfUkVBU09OX0dPTkUQAhIZChVCTE9DS0VEX1JFQVNPTl9QQVVTRUQQAxIeChpCTE9DS0VEX1JFQVNPTl9OT19DT05TVU1FUhAEEhcKE0JMT0NLRURfUkVBU09OX0JVU1kQBRIZChVCTE9DS0VEX1JFQVNPTl9MRUFTRUQQBhIaChZCTE9DS0VEX1JFQVNPTl9ERUxBWUVEEAcSGAoUQkxPQ0tFRF9SRUFTT05fT1JERVIQCBIXChNCTE9DS0VEX1JFQVNPTl9ERUFEEAkSGAoUQkxPQ0tFRF9SRUFTT05fTElNSVQQCiqFAQoKUGVybWlzc2lvbhIaChZQRVJNSVNTSU9OX1VOU1BFQ0lGSUVEEAASFgoSUEVSTUlTU0lPTl9QVUJMSVNIEAESFgoSUEVSTUlTU0lPTl9DT05TVU1FEAISFQoRUEVSTUlTU0lPTl9NQU5BR0UQAxIUChBQRVJNSVNTSU9OX0FETUlOEAQysA4KDEFkbWluU2VydmljZRJFCglHZXRTZXJ2ZXISGC5iYnEudjEuR2V0U2VydmVyUmVxdWVzdBoZLmJicS52MS5HZXRTZXJ2ZXJSZXNwb25zZSIDkAIBEksKC0NyZWF0ZVF1ZXVlEhouYmJxLnYxLkNyZWF0ZVF1ZXVlUmVxdWVzdBobLmJicS52MS5DcmVhdGVRdWV1ZVJlc3BvbnNlIgOQAgISQgoIR2V0UXVldWUSFy5iYnEudjEuR2V0UXVldWVSZXF1ZXN0GhguYmJxLnYxLkdldFF1ZXVlUmVzcG9uc2UiA5ACARJICgpMaXN0UXVldWVzEhkuYmJxLnYxLkxpc3RRdWV1ZXNSZXF1ZXN0GhouYmJxLnYxLkxpc3RRdWV1ZXNSZXNwb25zZSIDkAIBEksKC1VwZGF0ZVF1ZXVlEhouYmJxLnYxLlVwZGF0ZVF1ZXVlUmVxdWVzdBobLmJicS52MS5VcGRhdGVRdWV1ZVJlc3BvbnNlIgOQAgISRgoLRGVsZXRlUXVldWUSGi5iYnEudjEuRGVsZXRlUXVldWVSZXF1ZXN0GhsuYmJxLnYxLkRlbGV0ZVF1ZXVlUmVzcG9uc2USQwoKUHVyZ2VRdWV1ZRIZLmJicS52MS5QdXJnZVF1ZXVlUmVxdWVzdBoaLmJicS52MS5QdXJnZVF1ZXVlUmVzcG9uc2USTgoMUGVla01lc3NhZ2VzEhsuYmJxLnYxLlBlZWtNZXNzYWdlc1JlcXVlc3QaHC5iYnEudjEuUGVla01lc3NhZ2VzUmVzcG9uc2UiA5ACARJICgpMaXN0TGVhc2VzEhkuYmJxLnYxLkxpc3RMZWFzZXNSZXF1ZXN0GhouYmJxLnYxLkxpc3RMZWFzZXNSZXNwb25zZSIDkAIBElcKD0V4cGxhaW5EZWxpdmVyeRIeLmJicS52MS5FeHBsYWluRGVsaXZlcnlSZXF1ZXN0Gh8uYmJxLnYxLkV4cGxhaW5EZWxpdmVyeVJlc3BvbnNlIgOQAgESVAoORGVsZXRlTWVzc2FnZXMSHS5iYnEudjEuRGVsZXRlTWVzc2FnZXNSZXF1ZXN0Gh4uYmJxLnYxLkRlbGV0ZU1lc3NhZ2VzUmVzcG9uc2UiA5ACAhJXCg9Qcm9tb3RlTWVzc2FnZXMSHi5iYnEudjEuUHJvbW90ZU1lc3NhZ2VzUmVxdWVzdBofLmJicS52MS5Qcm9tb3RlTWVzc2FnZXNSZXNwb25zZSIDkAICElQKD1JlZHJpdmVNZXNzYWdlcxIeLmJicS52MS5SZWRyaXZlTWVzc2FnZXNSZXF1ZXN0Gh8uYmJxLnYxLlJlZHJpdmVNZXNzYWdlc1Jlc3BvbnNlMAESSwoLQ3JlYXRlVG9waWMSGi5iYnEudjEuQ3JlYXRlVG9waWNSZXF1ZXN0GhsuYmJxLnYxLkNyZWF0ZVRvcGljUmVzcG9uc2UiA5ACAhJICgpMaXN0VG9waWNzEhkuYmJxLnYxLkxpc3RUb3BpY3NSZXF1ZXN0GhouYmJxLnYxLkxpc3RUb3BpY3NSZXNwb25zZSIDkAIBEkYKC0RlbGV0ZVRvcGljEhouYmJxLnYxLkRlbGV0ZVRvcGljUmVxdWVzdBobLmJicS52MS5EZWxldGVUb3BpY1Jlc3BvbnNlElEKDUNyZWF0ZUJpbmRpbmcSHC5iYnEudjEuQ3JlYXRlQmluZGluZ1JlcXVlc3QaHS5iYnEudjEuQ3JlYXRlQmluZGluZ1Jlc3BvbnNlIgOQAgISTAoNRGVsZXRlQmluZGluZxIcLmJicS52MS5EZWxldGVCaW5kaW5nUmVxdWVzdBodLmJicS52MS5EZWxldGVCaW5kaW5nUmVzcG9uc2USSgoKV2F0Y2hTdGF0cxIZLmJicS52MS5XYXRjaFN0YXRzUmVxdWVzdBoaLmJicS52MS5XYXRjaFN0YXRzUmVzcG9uc2UiA5ACATABEkYKC0NyZWF0ZVRva2VuEhouYmJxLnYxLkNyZWF0ZVRva2VuUmVxdWVzdBobLmJicS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkgKCkxpc3RUb2tlbnMSGS5iYnEudjEuTGlzdFRva2Vuc1JlcXVlc3QaGi5iYnEudjEuTGlzdFRva2Vuc1Jlc3BvbnNlIgOQAgESRgoLUm90YXRlVG9rZW4SGi5iYnEudjEuUm90YXRlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLlJvdGF0ZVRva2VuUmVzcG9uc2USRgoLUmV2b2tlVG9rZW4SGi5iYnEudjEuUmV2b2tlVG9rZW5SZXF1ZXN0GhsuYmJxLnYxLlJldm9rZVRva2VuUmVzcG9uc2USPgoGQmFja3VwEhUuYmJxLnYxLkJhY2t1cFJlcXVlc3QaFi5iYnEudjEuQmFja3VwUmVzcG9uc2UiA5ACATABQjAKBmJicS52MVABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_bbq_v1_queue, file_google_protobuf_duration, file_google_protobuf_field_mask, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message bbq.v1.GetServerRequest
@@ -36,28 +36,28 @@ export const GetServerRequestSchema: GenMessage<GetServerRequest> = /*@__PURE__*
  */
 export type GetServerResponse = Message<"bbq.v1.GetServerResponse"> & {
   /**
-   * The server's version, such as 0.1.0.
+   * The server version, such as `0.1.0`.
    *
    * @generated from field: string version = 1;
    */
   version: string;
 
   /**
-   * What it allows.
+   * The server's request limits.
    *
    * @generated from field: bbq.v1.ServerLimits limits = 2;
    */
   limits?: ServerLimits | undefined;
 
   /**
-   * What the caller's token is called.
+   * The name of the caller's token.
    *
    * @generated from field: string token_name = 3;
    */
   tokenName: string;
 
   /**
-   * What the caller may do.
+   * The caller's permissions.
    *
    * @generated from field: repeated bbq.v1.Grant grants = 4;
    */
@@ -72,41 +72,41 @@ export const GetServerResponseSchema: GenMessage<GetServerResponse> = /*@__PURE_
   messageDesc(file_bbq_v1_admin_service, 1);
 
 /**
- * Bounds that the server's owner sets.
+ * The limits configured in the server's `[limits]` section.
  *
  * @generated from message bbq.v1.ServerLimits
  */
 export type ServerLimits = Message<"bbq.v1.ServerLimits"> & {
   /**
-   * The most bytes of a message's body.
+   * The maximum size of a message body, in bytes.
    *
    * @generated from field: uint64 message_bytes = 1;
    */
   messageBytes: bigint;
 
   /**
-   * The most bytes of a request.
+   * The maximum size of a request, in bytes.
    *
    * @generated from field: uint64 request_bytes = 2;
    */
   requestBytes: bigint;
 
   /**
-   * The most messages of a Publish, and receipts of an Ack, a Nack or an Extend.
+   * The maximum number of messages in a Publish, or of receipts in an Ack, Nack or Extend.
    *
    * @generated from field: uint64 batch_items = 3;
    */
   batchItems: bigint;
 
   /**
-   * The most messages that a stream may hold.
+   * The maximum value of `SubscribeRequest.max_in_flight`.
    *
    * @generated from field: uint32 in_flight_messages = 4;
    */
   inFlightMessages: number;
 
   /**
-   * The most bytes that a stream may hold.
+   * The maximum value of `SubscribeRequest.max_in_flight_bytes`.
    *
    * @generated from field: uint64 in_flight_bytes = 5;
    */
@@ -125,21 +125,21 @@ export const ServerLimitsSchema: GenMessage<ServerLimits> = /*@__PURE__*/
  */
 export type CreateQueueRequest = Message<"bbq.v1.CreateQueueRequest"> & {
   /**
-   * The queue's name.
+   * The queue name; see `Queue.name`.
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * Its settings; unset fields take their defaults.
+   * The settings. Unset fields take their defaults.
    *
    * @generated from field: bbq.v1.QueueSettings settings = 2;
    */
   settings?: QueueSettings | undefined;
 
   /**
-   * Checks the request and changes nothing: the answer, or the error, is what the call would give now.
+   * Dry run: returns the response or error that the call would produce now, and changes nothing.
    *
    * @generated from field: bool validate_only = 3;
    */
@@ -158,7 +158,7 @@ export const CreateQueueRequestSchema: GenMessage<CreateQueueRequest> = /*@__PUR
  */
 export type CreateQueueResponse = Message<"bbq.v1.CreateQueueResponse"> & {
   /**
-   * The queue as it stands.
+   * The new or existing queue.
    *
    * @generated from field: bbq.v1.Queue queue = 1;
    */
@@ -177,7 +177,7 @@ export const CreateQueueResponseSchema: GenMessage<CreateQueueResponse> = /*@__P
  */
 export type GetQueueRequest = Message<"bbq.v1.GetQueueRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string name = 1;
    */
@@ -196,7 +196,7 @@ export const GetQueueRequestSchema: GenMessage<GetQueueRequest> = /*@__PURE__*/
  */
 export type GetQueueResponse = Message<"bbq.v1.GetQueueResponse"> & {
   /**
-   * The queue as it stands.
+   * The queue.
    *
    * @generated from field: bbq.v1.Queue queue = 1;
    */
@@ -215,21 +215,21 @@ export const GetQueueResponseSchema: GenMessage<GetQueueResponse> = /*@__PURE__*
  */
 export type ListQueuesRequest = Message<"bbq.v1.ListQueuesRequest"> & {
   /**
-   * The most queues to return; 0 means 100, at most 1,000.
+   * The maximum number of results: at most 1,000. 0 means 100.
    *
    * @generated from field: uint32 page_size = 1;
    */
   pageSize: number;
 
   /**
-   * `next_page_token` of the page before; empty for the first.
+   * `next_page_token` from the previous response; empty for the first page.
    *
    * @generated from field: string page_token = 2;
    */
   pageToken: string;
 
   /**
-   * Only queues whose name begins so.
+   * Lists only queues whose name starts with this prefix. Empty matches all.
    *
    * @generated from field: string prefix = 3;
    */
@@ -248,14 +248,14 @@ export const ListQueuesRequestSchema: GenMessage<ListQueuesRequest> = /*@__PURE_
  */
 export type ListQueuesResponse = Message<"bbq.v1.ListQueuesResponse"> & {
   /**
-   * A page of queues, by name.
+   * One page of queues, ordered by name.
    *
    * @generated from field: repeated bbq.v1.Queue queues = 1;
    */
   queues: Queue[];
 
   /**
-   * Empty on the last page.
+   * The `page_token` for the next page; empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -274,28 +274,28 @@ export const ListQueuesResponseSchema: GenMessage<ListQueuesResponse> = /*@__PUR
  */
 export type UpdateQueueRequest = Message<"bbq.v1.UpdateQueueRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * The new values.
+   * The new values of the fields in `update_mask`.
    *
    * @generated from field: bbq.v1.QueueSettings settings = 2;
    */
   settings?: QueueSettings | undefined;
 
   /**
-   * Which fields of `settings` to take, such as `paused`; at least one.
+   * The fields of `settings` to change, such as `paused`. Must not be empty.
    *
    * @generated from field: google.protobuf.FieldMask update_mask = 3;
    */
   updateMask?: FieldMask | undefined;
 
   /**
-   * Checks the request and changes nothing: the answer, or the error, is what the call would give now.
+   * Dry run: returns the response or error that the call would produce now, and changes nothing.
    *
    * @generated from field: bool validate_only = 4;
    */
@@ -314,7 +314,7 @@ export const UpdateQueueRequestSchema: GenMessage<UpdateQueueRequest> = /*@__PUR
  */
 export type UpdateQueueResponse = Message<"bbq.v1.UpdateQueueResponse"> & {
   /**
-   * The queue as it stands.
+   * The queue after the update.
    *
    * @generated from field: bbq.v1.Queue queue = 1;
    */
@@ -333,7 +333,7 @@ export const UpdateQueueResponseSchema: GenMessage<UpdateQueueResponse> = /*@__P
  */
 export type DeleteQueueRequest = Message<"bbq.v1.DeleteQueueRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string name = 1;
    */
@@ -365,7 +365,7 @@ export const DeleteQueueResponseSchema: GenMessage<DeleteQueueResponse> = /*@__P
  */
 export type PurgeQueueRequest = Message<"bbq.v1.PurgeQueueRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string name = 1;
    */
@@ -384,7 +384,7 @@ export const PurgeQueueRequestSchema: GenMessage<PurgeQueueRequest> = /*@__PURE_
  */
 export type PurgeQueueResponse = Message<"bbq.v1.PurgeQueueResponse"> & {
   /**
-   * How many messages were removed.
+   * The number of messages deleted.
    *
    * @generated from field: uint64 purged = 1;
    */
@@ -403,35 +403,37 @@ export const PurgeQueueResponseSchema: GenMessage<PurgeQueueResponse> = /*@__PUR
  */
 export type PeekMessagesRequest = Message<"bbq.v1.PeekMessagesRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * Only messages in this state; every state by default.
+   * Matches only messages in this state. Default: every state.
    *
    * @generated from field: bbq.v1.MessageState state = 2;
    */
   state: MessageState;
 
   /**
-   * The most messages to return; 0 means 10, at most 1,000. A page stays below 4 MiB unless a single message is larger.
+   * The maximum number of messages: at most 1,000. 0 means 10. A page stays below 4 MiB unless a single
+   * message is larger.
    *
    * @generated from field: uint32 page_size = 3;
    */
   pageSize: number;
 
   /**
-   * `next_page_token` of the page before; empty for the first.
+   * `next_page_token` from the previous response; empty for the first page.
    *
    * @generated from field: string page_token = 4;
    */
   pageToken: string;
 
   /**
-   * Only messages that have all of these; at most 16, of 4 KiB in all. A page may then be empty and not be the last.
+   * Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total. With this
+   * filter, a page can be empty without being the last.
    *
    * @generated from field: map<string, string> attributes = 5;
    */
@@ -450,14 +452,14 @@ export const PeekMessagesRequestSchema: GenMessage<PeekMessagesRequest> = /*@__P
  */
 export type PeekMessagesResponse = Message<"bbq.v1.PeekMessagesResponse"> & {
   /**
-   * A page of messages, by sequence.
+   * One page of messages, ordered by sequence number.
    *
    * @generated from field: repeated bbq.v1.PeekedMessage messages = 1;
    */
   messages: PeekedMessage[];
 
   /**
-   * Empty on the last page.
+   * The `page_token` for the next page; empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -472,41 +474,41 @@ export const PeekMessagesResponseSchema: GenMessage<PeekMessagesResponse> = /*@_
   messageDesc(file_bbq_v1_admin_service, 16);
 
 /**
- * A message as it lies in its queue.
+ * A stored message and its delivery state.
  *
  * @generated from message bbq.v1.PeekedMessage
  */
 export type PeekedMessage = Message<"bbq.v1.PeekedMessage"> & {
   /**
-   * The message's number in its queue.
+   * The sequence number of the message in its queue.
    *
    * @generated from field: uint64 sequence = 1;
    */
   sequence: bigint;
 
   /**
-   * Where it stands.
+   * The current state.
    *
    * @generated from field: bbq.v1.MessageState state = 2;
    */
   state: MessageState;
 
   /**
-   * Its latest attempt, of those that count; 0 if there was none.
+   * The number of attempts counted so far.
    *
    * @generated from field: uint32 attempt = 3;
    */
   attempt: number;
 
   /**
-   * When it was published.
+   * When the server accepted the message.
    *
    * @generated from field: google.protobuf.Timestamp published_at = 4;
    */
   publishedAt?: Timestamp | undefined;
 
   /**
-   * The message as it was published.
+   * The message as published.
    *
    * @generated from field: bbq.v1.Message message = 5;
    */
@@ -525,21 +527,21 @@ export const PeekedMessageSchema: GenMessage<PeekedMessage> = /*@__PURE__*/
  */
 export type ListLeasesRequest = Message<"bbq.v1.ListLeasesRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The most leases to return; 0 means 100, at most 1,000.
+   * The maximum number of results: at most 1,000. 0 means 100.
    *
    * @generated from field: uint32 page_size = 2;
    */
   pageSize: number;
 
   /**
-   * `next_page_token` of the page before; empty for the first.
+   * `next_page_token` from the previous response; empty for the first page.
    *
    * @generated from field: string page_token = 3;
    */
@@ -558,14 +560,14 @@ export const ListLeasesRequestSchema: GenMessage<ListLeasesRequest> = /*@__PURE_
  */
 export type ListLeasesResponse = Message<"bbq.v1.ListLeasesResponse"> & {
   /**
-   * A page of leases, by sequence.
+   * One page of leases, ordered by sequence number.
    *
    * @generated from field: repeated bbq.v1.Lease leases = 1;
    */
   leases: Lease[];
 
   /**
-   * Empty on the last page.
+   * The `page_token` for the next page; empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -580,66 +582,66 @@ export const ListLeasesResponseSchema: GenMessage<ListLeasesResponse> = /*@__PUR
   messageDesc(file_bbq_v1_admin_service, 19);
 
 /**
- * One message in one consumer's hands.
+ * A consumer's lease on one message.
  *
  * @generated from message bbq.v1.Lease
  */
 export type Lease = Message<"bbq.v1.Lease"> & {
   /**
-   * The message's number in its queue.
+   * The sequence number of the message in its queue.
    *
    * @generated from field: uint64 sequence = 1;
    */
   sequence: bigint;
 
   /**
-   * Which attempt this is.
+   * The attempt number, starting at 1.
    *
    * @generated from field: uint32 attempt = 2;
    */
   attempt: number;
 
   /**
-   * The name the consumer gave itself.
+   * The `consumer_name` from the consumer's request.
    *
    * @generated from field: string consumer_name = 3;
    */
   consumerName: string;
 
   /**
-   * The consumer's address.
+   * The consumer's network address.
    *
    * @generated from field: string peer = 4;
    */
   peer: string;
 
   /**
-   * `h3`, `h2`, `h2c` or `web`.
+   * The consumer's transport: `h3`, `h2`, `h2c` or `web`.
    *
    * @generated from field: string transport = 5;
    */
   transport: string;
 
   /**
-   * When the lease began.
+   * When the lease started.
    *
    * @generated from field: google.protobuf.Timestamp leased_at = 6;
    */
   leasedAt?: Timestamp | undefined;
 
   /**
-   * When it ends unless it is extended.
+   * When the lease expires unless it is extended.
    *
    * @generated from field: google.protobuf.Timestamp expires_at = 7;
    */
   expiresAt?: Timestamp | undefined;
 
   /**
-   * Whether it was taken with Receive: such a lease ends by its deadline alone.
+   * True if the lease was acquired with Receive, and so is not tied to a stream.
    *
-   * @generated from field: bool received = 8;
+   * @generated from field: bool via_receive = 8;
    */
-  received: boolean;
+  viaReceive: boolean;
 };
 
 /**
@@ -654,14 +656,14 @@ export const LeaseSchema: GenMessage<Lease> = /*@__PURE__*/
  */
 export type ExplainDeliveryRequest = Message<"bbq.v1.ExplainDeliveryRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The message's number in its queue; 0 asks about the queue as a whole.
+   * The sequence number of the message. 0 explains the queue as a whole.
    *
    * @generated from field: uint64 sequence = 2;
    */
@@ -680,21 +682,21 @@ export const ExplainDeliveryRequestSchema: GenMessage<ExplainDeliveryRequest> = 
  */
 export type ExplainDeliveryResponse = Message<"bbq.v1.ExplainDeliveryResponse"> & {
   /**
-   * What keeps the message from being delivered.
+   * What prevents delivery.
    *
-   * @generated from field: bbq.v1.Obstacle obstacle = 1;
+   * @generated from field: bbq.v1.BlockedReason blocked_reason = 1;
    */
-  obstacle: Obstacle;
+  blockedReason: BlockedReason;
 
   /**
-   * The same as a sentence, with names, numbers and times.
+   * A human-readable description with the relevant names, counts and times.
    *
    * @generated from field: string explanation = 2;
    */
   explanation: string;
 
   /**
-   * What to do; empty if there is nothing to do.
+   * A suggested remedy; empty if no action is needed.
    *
    * @generated from field: string advice = 3;
    */
@@ -709,20 +711,20 @@ export const ExplainDeliveryResponseSchema: GenMessage<ExplainDeliveryResponse> 
   messageDesc(file_bbq_v1_admin_service, 22);
 
 /**
- * Which messages to take; a message must match all that is set.
+ * Selects messages. A message must match every field that is set.
  *
  * @generated from message bbq.v1.MessageFilter
  */
 export type MessageFilter = Message<"bbq.v1.MessageFilter"> & {
   /**
-   * Only messages in this state; every state by default.
+   * Matches only messages in this state. Default: every state.
    *
    * @generated from field: bbq.v1.MessageState state = 1;
    */
   state: MessageState;
 
   /**
-   * Only messages that have all of these; at most 16, of 4 KiB in all.
+   * Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
    *
    * @generated from field: map<string, string> attributes = 2;
    */
@@ -741,28 +743,29 @@ export const MessageFilterSchema: GenMessage<MessageFilter> = /*@__PURE__*/
  */
 export type DeleteMessagesRequest = Message<"bbq.v1.DeleteMessagesRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The messages' numbers in their queue; at most `ServerLimits.batch_items`.
+   * The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
    *
    * @generated from field: repeated uint64 sequences = 2;
    */
   sequences: bigint[];
 
   /**
-   * Which messages to delete instead. Each call goes through a part of the queue. PurgeQueue deletes all.
+   * Selects the messages instead of `sequences`. Each call scans a part of the queue. Use PurgeQueue to
+   * delete everything.
    *
    * @generated from field: bbq.v1.MessageFilter filter = 3;
    */
   filter?: MessageFilter | undefined;
 
   /**
-   * With a filter, `next_page_token` of the call before; empty for the first.
+   * With a filter, `next_page_token` from the previous response; empty for the first call.
    *
    * @generated from field: string page_token = 4;
    */
@@ -781,14 +784,14 @@ export const DeleteMessagesRequestSchema: GenMessage<DeleteMessagesRequest> = /*
  */
 export type DeleteMessagesResponse = Message<"bbq.v1.DeleteMessagesResponse"> & {
   /**
-   * How many messages were deleted.
+   * The number of messages that this call deleted.
    *
    * @generated from field: uint64 deleted = 1;
    */
   deleted: bigint;
 
   /**
-   * Where the next call goes on; empty if the whole queue was looked at.
+   * The `page_token` that continues the scan; empty once the whole queue has been scanned.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -803,32 +806,32 @@ export const DeleteMessagesResponseSchema: GenMessage<DeleteMessagesResponse> = 
   messageDesc(file_bbq_v1_admin_service, 25);
 
 /**
- * @generated from message bbq.v1.BringForwardMessagesRequest
+ * @generated from message bbq.v1.PromoteMessagesRequest
  */
-export type BringForwardMessagesRequest = Message<"bbq.v1.BringForwardMessagesRequest"> & {
+export type PromoteMessagesRequest = Message<"bbq.v1.PromoteMessagesRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The messages' numbers in their queue; at most `ServerLimits.batch_items`.
+   * The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
    *
    * @generated from field: repeated uint64 sequences = 2;
    */
   sequences: bigint[];
 
   /**
-   * Which messages to bring forward instead. Each call goes through a part of the queue.
+   * Selects the messages instead of `sequences`. Each call scans a part of the queue.
    *
    * @generated from field: bbq.v1.MessageFilter filter = 3;
    */
   filter?: MessageFilter | undefined;
 
   /**
-   * With a filter, `next_page_token` of the call before; empty for the first.
+   * With a filter, `next_page_token` from the previous response; empty for the first call.
    *
    * @generated from field: string page_token = 4;
    */
@@ -836,25 +839,25 @@ export type BringForwardMessagesRequest = Message<"bbq.v1.BringForwardMessagesRe
 };
 
 /**
- * Describes the message bbq.v1.BringForwardMessagesRequest.
- * Use `create(BringForwardMessagesRequestSchema)` to create a new message.
+ * Describes the message bbq.v1.PromoteMessagesRequest.
+ * Use `create(PromoteMessagesRequestSchema)` to create a new message.
  */
-export const BringForwardMessagesRequestSchema: GenMessage<BringForwardMessagesRequest> = /*@__PURE__*/
+export const PromoteMessagesRequestSchema: GenMessage<PromoteMessagesRequest> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 26);
 
 /**
- * @generated from message bbq.v1.BringForwardMessagesResponse
+ * @generated from message bbq.v1.PromoteMessagesResponse
  */
-export type BringForwardMessagesResponse = Message<"bbq.v1.BringForwardMessagesResponse"> & {
+export type PromoteMessagesResponse = Message<"bbq.v1.PromoteMessagesResponse"> & {
   /**
-   * How many messages became ready.
+   * The number of messages that this call made ready.
    *
-   * @generated from field: uint64 brought_forward = 1;
+   * @generated from field: uint64 promoted = 1;
    */
-  broughtForward: bigint;
+  promoted: bigint;
 
   /**
-   * Where the next call goes on; empty if the whole queue was looked at.
+   * The `page_token` that continues the scan; empty once the whole queue has been scanned.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -862,10 +865,10 @@ export type BringForwardMessagesResponse = Message<"bbq.v1.BringForwardMessagesR
 };
 
 /**
- * Describes the message bbq.v1.BringForwardMessagesResponse.
- * Use `create(BringForwardMessagesResponseSchema)` to create a new message.
+ * Describes the message bbq.v1.PromoteMessagesResponse.
+ * Use `create(PromoteMessagesResponseSchema)` to create a new message.
  */
-export const BringForwardMessagesResponseSchema: GenMessage<BringForwardMessagesResponse> = /*@__PURE__*/
+export const PromoteMessagesResponseSchema: GenMessage<PromoteMessagesResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 27);
 
 /**
@@ -873,35 +876,36 @@ export const BringForwardMessagesResponseSchema: GenMessage<BringForwardMessages
  */
 export type RedriveMessagesRequest = Message<"bbq.v1.RedriveMessagesRequest"> & {
   /**
-   * The dead-letter queue to take from.
+   * The name of the dead-letter queue.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The most messages to move; 0 means all.
+   * The maximum number of messages to move. 0 means no limit.
    *
    * @generated from field: uint64 max_messages = 2;
    */
   maxMessages: bigint;
 
   /**
-   * Only messages that came from this queue.
+   * Moves only messages that were dead-lettered from this queue. Empty matches all.
    *
    * @generated from field: string source_queue = 3;
    */
   sourceQueue: string;
 
   /**
-   * Where to move them; where each came from by default.
+   * The destination queue. Empty means each message's source queue.
    *
    * @generated from field: string target_queue = 4;
    */
   targetQueue: string;
 
   /**
-   * Only these messages, by their numbers in the dead-letter queue; at most `ServerLimits.batch_items`.
+   * Moves only the messages with these sequence numbers in the dead-letter queue: at most
+   * `ServerLimits.batch_items`. Empty matches all.
    *
    * @generated from field: repeated uint64 sequences = 5;
    */
@@ -920,14 +924,14 @@ export const RedriveMessagesRequestSchema: GenMessage<RedriveMessagesRequest> = 
  */
 export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> & {
   /**
-   * How many were moved so far.
+   * The number of messages moved so far.
    *
    * @generated from field: uint64 moved = 1;
    */
   moved: bigint;
 
   /**
-   * How many may still follow.
+   * An upper bound on the number of messages still to be moved.
    *
    * @generated from field: uint64 remaining = 2;
    */
@@ -942,27 +946,27 @@ export const RedriveMessagesResponseSchema: GenMessage<RedriveMessagesResponse> 
   messageDesc(file_bbq_v1_admin_service, 29);
 
 /**
- * A topic and what is bound to it.
+ * A topic, which copies published messages to the queues that are bound to it.
  *
  * @generated from message bbq.v1.Topic
  */
 export type Topic = Message<"bbq.v1.Topic"> & {
   /**
-   * The topic's name, formed like a queue's.
+   * The topic name, in the same format as a queue name.
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * Its bindings.
+   * The topic's bindings.
    *
    * @generated from field: repeated bbq.v1.Binding bindings = 2;
    */
   bindings: Binding[];
 
   /**
-   * When it was created.
+   * When the topic was created.
    *
    * @generated from field: google.protobuf.Timestamp created_at = 3;
    */
@@ -977,27 +981,28 @@ export const TopicSchema: GenMessage<Topic> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 30);
 
 /**
- * Which of a topic's messages a queue takes.
+ * Selects the messages of a topic that one queue receives.
  *
  * @generated from message bbq.v1.Binding
  */
 export type Binding = Message<"bbq.v1.Binding"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * Matches `routing_key`: words joined by dots, `*` for one word, `#` for any number; at most 255 bytes. Empty matches all.
+   * Matched against `routing_key`: dot-separated words, where `*` matches one word and `#` matches zero or
+   * more. At most 255 bytes. Empty matches all.
    *
    * @generated from field: string pattern = 2;
    */
   pattern: string;
 
   /**
-   * Attributes that must be equal; at most 16, of 4 KiB in all.
+   * Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
    *
    * @generated from field: map<string, string> attributes = 3;
    */
@@ -1016,7 +1021,7 @@ export const BindingSchema: GenMessage<Binding> = /*@__PURE__*/
  */
 export type CreateTopicRequest = Message<"bbq.v1.CreateTopicRequest"> & {
   /**
-   * The topic's name.
+   * The topic name, in the same format as a queue name.
    *
    * @generated from field: string name = 1;
    */
@@ -1035,7 +1040,7 @@ export const CreateTopicRequestSchema: GenMessage<CreateTopicRequest> = /*@__PUR
  */
 export type CreateTopicResponse = Message<"bbq.v1.CreateTopicResponse"> & {
   /**
-   * The topic as it stands.
+   * The new or existing topic.
    *
    * @generated from field: bbq.v1.Topic topic = 1;
    */
@@ -1054,14 +1059,14 @@ export const CreateTopicResponseSchema: GenMessage<CreateTopicResponse> = /*@__P
  */
 export type ListTopicsRequest = Message<"bbq.v1.ListTopicsRequest"> & {
   /**
-   * The most topics to return; 0 means 100, at most 1,000.
+   * The maximum number of results: at most 1,000. 0 means 100.
    *
    * @generated from field: uint32 page_size = 1;
    */
   pageSize: number;
 
   /**
-   * `next_page_token` of the page before; empty for the first.
+   * `next_page_token` from the previous response; empty for the first page.
    *
    * @generated from field: string page_token = 2;
    */
@@ -1080,14 +1085,14 @@ export const ListTopicsRequestSchema: GenMessage<ListTopicsRequest> = /*@__PURE_
  */
 export type ListTopicsResponse = Message<"bbq.v1.ListTopicsResponse"> & {
   /**
-   * A page of topics, by name.
+   * One page of topics, ordered by name.
    *
    * @generated from field: repeated bbq.v1.Topic topics = 1;
    */
   topics: Topic[];
 
   /**
-   * Empty on the last page.
+   * The `page_token` for the next page; empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -1106,7 +1111,7 @@ export const ListTopicsResponseSchema: GenMessage<ListTopicsResponse> = /*@__PUR
  */
 export type DeleteTopicRequest = Message<"bbq.v1.DeleteTopicRequest"> & {
   /**
-   * The topic's name.
+   * The topic name.
    *
    * @generated from field: string name = 1;
    */
@@ -1138,14 +1143,14 @@ export const DeleteTopicResponseSchema: GenMessage<DeleteTopicResponse> = /*@__P
  */
 export type CreateBindingRequest = Message<"bbq.v1.CreateBindingRequest"> & {
   /**
-   * The topic's name.
+   * The topic name.
    *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * What to add.
+   * The binding to add.
    *
    * @generated from field: bbq.v1.Binding binding = 2;
    */
@@ -1177,14 +1182,14 @@ export const CreateBindingResponseSchema: GenMessage<CreateBindingResponse> = /*
  */
 export type DeleteBindingRequest = Message<"bbq.v1.DeleteBindingRequest"> & {
   /**
-   * The topic's name.
+   * The topic name.
    *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * What to take back, exactly as it was bound.
+   * The binding to delete, exactly as it was created.
    *
    * @generated from field: bbq.v1.Binding binding = 2;
    */
@@ -1216,21 +1221,21 @@ export const DeleteBindingResponseSchema: GenMessage<DeleteBindingResponse> = /*
  */
 export type WatchStatsRequest = Message<"bbq.v1.WatchStatsRequest"> & {
   /**
-   * The queue's name; all queues that the caller may see if empty.
+   * The queue name. Empty means all queues that the caller may access.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * How often to report: 100 ms to 1 h, 1 s by default. The first report comes at once.
+   * The time between reports: 100 ms to 1 h. Default: 1 s. The first report is sent immediately.
    *
    * @generated from field: google.protobuf.Duration interval = 2;
    */
   interval?: Duration | undefined;
 
   /**
-   * Only queues whose name begins so. Not together with `queue`.
+   * Reports only queues whose name starts with this prefix. Cannot be combined with `queue`.
    *
    * @generated from field: string prefix = 3;
    */
@@ -1249,21 +1254,21 @@ export const WatchStatsRequestSchema: GenMessage<WatchStatsRequest> = /*@__PURE_
  */
 export type WatchStatsResponse = Message<"bbq.v1.WatchStatsResponse"> & {
   /**
-   * When this was read.
+   * When the statistics were sampled.
    *
    * @generated from field: google.protobuf.Timestamp at = 1;
    */
   at?: Timestamp | undefined;
 
   /**
-   * One for each queue, by name: the first 1,000.
+   * One report per queue, ordered by name: at most 1,000.
    *
    * @generated from field: repeated bbq.v1.QueueReport queues = 2;
    */
   queues: QueueReport[];
 
   /**
-   * Whether there are more queues than that.
+   * True if more than 1,000 queues matched.
    *
    * @generated from field: bool truncated = 3;
    */
@@ -1278,48 +1283,49 @@ export const WatchStatsResponseSchema: GenMessage<WatchStatsResponse> = /*@__PUR
   messageDesc(file_bbq_v1_admin_service, 43);
 
 /**
- * What a queue holds, and what it did since the report before; rates are 0 in the first.
+ * A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
  *
  * @generated from message bbq.v1.QueueReport
  */
 export type QueueReport = Message<"bbq.v1.QueueReport"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * What is in it. If several queues are watched, `oldest_published_at` may be missing while it is read from disk.
+   * The current statistics. When several queues are watched, `oldest_published_at` can be unset until it has
+   * been read from disk.
    *
    * @generated from field: bbq.v1.QueueStats stats = 2;
    */
   stats?: QueueStats | undefined;
 
   /**
-   * Messages published each second.
+   * Messages published per second.
    *
    * @generated from field: double published_per_second = 3;
    */
   publishedPerSecond: number;
 
   /**
-   * Messages delivered each second.
+   * Messages delivered per second, including redeliveries.
    *
    * @generated from field: double delivered_per_second = 4;
    */
   deliveredPerSecond: number;
 
   /**
-   * Messages acked each second.
+   * Messages acked per second.
    *
    * @generated from field: double acked_per_second = 5;
    */
   ackedPerSecond: number;
 
   /**
-   * Messages delivered again each second; `delivered_per_second` counts them too.
+   * Messages redelivered per second.
    *
    * @generated from field: double redelivered_per_second = 6;
    */
@@ -1334,20 +1340,20 @@ export const QueueReportSchema: GenMessage<QueueReport> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 44);
 
 /**
- * One permission on some queues.
+ * A permission on a set of queues and topics.
  *
  * @generated from message bbq.v1.Grant
  */
 export type Grant = Message<"bbq.v1.Grant"> & {
   /**
-   * What is allowed.
+   * The permission. Required.
    *
    * @generated from field: bbq.v1.Permission permission = 1;
    */
   permission: Permission;
 
   /**
-   * On which queues: a name, or a prefix followed by `*`. Empty means every queue.
+   * A name, or a prefix followed by `*`. Empty matches all.
    *
    * @generated from field: string queue_pattern = 2;
    */
@@ -1362,55 +1368,55 @@ export const GrantSchema: GenMessage<Grant> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 45);
 
 /**
- * A bearer token, without its secret.
+ * A token, without its secret.
  *
  * @generated from message bbq.v1.Token
  */
 export type Token = Message<"bbq.v1.Token"> & {
   /**
-   * Names the token; not secret.
+   * The unique ID. It is not secret.
    *
    * @generated from field: string id = 1;
    */
   id: string;
 
   /**
-   * What its maker called it.
+   * The name given at creation. Tokens with the same name share limits, sessions and idempotency IDs.
    *
    * @generated from field: string name = 2;
    */
   name: string;
 
   /**
-   * What it allows.
+   * The token's permissions.
    *
    * @generated from field: repeated bbq.v1.Grant grants = 3;
    */
   grants: Grant[];
 
   /**
-   * When it was made.
+   * When the token was created.
    *
    * @generated from field: google.protobuf.Timestamp created_at = 4;
    */
   createdAt?: Timestamp | undefined;
 
   /**
-   * When it ends; absent if never.
+   * When the token expires; unset if it never does.
    *
    * @generated from field: google.protobuf.Timestamp expires_at = 5;
    */
   expiresAt?: Timestamp | undefined;
 
   /**
-   * The client certificates that it is for; empty if it has a secret.
+   * The client certificate identity that the token applies to; empty for a token with a secret.
    *
    * @generated from field: string certificate_name = 6;
    */
   certificateName: string;
 
   /**
-   * When a call last began with it. A crash may lose the last hour of this.
+   * When a call last used the token; unset if none has. After a crash, this can be up to an hour out of date.
    *
    * @generated from field: google.protobuf.Timestamp last_used_at = 7;
    */
@@ -1429,29 +1435,30 @@ export const TokenSchema: GenMessage<Token> = /*@__PURE__*/
  */
 export type CreateTokenRequest = Message<"bbq.v1.CreateTokenRequest"> & {
   /**
-   * What to call it; 1 to 128 bytes.
+   * The token name: 1 to 128 bytes.
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * What it allows; 1 to 100.
+   * The token's permissions: 1 to 100 grants.
    *
    * @generated from field: repeated bbq.v1.Grant grants = 2;
    */
   grants: Grant[];
 
   /**
-   * How long it lasts; by default as long as the server allows, which may be for ever.
+   * The token's lifetime. Unset means the longest that `auth.token_ttl_max_ms` allows, which is unlimited by
+   * default.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 3;
    */
   timeToLive?: Duration | undefined;
 
   /**
-   * Makes a token without a secret, for clients whose certificate has this SPIFFE ID or DNS name.
-   * A star may stand for the end of the ID's path, or for the first label of the DNS name.
+   * If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
+   * `*` can replace the end of the ID's path, or the first label of the DNS name.
    *
    * @generated from field: string certificate_name = 4;
    */
@@ -1470,14 +1477,14 @@ export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PUR
  */
 export type CreateTokenResponse = Message<"bbq.v1.CreateTokenResponse"> & {
   /**
-   * The token.
+   * The new token.
    *
    * @generated from field: bbq.v1.Token token = 1;
    */
   token?: Token | undefined;
 
   /**
-   * What to send as `authorization: Bearer <secret>`. The server keeps only its hash.
+   * The value for the `authorization: Bearer <secret>` header. The server stores only its hash.
    *
    * @generated from field: string secret = 2;
    */
@@ -1496,14 +1503,14 @@ export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__P
  */
 export type ListTokensRequest = Message<"bbq.v1.ListTokensRequest"> & {
   /**
-   * The most tokens to return; 0 means 100, at most 1,000.
+   * The maximum number of results: at most 1,000. 0 means 100.
    *
    * @generated from field: uint32 page_size = 1;
    */
   pageSize: number;
 
   /**
-   * `next_page_token` of the page before; empty for the first.
+   * `next_page_token` from the previous response; empty for the first page.
    *
    * @generated from field: string page_token = 2;
    */
@@ -1522,14 +1529,14 @@ export const ListTokensRequestSchema: GenMessage<ListTokensRequest> = /*@__PURE_
  */
 export type ListTokensResponse = Message<"bbq.v1.ListTokensResponse"> & {
   /**
-   * A page of tokens, by id.
+   * One page of tokens, ordered by ID.
    *
    * @generated from field: repeated bbq.v1.Token tokens = 1;
    */
   tokens: Token[];
 
   /**
-   * Empty on the last page.
+   * The `page_token` for the next page; empty on the last page.
    *
    * @generated from field: string next_page_token = 2;
    */
@@ -1548,14 +1555,14 @@ export const ListTokensResponseSchema: GenMessage<ListTokensResponse> = /*@__PUR
  */
 export type RotateTokenRequest = Message<"bbq.v1.RotateTokenRequest"> & {
   /**
-   * The old token's id.
+   * The ID of the token to replace.
    *
    * @generated from field: string id = 1;
    */
   id: string;
 
   /**
-   * How long the old token still lasts at most; an hour by default.
+   * The maximum time for which the old token remains valid. Default: 1 h.
    *
    * @generated from field: google.protobuf.Duration overlap = 2;
    */
@@ -1581,7 +1588,7 @@ export type RotateTokenResponse = Message<"bbq.v1.RotateTokenResponse"> & {
   token?: Token | undefined;
 
   /**
-   * Its secret, shown this once.
+   * The new token's secret. The server stores only its hash.
    *
    * @generated from field: string secret = 2;
    */
@@ -1600,7 +1607,7 @@ export const RotateTokenResponseSchema: GenMessage<RotateTokenResponse> = /*@__P
  */
 export type RevokeTokenRequest = Message<"bbq.v1.RevokeTokenRequest"> & {
   /**
-   * The token's id.
+   * The token ID.
    *
    * @generated from field: string id = 1;
    */
@@ -1645,14 +1652,14 @@ export const BackupRequestSchema: GenMessage<BackupRequest> = /*@__PURE__*/
  */
 export type BackupResponse = Message<"bbq.v1.BackupResponse"> & {
   /**
-   * The next bytes of the backup file.
+   * The next chunk of the backup file.
    *
    * @generated from field: bytes data = 1;
    */
   data: Uint8Array;
 
   /**
-   * How many bytes there will be, as far as is known.
+   * The current estimate of the file size, in bytes.
    *
    * @generated from field: uint64 total_bytes = 2;
    */
@@ -1667,48 +1674,48 @@ export const BackupResponseSchema: GenMessage<BackupResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 56);
 
 /**
- * Where a message stands in its life.
+ * The delivery state of a message.
  *
  * @generated from enum bbq.v1.MessageState
  */
 export enum MessageState {
   /**
-   * In a request: every state.
+   * In a request, matches every state.
    *
    * @generated from enum value: MESSAGE_STATE_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * The next consumer gets it. In a BY_KEY queue it may turn out to be blocked when delivery reaches it.
+   * Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches it.
    *
    * @generated from enum value: MESSAGE_STATE_READY = 1;
    */
   READY = 1,
 
   /**
-   * It waits for its time.
+   * Waiting for its delay or retry backoff to end.
    *
    * @generated from enum value: MESSAGE_STATE_DELAYED = 2;
    */
   DELAYED = 2,
 
   /**
-   * A consumer holds it.
+   * Leased to a consumer.
    *
    * @generated from enum value: MESSAGE_STATE_LEASED = 3;
    */
   LEASED = 3,
 
   /**
-   * It waits behind another message of its key.
+   * Waiting behind an earlier message with the same ordering key.
    *
    * @generated from enum value: MESSAGE_STATE_BLOCKED = 4;
    */
   BLOCKED = 4,
 
   /**
-   * It waits to be moved to the dead-letter queue.
+   * Waiting to be moved to the dead-letter queue.
    *
    * @generated from enum value: MESSAGE_STATE_DEAD = 5;
    */
@@ -1722,131 +1729,132 @@ export const MessageStateSchema: GenEnum<MessageState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 0);
 
 /**
- * What keeps a message from being delivered.
+ * What prevents a message from being delivered.
  *
- * @generated from enum bbq.v1.Obstacle
+ * @generated from enum bbq.v1.BlockedReason
  */
-export enum Obstacle {
+export enum BlockedReason {
   /**
-   * Nothing: it is delivered next, or soon.
+   * Nothing: the message will be delivered soon.
    *
-   * @generated from enum value: OBSTACLE_UNSPECIFIED = 0;
+   * @generated from enum value: BLOCKED_REASON_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
    * The queue is empty.
    *
-   * @generated from enum value: OBSTACLE_EMPTY = 1;
+   * @generated from enum value: BLOCKED_REASON_EMPTY = 1;
    */
   EMPTY = 1,
 
   /**
-   * The message is not in the queue: it was acked, deleted or expired, or it never was there.
+   * The message is not in the queue: it was acked, deleted or expired, or never existed.
    *
-   * @generated from enum value: OBSTACLE_GONE = 2;
+   * @generated from enum value: BLOCKED_REASON_GONE = 2;
    */
   GONE = 2,
 
   /**
    * The queue is paused.
    *
-   * @generated from enum value: OBSTACLE_PAUSED = 3;
+   * @generated from enum value: BLOCKED_REASON_PAUSED = 3;
    */
   PAUSED = 3,
 
   /**
-   * Nobody consumes from the queue.
+   * The queue has no consumers.
    *
-   * @generated from enum value: OBSTACLE_NO_CONSUMER = 4;
+   * @generated from enum value: BLOCKED_REASON_NO_CONSUMER = 4;
    */
   NO_CONSUMER = 4,
 
   /**
-   * All consumers hold as much as they want.
+   * All eligible consumers have reached their in-flight limit.
    *
-   * @generated from enum value: OBSTACLE_BUSY = 5;
+   * @generated from enum value: BLOCKED_REASON_BUSY = 5;
    */
   BUSY = 5,
 
   /**
-   * A consumer has the message.
+   * The message is leased to a consumer.
    *
-   * @generated from enum value: OBSTACLE_LEASED = 6;
+   * @generated from enum value: BLOCKED_REASON_LEASED = 6;
    */
   LEASED = 6,
 
   /**
-   * The message waits for its time.
+   * The message is waiting for its delay or retry backoff to end.
    *
-   * @generated from enum value: OBSTACLE_DELAYED = 7;
+   * @generated from enum value: BLOCKED_REASON_DELAYED = 7;
    */
   DELAYED = 7,
 
   /**
-   * A message before it has to be settled first, because the queue keeps an order.
+   * The queue is ordered, and an earlier message must be settled first.
    *
-   * @generated from enum value: OBSTACLE_ORDER = 8;
+   * @generated from enum value: BLOCKED_REASON_ORDER = 8;
    */
   ORDER = 8,
 
   /**
-   * The message was given up and waits for the dead-letter queue.
+   * The message is waiting to be moved to the dead-letter queue.
    *
-   * @generated from enum value: OBSTACLE_DEAD = 9;
+   * @generated from enum value: BLOCKED_REASON_DEAD = 9;
    */
   DEAD = 9,
 
   /**
-   * The server has reached a limit.
+   * The server has reached a resource limit.
    *
-   * @generated from enum value: OBSTACLE_LIMIT = 10;
+   * @generated from enum value: BLOCKED_REASON_LIMIT = 10;
    */
   LIMIT = 10,
 }
 
 /**
- * Describes the enum bbq.v1.Obstacle.
+ * Describes the enum bbq.v1.BlockedReason.
  */
-export const ObstacleSchema: GenEnum<Obstacle> = /*@__PURE__*/
+export const BlockedReasonSchema: GenEnum<BlockedReason> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 1);
 
 /**
- * What a token lets its bearer do.
+ * A set of operations that a token allows.
  *
  * @generated from enum bbq.v1.Permission
  */
 export enum Permission {
   /**
-   * Never valid.
+   * Invalid.
    *
    * @generated from enum value: PERMISSION_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * Publish.
+   * Allows Publish.
    *
    * @generated from enum value: PERMISSION_PUBLISH = 1;
    */
   PUBLISH = 1,
 
   /**
-   * Subscribe, Receive, Ack, Nack, Extend.
+   * Allows Subscribe, Receive, Ack, Nack and Extend.
    *
    * @generated from enum value: PERMISSION_CONSUME = 2;
    */
   CONSUME = 2,
 
   /**
-   * The data plane, and queues, topics, peeks and leases.
+   * Includes PUBLISH and CONSUME, and allows managing and inspecting queues and topics.
    *
    * @generated from enum value: PERMISSION_MANAGE = 3;
    */
   MANAGE = 3,
 
   /**
-   * All of it for every queue, whatever the grant names, and tokens and backups.
+   * Allows everything on every queue, regardless of `queue_pattern`, including tokens, backups and cluster
+   * changes.
    *
    * @generated from enum value: PERMISSION_ADMIN = 4;
    */
@@ -1860,13 +1868,15 @@ export const PermissionSchema: GenEnum<Permission> = /*@__PURE__*/
   enumDesc(file_bbq_v1_admin_service, 2);
 
 /**
- * The control plane: queues, topics, tokens, and a look inside.
+ * The control plane: queues, topics, tokens, inspection and backups.
+ *
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/protocol.md.
  *
  * @generated from service bbq.v1.AdminService
  */
 export const AdminService: GenService<{
   /**
-   * Which server this is, what it allows, and who asks.
+   * Returns the server's version and limits, and the caller's identity.
    *
    * @generated from rpc bbq.v1.AdminService.GetServer
    */
@@ -1876,7 +1886,8 @@ export const AdminService: GenService<{
     output: typeof GetServerResponseSchema;
   },
   /**
-   * Makes a queue. One that is there with the same settings is a success.
+   * Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
+   * (QUEUE_EXISTS) if they differ.
    *
    * @generated from rpc bbq.v1.AdminService.CreateQueue
    */
@@ -1886,7 +1897,7 @@ export const AdminService: GenService<{
     output: typeof CreateQueueResponseSchema;
   },
   /**
-   * A queue's settings and what is in it.
+   * Returns a queue's settings and statistics.
    *
    * @generated from rpc bbq.v1.AdminService.GetQueue
    */
@@ -1896,7 +1907,7 @@ export const AdminService: GenService<{
     output: typeof GetQueueResponseSchema;
   },
   /**
-   * All queues that the caller may see, by name, a page at a time.
+   * Lists the queues that the caller may access, ordered by name.
    *
    * @generated from rpc bbq.v1.AdminService.ListQueues
    */
@@ -1906,7 +1917,8 @@ export const AdminService: GenService<{
     output: typeof ListQueuesResponseSchema;
   },
   /**
-   * Changes settings of a queue in use; `ordering` and `delivery` only while it is empty.
+   * Changes a queue's settings. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
+   * (QUEUE_NOT_EMPTY) unless the queue is empty.
    *
    * @generated from rpc bbq.v1.AdminService.UpdateQueue
    */
@@ -1916,7 +1928,9 @@ export const AdminService: GenService<{
     output: typeof UpdateQueueResponseSchema;
   },
   /**
-   * Removes a queue and all that is in it; its streams and waiting Receive calls end with NOT_FOUND.
+   * Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
+   * FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
+   * queue (QUEUE_IN_USE).
    *
    * @generated from rpc bbq.v1.AdminService.DeleteQueue
    */
@@ -1926,7 +1940,7 @@ export const AdminService: GenService<{
     output: typeof DeleteQueueResponseSchema;
   },
   /**
-   * Removes all messages that nobody holds.
+   * Deletes all messages that are not leased.
    *
    * @generated from rpc bbq.v1.AdminService.PurgeQueue
    */
@@ -1936,7 +1950,7 @@ export const AdminService: GenService<{
     output: typeof PurgeQueueResponseSchema;
   },
   /**
-   * Shows messages in every state and changes nothing.
+   * Returns messages in any state without leasing them.
    *
    * @generated from rpc bbq.v1.AdminService.PeekMessages
    */
@@ -1946,7 +1960,7 @@ export const AdminService: GenService<{
     output: typeof PeekMessagesResponseSchema;
   },
   /**
-   * Who holds what, since when, until when.
+   * Lists the current leases of a queue and their consumers.
    *
    * @generated from rpc bbq.v1.AdminService.ListLeases
    */
@@ -1956,7 +1970,7 @@ export const AdminService: GenService<{
     output: typeof ListLeasesResponseSchema;
   },
   /**
-   * Why a queue's messages, or one of them, are not delivered, and what to do.
+   * Explains why a queue, or one message, is not being delivered, and suggests a remedy.
    *
    * @generated from rpc bbq.v1.AdminService.ExplainDelivery
    */
@@ -1966,7 +1980,8 @@ export const AdminService: GenService<{
     output: typeof ExplainDeliveryResponseSchema;
   },
   /**
-   * Deletes messages in any state, by number or by filter. A consumer that has one is told.
+   * Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
+   * notified through `SubscribeResponse.lost`.
    *
    * @generated from rpc bbq.v1.AdminService.DeleteMessages
    */
@@ -1976,17 +1991,18 @@ export const AdminService: GenService<{
     output: typeof DeleteMessagesResponseSchema;
   },
   /**
-   * Makes delayed messages ready now, by number or by filter.
+   * Makes delayed messages ready immediately, by sequence number or filter.
    *
-   * @generated from rpc bbq.v1.AdminService.BringForwardMessages
+   * @generated from rpc bbq.v1.AdminService.PromoteMessages
    */
-  bringForwardMessages: {
+  promoteMessages: {
     methodKind: "unary";
-    input: typeof BringForwardMessagesRequestSchema;
-    output: typeof BringForwardMessagesResponseSchema;
+    input: typeof PromoteMessagesRequestSchema;
+    output: typeof PromoteMessagesResponseSchema;
   },
   /**
-   * Moves dead-lettered messages back to where they came from.
+   * Moves dead-lettered messages back to their source queues, and streams the progress. Cancel the call to
+   * stop.
    *
    * @generated from rpc bbq.v1.AdminService.RedriveMessages
    */
@@ -1996,7 +2012,7 @@ export const AdminService: GenService<{
     output: typeof RedriveMessagesResponseSchema;
   },
   /**
-   * Makes a topic. One that is there already is a success.
+   * Creates a topic. Succeeds if it already exists.
    *
    * @generated from rpc bbq.v1.AdminService.CreateTopic
    */
@@ -2006,7 +2022,7 @@ export const AdminService: GenService<{
     output: typeof CreateTopicResponseSchema;
   },
   /**
-   * All topics with their bindings, by name, a page at a time.
+   * Lists topics with their bindings, ordered by name.
    *
    * @generated from rpc bbq.v1.AdminService.ListTopics
    */
@@ -2016,7 +2032,7 @@ export const AdminService: GenService<{
     output: typeof ListTopicsResponseSchema;
   },
   /**
-   * Removes a topic and its bindings.
+   * Deletes a topic and its bindings.
    *
    * @generated from rpc bbq.v1.AdminService.DeleteTopic
    */
@@ -2026,7 +2042,7 @@ export const AdminService: GenService<{
     output: typeof DeleteTopicResponseSchema;
   },
   /**
-   * Lets a queue take what a topic gets.
+   * Binds a queue to a topic.
    *
    * @generated from rpc bbq.v1.AdminService.CreateBinding
    */
@@ -2036,7 +2052,7 @@ export const AdminService: GenService<{
     output: typeof CreateBindingResponseSchema;
   },
   /**
-   * Takes a binding back.
+   * Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
    *
    * @generated from rpc bbq.v1.AdminService.DeleteBinding
    */
@@ -2046,7 +2062,7 @@ export const AdminService: GenService<{
     output: typeof DeleteBindingResponseSchema;
   },
   /**
-   * Depths, rates, ages and consumers at a chosen interval.
+   * Streams queue statistics and rates at a fixed interval.
    *
    * @generated from rpc bbq.v1.AdminService.WatchStats
    */
@@ -2056,7 +2072,7 @@ export const AdminService: GenService<{
     output: typeof WatchStatsResponseSchema;
   },
   /**
-   * Makes a bearer token. Its secret is shown this once.
+   * Creates a token. Its secret is returned only by this call.
    *
    * @generated from rpc bbq.v1.AdminService.CreateToken
    */
@@ -2066,7 +2082,7 @@ export const AdminService: GenService<{
     output: typeof CreateTokenResponseSchema;
   },
   /**
-   * All tokens, without their secrets.
+   * Lists tokens, without their secrets.
    *
    * @generated from rpc bbq.v1.AdminService.ListTokens
    */
@@ -2076,7 +2092,8 @@ export const AdminService: GenService<{
     output: typeof ListTokensResponseSchema;
   },
   /**
-   * Makes a token with the name, grants and length of life of another one, which ends after an overlap.
+   * Creates a token with the same name, grants and lifetime as an existing one, which expires after an
+   * overlap period.
    *
    * @generated from rpc bbq.v1.AdminService.RotateToken
    */
@@ -2086,7 +2103,8 @@ export const AdminService: GenService<{
     output: typeof RotateTokenResponseSchema;
   },
   /**
-   * Ends a token for every call that begins from now on.
+   * Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
+   * ADMIN token that never expires.
    *
    * @generated from rpc bbq.v1.AdminService.RevokeToken
    */
@@ -2096,7 +2114,8 @@ export const AdminService: GenService<{
     output: typeof RevokeTokenResponseSchema;
   },
   /**
-   * A consistent copy of everything, without stopping.
+   * Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
+   * Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
    *
    * @generated from rpc bbq.v1.AdminService.Backup
    */

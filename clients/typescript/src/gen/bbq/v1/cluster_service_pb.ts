@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QiSwoSR2V0Q2x1c3RlclJlc3BvbnNlEiIKBW5vZGVzGAEgAygLMhMuYmJxLnYxLkNsdXN0ZXJOb2RlEhEKCWNvbW1pdHRlZBgCIAEoBCKbAQoLQ2x1c3Rlck5vZGUSDgoGbnVtYmVyGAEgASgEEg8KB2FkZHJlc3MYAiABKAkSHgoEcm9sZRgDIAEoDjIQLmJicS52MS5Ob2RlUm9sZRIRCglyZWFjaGFibGUYBCABKAgSDQoFZW50cnkYBSABKAQSFwoPZGlza19mcmVlX2J5dGVzGAYgASgEEhAKCGRpc2tfbG93GAcgASgIIhMKEUludml0ZU5vZGVSZXF1ZXN0ImIKEkludml0ZU5vZGVSZXNwb25zZRIOCgZ0aWNrZXQYASABKAkSLgoKZXhwaXJlc19hdBgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDAoEbm9kZRgDIAEoBCIhChFNb3ZlTGVhZGVyUmVxdWVzdBIMCgRub2RlGAEgASgEIhQKEk1vdmVMZWFkZXJSZXNwb25zZSIhChFSZW1vdmVOb2RlUmVxdWVzdBIMCgRub2RlGAEgASgEIhQKElJlbW92ZU5vZGVSZXNwb25zZSJfChJKb2luQ2x1c3RlclJlcXVlc3QSDwoHYWRkcmVzcxgBIAEoCRINCgVuYW1lcxgCIAMoCRIpCgVjbG9jaxgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAihQEKE0pvaW5DbHVzdGVyUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoBBIMCgRub2RlGAIgASgEEhEKCWFkZHJlc3NlcxgDIAMoCRIKCgJjYRgEIAEoCRIOCgZjYV9rZXkYBSABKAkSEwoLY2VydGlmaWNhdGUYBiABKAkSCwoDa2V5GAcgASgJKmcKCE5vZGVSb2xlEhkKFU5PREVfUk9MRV9VTlNQRUNJRklFRBAAEhQKEE5PREVfUk9MRV9MRUFERVIQARITCg9OT0RFX1JPTEVfVk9URVIQAhIVChFOT0RFX1JPTEVfTEVBUk5FUhADMvECCg5DbHVzdGVyU2VydmljZRJICgpHZXRDbHVzdGVyEhkuYmJxLnYxLkdldENsdXN0ZXJSZXF1ZXN0GhouYmJxLnYxLkdldENsdXN0ZXJSZXNwb25zZSIDkAIBEkMKCkludml0ZU5vZGUSGS5iYnEudjEuSW52aXRlTm9kZVJlcXVlc3QaGi5iYnEudjEuSW52aXRlTm9kZVJlc3BvbnNlEkMKCk1vdmVMZWFkZXISGS5iYnEudjEuTW92ZUxlYWRlclJlcXVlc3QaGi5iYnEudjEuTW92ZUxlYWRlclJlc3BvbnNlEkMKClJlbW92ZU5vZGUSGS5iYnEudjEuUmVtb3ZlTm9kZVJlcXVlc3QaGi5iYnEudjEuUmVtb3ZlTm9kZVJlc3BvbnNlEkYKC0pvaW5DbHVzdGVyEhouYmJxLnYxLkpvaW5DbHVzdGVyUmVxdWVzdBobLmJicS52MS5Kb2luQ2x1c3RlclJlc3BvbnNlQjAKBmJicS52MVABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_timestamp]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QiTgoSR2V0Q2x1c3RlclJlc3BvbnNlEiIKBW5vZGVzGAEgAygLMhMuYmJxLnYxLkNsdXN0ZXJOb2RlEhQKDGNvbW1pdF9pbmRleBgCIAEoBCKdAQoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgiEwoRSW52aXRlTm9kZVJlcXVlc3QiZgoSSW52aXRlTm9kZVJlc3BvbnNlEhIKCmpvaW5fdG9rZW4YASABKAkSLgoKZXhwaXJlc19hdBgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDAoEbm9kZRgDIAEoBCIlChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDAoEbm9kZRgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiEKEVJlbW92ZU5vZGVSZXF1ZXN0EgwKBG5vZGUYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIl8KEkpvaW5DbHVzdGVyUmVxdWVzdBIPCgdhZGRyZXNzGAEgASgJEg0KBW5hbWVzGAIgAygJEikKBWNsb2NrGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCKFAQoTSm9pbkNsdXN0ZXJSZXNwb25zZRIPCgdjbHVzdGVyGAEgASgEEgwKBG5vZGUYAiABKAQSEQoJYWRkcmVzc2VzGAMgAygJEgoKAmNhGAQgASgJEg4KBmNhX2tleRgFIAEoCRITCgtjZXJ0aWZpY2F0ZRgGIAEoCRILCgNrZXkYByABKAkqagoITm9kZVJvbGUSGQoVTk9ERV9ST0xFX1VOU1BFQ0lGSUVEEAASFAoQTk9ERV9ST0xFX0xFQURFUhABEhYKEk5PREVfUk9MRV9GT0xMT1dFUhACEhUKEU5PREVfUk9MRV9MRUFSTkVSEAMy/QIKDkNsdXN0ZXJTZXJ2aWNlEkgKCkdldENsdXN0ZXISGS5iYnEudjEuR2V0Q2x1c3RlclJlcXVlc3QaGi5iYnEudjEuR2V0Q2x1c3RlclJlc3BvbnNlIgOQAgESQwoKSW52aXRlTm9kZRIZLmJicS52MS5JbnZpdGVOb2RlUmVxdWVzdBoaLmJicS52MS5JbnZpdGVOb2RlUmVzcG9uc2USTwoOVHJhbnNmZXJMZWFkZXISHS5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Gh4uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USQwoKUmVtb3ZlTm9kZRIZLmJicS52MS5SZW1vdmVOb2RlUmVxdWVzdBoaLmJicS52MS5SZW1vdmVOb2RlUmVzcG9uc2USRgoLSm9pbkNsdXN0ZXISGi5iYnEudjEuSm9pbkNsdXN0ZXJSZXF1ZXN0GhsuYmJxLnYxLkpvaW5DbHVzdGVyUmVzcG9uc2VCMAoGYmJxLnYxUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_timestamp]);
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -32,18 +32,18 @@ export const GetClusterRequestSchema: GenMessage<GetClusterRequest> = /*@__PURE_
  */
 export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
   /**
-   * All nodes, by number. Empty if the server is alone.
+   * All nodes, ordered by ID. Empty for a standalone server.
    *
    * @generated from field: repeated bbq.v1.ClusterNode nodes = 1;
    */
   nodes: ClusterNode[];
 
   /**
-   * The last entry of the journal that a majority has.
+   * The Raft commit index: the last journal entry stored on a majority.
    *
-   * @generated from field: uint64 committed = 2;
+   * @generated from field: uint64 commit_index = 2;
    */
-  committed: bigint;
+  commitIndex: bigint;
 };
 
 /**
@@ -54,55 +54,55 @@ export const GetClusterResponseSchema: GenMessage<GetClusterResponse> = /*@__PUR
   messageDesc(file_bbq_v1_cluster_service, 1);
 
 /**
- * A node of a cluster.
+ * A member of the cluster.
  *
  * @generated from message bbq.v1.ClusterNode
  */
 export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
   /**
-   * Its number. None is ever given to another node.
+   * The node ID. IDs are never reused.
    *
-   * @generated from field: uint64 number = 1;
+   * @generated from field: uint64 id = 1;
    */
-  number: bigint;
+  id: bigint;
 
   /**
-   * Where clients and other nodes reach it.
+   * The `host:port` at which clients and other nodes reach the node.
    *
    * @generated from field: string address = 2;
    */
   address: string;
 
   /**
-   * What it does.
+   * The node's current role.
    *
    * @generated from field: bbq.v1.NodeRole role = 3;
    */
   role: NodeRole;
 
   /**
-   * Whether the leader has heard of it within the last second.
+   * True if the leader has received a message from the node within the last second.
    *
    * @generated from field: bool reachable = 4;
    */
   reachable: boolean;
 
   /**
-   * The last entry of the journal that it has on disk.
+   * The index of the last journal entry that the node is known to have stored.
    *
-   * @generated from field: uint64 entry = 5;
+   * @generated from field: uint64 match_index = 5;
    */
-  entry: bigint;
+  matchIndex: bigint;
 
   /**
-   * Free bytes on its disk, as it last told the leader; 0 if that is not known.
+   * The free disk space that the node last reported, in bytes. 0 if unknown.
    *
    * @generated from field: uint64 disk_free_bytes = 6;
    */
   diskFreeBytes: bigint;
 
   /**
-   * Its disk is nearly full.
+   * True if the node's disk is nearly full.
    *
    * @generated from field: bool disk_low = 7;
    */
@@ -134,21 +134,21 @@ export const InviteNodeRequestSchema: GenMessage<InviteNodeRequest> = /*@__PURE_
  */
 export type InviteNodeResponse = Message<"bbq.v1.InviteNodeResponse"> & {
   /**
-   * What goes behind `bbq serve --join`. It lets its bearer do everything, so keep it secret.
+   * The argument for `bbq serve --join`. It grants the ADMIN permission, so keep it secret.
    *
-   * @generated from field: string ticket = 1;
+   * @generated from field: string join_token = 1;
    */
-  ticket: string;
+  joinToken: string;
 
   /**
-   * When it ends.
+   * When the join token expires: one hour after its creation.
    *
    * @generated from field: google.protobuf.Timestamp expires_at = 2;
    */
   expiresAt?: Timestamp | undefined;
 
   /**
-   * The number that the new node gets, unless others join first.
+   * The ID that the new node will receive, unless another node joins first.
    *
    * @generated from field: uint64 node = 3;
    */
@@ -163,11 +163,11 @@ export const InviteNodeResponseSchema: GenMessage<InviteNodeResponse> = /*@__PUR
   messageDesc(file_bbq_v1_cluster_service, 4);
 
 /**
- * @generated from message bbq.v1.MoveLeaderRequest
+ * @generated from message bbq.v1.TransferLeaderRequest
  */
-export type MoveLeaderRequest = Message<"bbq.v1.MoveLeaderRequest"> & {
+export type TransferLeaderRequest = Message<"bbq.v1.TransferLeaderRequest"> & {
   /**
-   * The number of the node that is to lead; 0 for the best.
+   * The ID of the new leader. 0 lets the current leader choose.
    *
    * @generated from field: uint64 node = 1;
    */
@@ -175,23 +175,23 @@ export type MoveLeaderRequest = Message<"bbq.v1.MoveLeaderRequest"> & {
 };
 
 /**
- * Describes the message bbq.v1.MoveLeaderRequest.
- * Use `create(MoveLeaderRequestSchema)` to create a new message.
+ * Describes the message bbq.v1.TransferLeaderRequest.
+ * Use `create(TransferLeaderRequestSchema)` to create a new message.
  */
-export const MoveLeaderRequestSchema: GenMessage<MoveLeaderRequest> = /*@__PURE__*/
+export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 5);
 
 /**
- * @generated from message bbq.v1.MoveLeaderResponse
+ * @generated from message bbq.v1.TransferLeaderResponse
  */
-export type MoveLeaderResponse = Message<"bbq.v1.MoveLeaderResponse"> & {
+export type TransferLeaderResponse = Message<"bbq.v1.TransferLeaderResponse"> & {
 };
 
 /**
- * Describes the message bbq.v1.MoveLeaderResponse.
- * Use `create(MoveLeaderResponseSchema)` to create a new message.
+ * Describes the message bbq.v1.TransferLeaderResponse.
+ * Use `create(TransferLeaderResponseSchema)` to create a new message.
  */
-export const MoveLeaderResponseSchema: GenMessage<MoveLeaderResponse> = /*@__PURE__*/
+export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 6);
 
 /**
@@ -199,7 +199,7 @@ export const MoveLeaderResponseSchema: GenMessage<MoveLeaderResponse> = /*@__PUR
  */
 export type RemoveNodeRequest = Message<"bbq.v1.RemoveNodeRequest"> & {
   /**
-   * The node's number.
+   * The ID of the node to remove.
    *
    * @generated from field: uint64 node = 1;
    */
@@ -231,21 +231,21 @@ export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PUR
  */
 export type JoinClusterRequest = Message<"bbq.v1.JoinClusterRequest"> & {
   /**
-   * Where others reach the new node: a host and a port.
+   * The `host:port` at which clients and other nodes reach the new node.
    *
    * @generated from field: string address = 1;
    */
   address: string;
 
   /**
-   * More names for its certificate.
+   * Additional subject alternative names for the node's certificate.
    *
    * @generated from field: repeated string names = 2;
    */
   names: string[];
 
   /**
-   * What its clock shows.
+   * The new node's current time, which the leader uses to detect clock skew.
    *
    * @generated from field: google.protobuf.Timestamp clock = 3;
    */
@@ -264,49 +264,49 @@ export const JoinClusterRequestSchema: GenMessage<JoinClusterRequest> = /*@__PUR
  */
 export type JoinClusterResponse = Message<"bbq.v1.JoinClusterResponse"> & {
   /**
-   * The cluster's number.
+   * The cluster ID.
    *
    * @generated from field: uint64 cluster = 1;
    */
   cluster: bigint;
 
   /**
-   * The new node's number.
+   * The ID assigned to the new node.
    *
    * @generated from field: uint64 node = 2;
    */
   node: bigint;
 
   /**
-   * Where the other nodes are.
+   * The addresses of the other nodes.
    *
    * @generated from field: repeated string addresses = 3;
    */
   addresses: string[];
 
   /**
-   * PEM: the authority that all nodes' certificates are of.
+   * The certificate of the cluster's CA, which signs all node certificates, in PEM format.
    *
    * @generated from field: string ca = 4;
    */
   ca: string;
 
   /**
-   * PEM: its key.
+   * The CA's private key, in PEM format.
    *
    * @generated from field: string ca_key = 5;
    */
   caKey: string;
 
   /**
-   * PEM: the new node's certificate.
+   * The new node's certificate, in PEM format.
    *
    * @generated from field: string certificate = 6;
    */
   certificate: string;
 
   /**
-   * PEM: its key.
+   * The new node's private key, in PEM format.
    *
    * @generated from field: string key = 7;
    */
@@ -321,7 +321,7 @@ export const JoinClusterResponseSchema: GenMessage<JoinClusterResponse> = /*@__P
   messageDesc(file_bbq_v1_cluster_service, 10);
 
 /**
- * What a node does in its cluster.
+ * The Raft role of a node.
  *
  * @generated from enum bbq.v1.NodeRole
  */
@@ -334,21 +334,21 @@ export enum NodeRole {
   UNSPECIFIED = 0,
 
   /**
-   * It answers all calls, and votes.
+   * The voter that handles all calls.
    *
    * @generated from enum value: NODE_ROLE_LEADER = 1;
    */
   LEADER = 1,
 
   /**
-   * It has a copy of everything, and votes.
+   * A voter that replicates the leader's journal.
    *
-   * @generated from enum value: NODE_ROLE_VOTER = 2;
+   * @generated from enum value: NODE_ROLE_FOLLOWER = 2;
    */
-  VOTER = 2,
+  FOLLOWER = 2,
 
   /**
-   * It has a copy, or is getting one, and does not vote yet.
+   * A node that replicates the leader's journal but does not vote.
    *
    * @generated from enum value: NODE_ROLE_LEARNER = 3;
    */
@@ -362,13 +362,13 @@ export const NodeRoleSchema: GenEnum<NodeRole> = /*@__PURE__*/
   enumDesc(file_bbq_v1_cluster_service, 0);
 
 /**
- * The cluster: who belongs to it, who leads, and how a node joins. All calls need an ADMIN token.
+ * Cluster membership and leadership. All calls require the ADMIN permission.
  *
  * @generated from service bbq.v1.ClusterService
  */
 export const ClusterService: GenService<{
   /**
-   * How the cluster and its nodes are.
+   * Returns the nodes of the cluster and their replication status.
    *
    * @generated from rpc bbq.v1.ClusterService.GetCluster
    */
@@ -378,7 +378,7 @@ export const ClusterService: GenService<{
     output: typeof GetClusterResponseSchema;
   },
   /**
-   * Makes a ticket with which one more node can join. A server that is alone becomes the first node of a cluster.
+   * Creates a join token for a new node. A standalone server becomes the first node of a cluster.
    *
    * @generated from rpc bbq.v1.ClusterService.InviteNode
    */
@@ -388,17 +388,18 @@ export const ClusterService: GenService<{
     output: typeof InviteNodeResponseSchema;
   },
   /**
-   * Lets another node lead.
+   * Transfers Raft leadership to another node.
    *
-   * @generated from rpc bbq.v1.ClusterService.MoveLeader
+   * @generated from rpc bbq.v1.ClusterService.TransferLeader
    */
-  moveLeader: {
+  transferLeader: {
     methodKind: "unary";
-    input: typeof MoveLeaderRequestSchema;
-    output: typeof MoveLeaderResponseSchema;
+    input: typeof TransferLeaderRequestSchema;
+    output: typeof TransferLeaderResponseSchema;
   },
   /**
-   * Takes a node out of the cluster for good.
+   * Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+   * FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
    *
    * @generated from rpc bbq.v1.ClusterService.RemoveNode
    */
@@ -408,7 +409,8 @@ export const ClusterService: GenService<{
     output: typeof RemoveNodeResponseSchema;
   },
   /**
-   * What `bbq serve --join` calls with its ticket.
+   * Adds the calling node to the cluster. `bbq serve --join` calls this with the credentials in its join
+   * token.
    *
    * @generated from rpc bbq.v1.ClusterService.JoinCluster
    */

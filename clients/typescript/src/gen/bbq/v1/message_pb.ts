@@ -15,57 +15,62 @@ export const file_bbq_v1_message: GenFile = /*@__PURE__*/
   fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIpwCCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkaMQoPQXR0cmlidXRlc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEikgIKCERlbGl2ZXJ5Eg8KB3JlY2VpcHQYASABKAkSEAoIc2VxdWVuY2UYAiABKAQSDwoHYXR0ZW1wdBgDIAEoDRIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEjQKEGxlYXNlX2V4cGlyZXNfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiAKB21lc3NhZ2UYBiABKAsyDy5iYnEudjEuTWVzc2FnZRIyCg9sZWFzZV9yZW1haW5pbmcYByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbGFzdF9hdHRlbXB0GAggASgIIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKs4BChRSZWNlaXB0RmFpbHVyZVJlYXNvbhImCiJSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1VOU1BFQ0lGSUVEEAASJQohUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9TVVBFUlNFREVEEAESIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9FWFBJUkVEEAISHwobUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9HT05FEAMSIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9JTlZBTElEEARCMAoGYmJxLnYxUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
- * What a producer hands over and a consumer gets.
+ * A message as a producer publishes it and a consumer receives it.
  *
  * @generated from message bbq.v1.Message
  */
 export type Message = Message$1<"bbq.v1.Message"> & {
   /**
-   * The payload, opaque to the server; may be empty. At most `limits.message_bytes` (4 MiB by default).
+   * The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4 MiB by
+   * default).
    *
    * @generated from field: bytes body = 1;
    */
   body: Uint8Array;
 
   /**
-   * Small facts about the message. At most 64 entries and 64 KiB in all. No key is empty, and those that begin with `bbq-` are
-   * the server's.
+   * Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
+   * `bbq-` is reserved for the server.
    *
    * @generated from field: map<string, string> attributes = 2;
    */
   attributes: { [key: string]: string };
 
   /**
-   * Messages of one key keep their order in a BY_KEY queue. At most 256 bytes.
+   * In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
+   * queues reject a key with ORDERING_KEY_NOT_SUPPORTED.
    *
    * @generated from field: string ordering_key = 3;
    */
   orderingKey: string;
 
   /**
-   * 0 (default) to 9; higher goes first.
+   * 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
+   * above 0 with PRIORITY_NOT_SUPPORTED.
    *
    * @generated from field: uint32 priority = 4;
    */
   priority: number;
 
   /**
-   * How long the message waits before it can be delivered: at most 30 days, and less than its time to live. Not in queues that keep
-   * an order.
+   * The time before the message becomes ready: at most 30 days, and less than its time to live. Unset or zero
+   * means no delay. FIFO and BY_KEY queues reject a delay with DELAY_NOT_SUPPORTED.
    *
    * @generated from field: google.protobuf.Duration delay = 5;
    */
   delay?: Duration | undefined;
 
   /**
-   * How long the message may wait to be delivered; shortens the queue's `time_to_live`. More than 0; no limit by default.
+   * The time from the publish until the message expires. Must be positive, and can only shorten the queue's
+   * `time_to_live`. Unset means the queue's setting.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 6;
    */
   timeToLive?: Duration | undefined;
 
   /**
-   * The same id within the queue's `deduplication_window` is stored once. At most 256 bytes.
+   * Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
+   * empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED.
    *
    * @generated from field: string deduplication_id = 7;
    */
@@ -80,63 +85,64 @@ export const MessageSchema: GenMessage<Message> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 0);
 
 /**
- * One message, leased to one consumer until it is settled or the lease ends.
+ * A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
  *
  * @generated from message bbq.v1.Delivery
  */
 export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   /**
-   * Names this attempt at this message: what Ack, Nack and Extend want. Empty in AT_MOST_ONCE queues.
+   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty in AT_MOST_ONCE queues.
    *
    * @generated from field: string receipt = 1;
    */
   receipt: string;
 
   /**
-   * The message's number in its queue, from 1, in the order of publishing.
+   * The sequence number of the message in its queue. Starts at 1 and follows publish order.
    *
    * @generated from field: uint64 sequence = 2;
    */
   sequence: bigint;
 
   /**
-   * 1 for the first attempt. A delivery that no consumer began to work on doesn't count, so a number may come twice.
+   * The attempt number, starting at 1. A delivery that no consumer started to process is not counted, so a
+   * number can repeat.
    *
    * @generated from field: uint32 attempt = 3;
    */
   attempt: number;
 
   /**
-   * When the server took the message.
+   * When the server accepted the message.
    *
    * @generated from field: google.protobuf.Timestamp published_at = 4;
    */
   publishedAt?: Timestamp | undefined;
 
   /**
-   * When the lease ends unless it is extended. Absent in AT_MOST_ONCE queues.
+   * When the lease expires unless it is extended, on the server's clock. Unset in AT_MOST_ONCE queues.
    *
    * @generated from field: google.protobuf.Timestamp lease_expires_at = 5;
    */
   leaseExpiresAt?: Timestamp | undefined;
 
   /**
-   * The message as it was published.
+   * The message as published.
    *
    * @generated from field: bbq.v1.Message message = 6;
    */
   message?: Message | undefined;
 
   /**
-   * How long the lease lasts from the moment when the server sends this, unless it is extended. Count it from the arrival, by a
-   * clock that nobody sets: `lease_expires_at` is the server's time, and clocks differ. Absent in AT_MOST_ONCE queues.
+   * The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
+   * clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset in AT_MOST_ONCE queues.
    *
    * @generated from field: google.protobuf.Duration lease_remaining = 7;
    */
   leaseRemaining?: Duration | undefined;
 
   /**
-   * Whether `max_attempts` of the queue allows no further attempt.
+   * True if the queue's `max_attempts` allows no further attempt.
    *
    * @generated from field: bool last_attempt = 8;
    */
@@ -151,20 +157,20 @@ export const DeliverySchema: GenMessage<Delivery> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 1);
 
 /**
- * One receipt that settled nothing, and why.
+ * A receipt that had no effect.
  *
  * @generated from message bbq.v1.ReceiptFailure
  */
 export type ReceiptFailure = Message$1<"bbq.v1.ReceiptFailure"> & {
   /**
-   * The receipt as it was sent.
+   * The receipt as sent.
    *
    * @generated from field: string receipt = 1;
    */
   receipt: string;
 
   /**
-   * Why it settled nothing.
+   * Why it had no effect.
    *
    * @generated from field: bbq.v1.ReceiptFailureReason reason = 2;
    */
@@ -179,7 +185,7 @@ export const ReceiptFailureSchema: GenMessage<ReceiptFailure> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 2);
 
 /**
- * Why a receipt settled nothing.
+ * Why a receipt had no effect.
  *
  * @generated from enum bbq.v1.ReceiptFailureReason
  */
@@ -192,28 +198,29 @@ export enum ReceiptFailureReason {
   UNSPECIFIED = 0,
 
   /**
-   * A later attempt holds, or held, the message.
+   * The message has since been leased again, under a newer receipt.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_SUPERSEDED = 1;
    */
   SUPERSEDED = 1,
 
   /**
-   * Nack or Extend: the lease ended and the message waits for its next delivery.
+   * The lease has ended and the message is waiting for redelivery. A late Ack still succeeds in this state.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_EXPIRED = 2;
    */
   EXPIRED = 2,
 
   /**
-   * Nack or Extend: the message has been settled, dead-lettered, purged or dropped.
+   * The message has been acked, dead-lettered, purged or dropped. A repeated Ack still succeeds in this
+   * state.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_GONE = 3;
    */
   GONE = 3,
 
   /**
-   * Not a receipt, one of another queue, or of an attempt that never was.
+   * The receipt is malformed, belongs to another queue, or was never issued.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_INVALID = 4;
    */

@@ -15,27 +15,27 @@ export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
   fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKQBAoNUXVldWVTZXR0aW5ncxIiCghvcmRlcmluZxgBIAEoDjIQLmJicS52MS5PcmRlcmluZxImCghkZWxpdmVyeRgCIAEoDjIULmJicS52MS5EZWxpdmVyeU1vZGUSJgoKZHVyYWJpbGl0eRgDIAEoDjISLmJicS52MS5EdXJhYmlsaXR5EjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDG1heF9hdHRlbXB0cxgFIAEoDRIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCSKRAQoFUXVldWUSDAoEbmFtZRgBIAEoCRInCghzZXR0aW5ncxgCIAEoCzIVLmJicS52MS5RdWV1ZVNldHRpbmdzEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiEKBXN0YXRzGAQgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMitgEKClF1ZXVlU3RhdHMSDQoFcmVhZHkYASABKAQSDwoHZGVsYXllZBgCIAEoBBIOCgZsZWFzZWQYAyABKAQSDQoFYnl0ZXMYBCABKAQSEQoJY29uc3VtZXJzGAUgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgwKBGRlYWQYByABKAQSDwoHYmxvY2tlZBgIIAEoBCpkCghPcmRlcmluZxIYChRPUkRFUklOR19VTlNQRUNJRklFRBAAEhYKEk9SREVSSU5HX1VOT1JERVJFRBABEhEKDU9SREVSSU5HX0ZJRk8QAhITCg9PUkRFUklOR19CWV9LRVkQAypuCgxEZWxpdmVyeU1vZGUSHQoZREVMSVZFUllfTU9ERV9VTlNQRUNJRklFRBAAEh8KG0RFTElWRVJZX01PREVfQVRfTEVBU1RfT05DRRABEh4KGkRFTElWRVJZX01PREVfQVRfTU9TVF9PTkNFEAIqWAoKRHVyYWJpbGl0eRIaChZEVVJBQklMSVRZX1VOU1BFQ0lGSUVEEAASFQoRRFVSQUJJTElUWV9TWU5DRUQQARIXChNEVVJBQklMSVRZX0JVRkZFUkVEEAIqUwoIT3ZlcmZsb3cSGAoUT1ZFUkZMT1dfVU5TUEVDSUZJRUQQABITCg9PVkVSRkxPV19SRUpFQ1QQARIYChRPVkVSRkxPV19EUk9QX09MREVTVBACQjAKBmJicS52MVABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
- * The delay before the next attempt after a nack or an expired lease.
+ * Exponential backoff between attempts, applied after a nack or an expired lease.
  *
  * @generated from message bbq.v1.RetryBackoff
  */
 export type RetryBackoff = Message<"bbq.v1.RetryBackoff"> & {
   /**
-   * The delay after the first attempt; at least 1 ms.
+   * The delay after the first attempt: at least 1 ms.
    *
    * @generated from field: google.protobuf.Duration initial = 1;
    */
   initial?: Duration | undefined;
 
   /**
-   * By how much each further delay grows: 1, the default, to 1,000, in steps of a thousandth.
+   * The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 1.
    *
    * @generated from field: double multiplier = 2;
    */
   multiplier: number;
 
   /**
-   * No delay is longer than this; 12 h by default and at most.
+   * The upper bound on the delay: at most 12 h. Unset means 12 h.
    *
    * @generated from field: google.protobuf.Duration max = 3;
    */
@@ -50,111 +50,112 @@ export const RetryBackoffSchema: GenMessage<RetryBackoff> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 0);
 
 /**
- * How a queue behaves. An unset field means its default.
+ * The configuration of a queue. An unset field takes its default.
  *
  * @generated from message bbq.v1.QueueSettings
  */
 export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   /**
-   * Which order the queue promises.
+   * The ordering guarantee. Default: UNORDERED.
    *
    * @generated from field: bbq.v1.Ordering ordering = 1;
    */
   ordering: Ordering;
 
   /**
-   * How often a message may be delivered.
+   * The delivery guarantee. Default: AT_LEAST_ONCE.
    *
    * @generated from field: bbq.v1.DeliveryMode delivery = 2;
    */
   delivery: DeliveryMode;
 
   /**
-   * What a confirmed publish has survived.
+   * When a publish is confirmed. Default: SYNCED.
    *
    * @generated from field: bbq.v1.Durability durability = 3;
    */
   durability: Durability;
 
   /**
-   * How long a lease lasts: 1 s to 12 h, 30 s by default.
+   * The duration of a lease (visibility timeout): 1 s to 12 h. Default: 30 s.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * After so many attempts a message is dead-lettered or dropped; 0 means no limit.
+   * The number of attempts after which a message is dead-lettered, or dropped if there is no dead-letter
+   * queue. 0 means no limit.
    *
    * @generated from field: uint32 max_attempts = 5;
    */
   maxAttempts: number;
 
   /**
-   * The delay before the next attempt; none by default.
+   * The delay between attempts. Default: none.
    *
    * @generated from field: bbq.v1.RetryBackoff retry_backoff = 6;
    */
   retryBackoff?: RetryBackoff | undefined;
 
   /**
-   * The name of the queue that takes what could not be handled, in the same namespace; none by default.
+   * The queue that receives failed and expired messages. Must be in the same namespace. Default: none.
    *
    * @generated from field: string dead_letter_queue = 7;
    */
   deadLetterQueue: string;
 
   /**
-   * How long a message may wait to be delivered, from its publishing on; no limit by default.
+   * The time from the publish until a message expires. Default: no limit.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 8;
    */
   timeToLive?: Duration | undefined;
 
   /**
-   * The most messages the queue may hold; 0 means no limit.
+   * The maximum number of messages in the queue. 0 means no limit.
    *
    * @generated from field: uint64 max_messages = 9;
    */
   maxMessages: bigint;
 
   /**
-   * The most bytes the queue may hold; 0 means no limit.
+   * The maximum total size of the messages in the queue, in bytes. 0 means no limit.
    *
    * @generated from field: uint64 max_bytes = 10;
    */
   maxBytes: bigint;
 
   /**
-   * What happens to a publish beyond a limit.
+   * What happens to a publish that exceeds one of these two limits. Default: REJECT.
    *
    * @generated from field: bbq.v1.Overflow overflow = 11;
    */
   overflow: Overflow;
 
   /**
-   * For how long deduplication ids are remembered, at most 24 h; none by default.
+   * How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled.
    *
    * @generated from field: google.protobuf.Duration deduplication_window = 12;
    */
   deduplicationWindow?: Duration | undefined;
 
   /**
-   * One consumer at a time; the others wait for their turn.
+   * If true, only one consumer receives messages at a time and the others are on standby.
    *
    * @generated from field: bool single_active_consumer = 13;
    */
   singleActiveConsumer: boolean;
 
   /**
-   * Publishes go in, nothing goes out.
+   * If true, the queue accepts publishes but delivers nothing.
    *
    * @generated from field: bool paused = 14;
    */
   paused: boolean;
 
   /**
-   * What the queue is for, in your words: up to 256 bytes.
+   * Free text: at most 256 bytes.
    *
    * @generated from field: string description = 15;
    */
@@ -169,20 +170,20 @@ export const QueueSettingsSchema: GenMessage<QueueSettings> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 1);
 
 /**
- * A queue and what is in it.
+ * A queue with its settings and statistics.
  *
  * @generated from message bbq.v1.Queue
  */
 export type Queue = Message<"bbq.v1.Queue"> & {
   /**
-   * 1 to 128 of `[A-Za-z0-9._-]`, optionally `namespace/name`.
+   * 1 to 128 characters from `[A-Za-z0-9._-]`, optionally in the form `namespace/name`.
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * All settings, with the defaults filled in.
+   * All settings, with defaults filled in.
    *
    * @generated from field: bbq.v1.QueueSettings settings = 2;
    */
@@ -196,7 +197,7 @@ export type Queue = Message<"bbq.v1.Queue"> & {
   createdAt?: Timestamp | undefined;
 
   /**
-   * What is in the queue now.
+   * The current statistics.
    *
    * @generated from field: bbq.v1.QueueStats stats = 4;
    */
@@ -211,63 +212,64 @@ export const QueueSchema: GenMessage<Queue> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 2);
 
 /**
- * What is in a queue at one moment.
+ * A snapshot of the contents of a queue.
  *
  * @generated from message bbq.v1.QueueStats
  */
 export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   /**
-   * Messages that the next consumer gets.
+   * The number of messages available for delivery.
    *
    * @generated from field: uint64 ready = 1;
    */
   ready: bigint;
 
   /**
-   * Messages that wait for their time.
+   * The number of messages waiting for a delay or retry backoff to end.
    *
    * @generated from field: uint64 delayed = 2;
    */
   delayed: bigint;
 
   /**
-   * Messages that a consumer holds.
+   * The number of messages leased to consumers.
    *
    * @generated from field: uint64 leased = 3;
    */
   leased: bigint;
 
   /**
-   * Bytes of all messages in the queue.
+   * The total size of all messages in the queue, in bytes.
    *
    * @generated from field: uint64 bytes = 4;
    */
   bytes: bigint;
 
   /**
-   * Subscribe streams and waiting Receive calls.
+   * The number of Subscribe streams and waiting Receive calls.
    *
    * @generated from field: uint64 consumers = 5;
    */
   consumers: bigint;
 
   /**
-   * When the oldest message that is still in the queue and was never delivered was published, or when its delay
-   * ended; absent if there is none. Only GetQueue and WatchStats fill it in.
+   * When the oldest message that has never been delivered was published or, if it was delayed, became ready.
+   * Unset if there is no such message. Only GetQueue and WatchStats set this field.
    *
    * @generated from field: google.protobuf.Timestamp oldest_published_at = 6;
    */
   oldestPublishedAt?: Timestamp | undefined;
 
   /**
-   * Messages that wait to be moved to the dead-letter queue, for a moment, or until that queue is there.
+   * The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue does
+   * not exist.
    *
    * @generated from field: uint64 dead = 7;
    */
   dead: bigint;
 
   /**
-   * Messages that wait behind others of their ordering key, in a BY_KEY queue.
+   * The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
    *
    * @generated from field: uint64 blocked = 8;
    */
@@ -282,34 +284,34 @@ export const QueueStatsSchema: GenMessage<QueueStats> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 3);
 
 /**
- * Which order a queue promises.
+ * The delivery order that a queue guarantees.
  *
  * @generated from enum bbq.v1.Ordering
  */
 export enum Ordering {
   /**
-   * The default: UNORDERED.
+   * Selects the default, UNORDERED.
    *
    * @generated from enum value: ORDERING_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * No promise; in practice close to the order of publishing.
+   * No guarantee; in practice close to publish order.
    *
    * @generated from enum value: ORDERING_UNORDERED = 1;
    */
   UNORDERED = 1,
 
   /**
-   * One order for all messages.
+   * All messages are delivered in publish order.
    *
    * @generated from enum value: ORDERING_FIFO = 2;
    */
   FIFO = 2,
 
   /**
-   * One order for each `ordering_key`.
+   * Messages with the same `ordering_key` are delivered in publish order.
    *
    * @generated from enum value: ORDERING_BY_KEY = 3;
    */
@@ -323,27 +325,27 @@ export const OrderingSchema: GenEnum<Ordering> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue, 0);
 
 /**
- * How often a message may be delivered.
+ * The delivery guarantee of a queue.
  *
  * @generated from enum bbq.v1.DeliveryMode
  */
 export enum DeliveryMode {
   /**
-   * The default: AT_LEAST_ONCE.
+   * Selects the default, AT_LEAST_ONCE.
    *
    * @generated from enum value: DELIVERY_MODE_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * Until it is acked.
+   * A message is redelivered until it is acked.
    *
    * @generated from enum value: DELIVERY_MODE_AT_LEAST_ONCE = 1;
    */
   AT_LEAST_ONCE = 1,
 
   /**
-   * Once or never: gone when it is leased.
+   * A message is removed when it is delivered, and is lost if the consumer fails.
    *
    * @generated from enum value: DELIVERY_MODE_AT_MOST_ONCE = 2;
    */
@@ -357,27 +359,28 @@ export const DeliveryModeSchema: GenEnum<DeliveryMode> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue, 1);
 
 /**
- * What a confirmed publish has survived.
+ * The failures that a confirmed publish survives on a single node. A cluster always confirms after a majority
+ * has synced.
  *
  * @generated from enum bbq.v1.Durability
  */
 export enum Durability {
   /**
-   * The default: SYNCED.
+   * Selects the default, SYNCED.
    *
    * @generated from enum value: DURABILITY_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * Confirmed after fsync: survives a power cut.
+   * Confirmed after fsync. Survives a power loss.
    *
    * @generated from enum value: DURABILITY_SYNCED = 1;
    */
   SYNCED = 1,
 
   /**
-   * Confirmed after write: survives a kill of the server, not a power cut.
+   * Confirmed after the write. Survives a crash of the server process, but not a power loss.
    *
    * @generated from enum value: DURABILITY_BUFFERED = 2;
    */
@@ -391,27 +394,27 @@ export const DurabilitySchema: GenEnum<Durability> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue, 2);
 
 /**
- * What happens to a publish beyond `max_messages` or `max_bytes`.
+ * What happens to a publish that would exceed `max_messages` or `max_bytes`.
  *
  * @generated from enum bbq.v1.Overflow
  */
 export enum Overflow {
   /**
-   * The default: REJECT.
+   * Selects the default, REJECT.
    *
    * @generated from enum value: OVERFLOW_UNSPECIFIED = 0;
    */
   UNSPECIFIED = 0,
 
   /**
-   * The publish fails with RESOURCE_EXHAUSTED.
+   * The publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL).
    *
    * @generated from enum value: OVERFLOW_REJECT = 1;
    */
   REJECT = 1,
 
   /**
-   * The oldest ready messages make room.
+   * The oldest ready messages are dropped until the publish fits.
    *
    * @generated from enum value: OVERFLOW_DROP_OLDEST = 2;
    */

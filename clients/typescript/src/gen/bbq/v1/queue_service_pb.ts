@@ -14,20 +14,20 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue_service.proto.
  */
 export const file_bbq_v1_queue_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxIrABCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIMCgRjYWxsGAYgASgEEhcKD2ZpcnN0X29wZW5fY2FsbBgHIAEoBEIICgZ0YXJnZXQiOQoPUHVibGlzaFJlc3BvbnNlEiYKB3Jlc3VsdHMYASADKAsyFS5iYnEudjEuUHVibGlzaFJlc3VsdCJbCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZSIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIugBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSDwoHY2xvc2luZxgJIAEoCCJfChFTdWJzY3JpYmVSZXNwb25zZRIkCgpkZWxpdmVyaWVzGAEgAygLMhAuYmJxLnYxLkRlbGl2ZXJ5EiQKBGxvc3QYAiADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiqAEKDlJlY2VpdmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhQKDG1heF9tZXNzYWdlcxgCIAEoDRInCgR3YWl0GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkiNwoPUmVjZWl2ZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkiLQoKQWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCSI3CgtBY2tSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSKQAQoLTmFja1JlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkSKAoFZGVsYXkYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEwoLZGVhZF9sZXR0ZXIYBCABKAgSDgoGcmVhc29uGAUgASgJEhEKCXVuc3RhcnRlZBgGIAEoCCI4CgxOYWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiYwoNRXh0ZW5kUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIxCg5sZWFzZV9kdXJhdGlvbhgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI6Cg5FeHRlbmRSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSJ2Cg9UcmFuc2FjdFJlcXVlc3QSIAoEYWNrcxgBIAMoCzISLmJicS52MS5BY2tSZXF1ZXN0EikKCXB1Ymxpc2hlcxgCIAMoCzIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBIWCg50cmFuc2FjdGlvbl9pZBgDIAEoCSI+ChBUcmFuc2FjdFJlc3BvbnNlEioKCXB1Ymxpc2hlcxgBIAMoCzIXLmJicS52MS5QdWJsaXNoUmVzcG9uc2UytAMKDFF1ZXVlU2VydmljZRI6CgdQdWJsaXNoEhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0GhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZRJCCglTdWJzY3JpYmUSGC5iYnEudjEuU3Vic2NyaWJlUmVxdWVzdBoZLmJicS52MS5TdWJzY3JpYmVSZXNwb25zZTABEjoKB1JlY2VpdmUSFi5iYnEudjEuUmVjZWl2ZVJlcXVlc3QaFy5iYnEudjEuUmVjZWl2ZVJlc3BvbnNlEjMKA0FjaxISLmJicS52MS5BY2tSZXF1ZXN0GhMuYmJxLnYxLkFja1Jlc3BvbnNlIgOQAgISNgoETmFjaxITLmJicS52MS5OYWNrUmVxdWVzdBoULmJicS52MS5OYWNrUmVzcG9uc2UiA5ACAhI8CgZFeHRlbmQSFS5iYnEudjEuRXh0ZW5kUmVxdWVzdBoWLmJicS52MS5FeHRlbmRSZXNwb25zZSIDkAICEj0KCFRyYW5zYWN0EhcuYmJxLnYxLlRyYW5zYWN0UmVxdWVzdBoYLmJicS52MS5UcmFuc2FjdFJlc3BvbnNlQjAKBmJicS52MVABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_google_protobuf_duration]);
+  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxIscBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IlsKDVB1Ymxpc2hSZXN1bHQSEAoIc2VxdWVuY2UYASABKAQSEQoJZHVwbGljYXRlGAIgASgIEiUKBnJvdXRlZBgDIAMoCzIVLmJicS52MS5Sb3V0ZWRNZXNzYWdlIjAKDVJvdXRlZE1lc3NhZ2USDQoFcXVldWUYASABKAkSEAoIc2VxdWVuY2UYAiABKAQi6AEKEFN1YnNjcmliZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFQoNbWF4X2luX2ZsaWdodBgCIAEoDRIbChNtYXhfaW5fZmxpZ2h0X2J5dGVzGAMgASgEEjEKDmxlYXNlX2R1cmF0aW9uGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDWNvbnN1bWVyX25hbWUYBSABKAkSEwoLY29uY3VycmVuY3kYBiABKA0SDwoHc2Vzc2lvbhgHIAEoCRIQCghyZWNlaXB0cxgIIAMoCRIPCgdjbG9zaW5nGAkgASgIIl8KEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSItCgpBY2tSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIpABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIIjgKDE5hY2tSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZSJjCg1FeHRlbmRSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJEjEKDmxlYXNlX2R1cmF0aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjoKDkV4dGVuZFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlInYKD1RyYW5zYWN0UmVxdWVzdBIgCgRhY2tzGAEgAygLMhIuYmJxLnYxLkFja1JlcXVlc3QSKQoJcHVibGlzaGVzGAIgAygLMhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0EhYKDnRyYW5zYWN0aW9uX2lkGAMgASgJIj4KEFRyYW5zYWN0UmVzcG9uc2USKgoJcHVibGlzaGVzGAEgAygLMhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZTK0AwoMUXVldWVTZXJ2aWNlEjoKB1B1Ymxpc2gSFi5iYnEudjEuUHVibGlzaFJlcXVlc3QaFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlEkIKCVN1YnNjcmliZRIYLmJicS52MS5TdWJzY3JpYmVSZXF1ZXN0GhkuYmJxLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESOgoHUmVjZWl2ZRIWLmJicS52MS5SZWNlaXZlUmVxdWVzdBoXLmJicS52MS5SZWNlaXZlUmVzcG9uc2USMwoDQWNrEhIuYmJxLnYxLkFja1JlcXVlc3QaEy5iYnEudjEuQWNrUmVzcG9uc2UiA5ACAhI2CgROYWNrEhMuYmJxLnYxLk5hY2tSZXF1ZXN0GhQuYmJxLnYxLk5hY2tSZXNwb25zZSIDkAICEjwKBkV4dGVuZBIVLmJicS52MS5FeHRlbmRSZXF1ZXN0GhYuYmJxLnYxLkV4dGVuZFJlc3BvbnNlIgOQAgISPQoIVHJhbnNhY3QSFy5iYnEudjEuVHJhbnNhY3RSZXF1ZXN0GhguYmJxLnYxLlRyYW5zYWN0UmVzcG9uc2VCMAoGYmJxLnYxUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_bbq_v1_message, file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.PublishRequest
  */
 export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
   /**
-   * Where the messages go.
+   * The destination. Required.
    *
    * @generated from oneof bbq.v1.PublishRequest.target
    */
   target: {
     /**
-     * A queue's name.
+     * The queue name.
      *
      * @generated from field: string queue = 1;
      */
@@ -35,7 +35,7 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
     case: "queue";
   } | {
     /**
-     * A topic's name; every queue bound to it gets what its binding matches.
+     * The topic name. Each bound queue receives a copy of the messages that match its binding.
      *
      * @generated from field: string topic = 2;
      */
@@ -44,41 +44,45 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
   } | { case: undefined; value?: undefined };
 
   /**
-   * What a topic's bindings match, words joined by dots, at most 255 bytes; for topics only.
+   * Dot-separated words that binding patterns are matched against: at most 255 bytes. For topics only.
    *
    * @generated from field: string routing_key = 3;
    */
   routingKey: string;
 
   /**
-   * One to 10,000 messages.
+   * 1 to 10,000 messages (`limits.batch_items`).
    *
    * @generated from field: repeated bbq.v1.Message messages = 4;
    */
   messages: Message$1[];
 
   /**
-   * Makes a repeated call safe: a random id that the producer draws when it starts, at most 64 bytes. A call with the same
-   * `producer_id` and `call` as an earlier one stores nothing, and gets the first outcome again, for 10 minutes.
+   * Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
+   * request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
+   * the original result. The server remembers a producer for 10 minutes after its last request. Empty
+   * disables this.
    *
    * @generated from field: string producer_id = 5;
    */
   producerId: string;
 
   /**
-   * The number of this call among the producer's, from 1. A repeated call has the number that it had.
+   * The producer's sequence number for this request, starting at 1. A retry uses the same number. Required
+   * with `producer_id`, otherwise 0. Reusing a number for different content fails with SEQUENCE_REUSED.
    *
-   * @generated from field: uint64 call = 6;
+   * @generated from field: uint64 request_sequence = 6;
    */
-  call: bigint;
+  requestSequence: bigint;
 
   /**
-   * The lowest number of a call that the producer still waits for or may repeat. The server forgets the outcomes before it; at
-   * most 10,000 calls may be open.
+   * The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards
+   * the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
+   * `request_sequence`, and less than 10,000 below it. 0 means 1.
    *
-   * @generated from field: uint64 first_open_call = 7;
+   * @generated from field: uint64 first_unconfirmed_sequence = 7;
    */
-  firstOpenCall: bigint;
+  firstUnconfirmedSequence: bigint;
 };
 
 /**
@@ -93,7 +97,7 @@ export const PublishRequestSchema: GenMessage<PublishRequest> = /*@__PURE__*/
  */
 export type PublishResponse = Message<"bbq.v1.PublishResponse"> & {
   /**
-   * One for each message, in the same order.
+   * One result per message, in request order.
    *
    * @generated from field: repeated bbq.v1.PublishResult results = 1;
    */
@@ -108,27 +112,28 @@ export const PublishResponseSchema: GenMessage<PublishResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 1);
 
 /**
- * Where one message went.
+ * The result of publishing one message.
  *
  * @generated from message bbq.v1.PublishResult
  */
 export type PublishResult = Message<"bbq.v1.PublishResult"> & {
   /**
-   * The message's number in its queue; 0 for a topic.
+   * The sequence number of the message in its queue; 0 for a publish to a topic.
    *
    * @generated from field: uint64 sequence = 1;
    */
   sequence: bigint;
 
   /**
-   * A message with the same deduplication id was there before; `sequence` is its number.
+   * True if the message was not stored because its deduplication ID was already known. `sequence` is then
+   * that of the original.
    *
    * @generated from field: bool duplicate = 2;
    */
   duplicate: boolean;
 
   /**
-   * For topics: the queues that took the message. Empty if none did.
+   * For a publish to a topic, the queues that received the message. Empty if no binding matched.
    *
    * @generated from field: repeated bbq.v1.RoutedMessage routed = 3;
    */
@@ -143,20 +148,20 @@ export const PublishResultSchema: GenMessage<PublishResult> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 2);
 
 /**
- * One queue that took a message published to a topic.
+ * A queue that received a message published to a topic.
  *
  * @generated from message bbq.v1.RoutedMessage
  */
 export type RoutedMessage = Message<"bbq.v1.RoutedMessage"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The message's number there.
+   * The sequence number of the message in its queue.
    *
    * @generated from field: uint64 sequence = 2;
    */
@@ -175,67 +180,75 @@ export const RoutedMessageSchema: GenMessage<RoutedMessage> = /*@__PURE__*/
  */
 export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The most messages this stream holds unsettled; 0 means 100, at most 10,000.
+   * The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
+   * means 100.
    *
    * @generated from field: uint32 max_in_flight = 2;
    */
   maxInFlight: number;
 
   /**
-   * The most bytes this stream holds unsettled; 0 means 16 MiB, at most 256 MiB. One message always fits.
+   * The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB
+   * (`limits.in_flight_bytes`). 0 means 16 MiB. A single message is always allowed, whatever its size.
    *
    * @generated from field: uint64 max_in_flight_bytes = 3;
    */
   maxInFlightBytes: bigint;
 
   /**
-   * How long each lease lasts: 1 s to 12 h; the queue's setting by default.
+   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * Shown by ListLeases; at most 128 bytes.
+   * A label that ListLeases shows: at most 128 bytes. Optional.
    *
    * @generated from field: string consumer_name = 5;
    */
   consumerName: string;
 
   /**
-   * How many messages the consumer works on at once. If its stream breaks, only so many attempts count: those of the first
-   * messages that it was sent and has not settled. In a FIFO or BY_KEY queue it gets the next message of an order only when it has
-   * settled the one before. 0 means that all attempts count, and that it handles the messages of an order one after the other.
+   * The number of messages that the consumer processes in parallel. If the stream breaks, an attempt is
+   * counted only for this many of the oldest unsettled deliveries. In a FIFO or BY_KEY queue, the consumer
+   * receives the next message of the queue or key only after it has settled the previous one.
+   *
+   * 0 means that an attempt is counted for every delivery, and that the consumer itself processes ordered
+   * messages sequentially.
    *
    * @generated from field: uint32 concurrency = 6;
    */
   concurrency: number;
 
   /**
-   * A random id that the consumer draws when it starts, at most 64 bytes. If the server ends the stream, its messages stay leased
-   * for `broker.session_grace_ms`. A stream of the same session takes them over.
+   * A random ID of at most 64 bytes that the consumer generates at startup. If the server ends the stream,
+   * its messages stay leased for `broker.session_grace_ms`, and a new stream with the same session takes them
+   * over. Empty means no session.
    *
    * @generated from field: string session = 7;
    */
   session: string;
 
   /**
-   * With a session: receipts of the messages from its earlier stream that the consumer still works on, at most 10,000. It keeps
-   * these. All others go to the next consumer at once, and their attempts don't count.
+   * Requires `session`. The receipts from the previous stream that the consumer is still processing: at most
+   * 10,000. It keeps these leases. The session's other messages are requeued immediately, without counting an
+   * attempt.
    *
    * @generated from field: repeated string receipts = 8;
    */
   receipts: string[];
 
   /**
-   * With a session: the consumer is about to leave. It keeps the messages in `receipts` and gets no others, whatever `max_in_flight` says.
+   * Requires `session`. The consumer is shutting down: it keeps the messages in `receipts` and receives no
+   * new ones, regardless of `max_in_flight`.
    *
    * @generated from field: bool closing = 9;
    */
@@ -250,20 +263,21 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
   messageDesc(file_bbq_v1_queue_service, 4);
 
 /**
- * Empty if the stream was silent for `limits.stream_heartbeat_ms`: that keeps proxies from closing it.
+ * An empty response is a heartbeat. It is sent after `limits.stream_heartbeat_ms` without traffic, so that
+ * proxies keep the stream open.
  *
  * @generated from message bbq.v1.SubscribeResponse
  */
 export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
   /**
-   * Deliveries, below 4 MiB encoded unless a single message is larger.
+   * New deliveries. Their encoded size is below 4 MiB unless a single message is larger.
    *
    * @generated from field: repeated bbq.v1.Delivery deliveries = 1;
    */
   deliveries: Delivery[];
 
   /**
-   * Messages that the consumer no longer holds, although it has not settled them: stop working on them.
+   * Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure lost = 2;
    */
@@ -282,35 +296,35 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
  */
 export type ReceiveRequest = Message<"bbq.v1.ReceiveRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * The most messages to return; 0 means 1, at most 1,000.
+   * The maximum number of messages to return: at most 1,000. 0 means 1.
    *
    * @generated from field: uint32 max_messages = 2;
    */
   maxMessages: number;
 
   /**
-   * How long to wait for the first message, at most 60 s; none by default.
+   * How long to wait for the first message: at most 60 s. Unset or zero returns immediately.
    *
    * @generated from field: google.protobuf.Duration wait = 3;
    */
   wait?: Duration | undefined;
 
   /**
-   * How long each lease lasts: 1 s to 12 h; the queue's setting by default.
+   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * Shown by ListLeases; at most 128 bytes.
+   * A label that ListLeases shows: at most 128 bytes. Optional.
    *
    * @generated from field: string consumer_name = 5;
    */
@@ -329,7 +343,7 @@ export const ReceiveRequestSchema: GenMessage<ReceiveRequest> = /*@__PURE__*/
  */
 export type ReceiveResponse = Message<"bbq.v1.ReceiveResponse"> & {
   /**
-   * Empty if none came in time. Below 4 MiB encoded unless a single message is larger.
+   * Empty if no message arrived in time. The encoded size is below 4 MiB unless a single message is larger.
    *
    * @generated from field: repeated bbq.v1.Delivery deliveries = 1;
    */
@@ -348,14 +362,14 @@ export const ReceiveResponseSchema: GenMessage<ReceiveResponse> = /*@__PURE__*/
  */
 export type AckRequest = Message<"bbq.v1.AckRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * One to 10,000 receipts.
+   * 1 to 10,000 receipts (`limits.batch_items`).
    *
    * @generated from field: repeated string receipts = 2;
    */
@@ -374,7 +388,7 @@ export const AckRequestSchema: GenMessage<AckRequest> = /*@__PURE__*/
  */
 export type AckResponse = Message<"bbq.v1.AckResponse"> & {
   /**
-   * Receipts that settled nothing; the others did.
+   * The receipts that had no effect. All others succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -393,43 +407,43 @@ export const AckResponseSchema: GenMessage<AckResponse> = /*@__PURE__*/
  */
 export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * One to 10,000 receipts.
+   * 1 to 10,000 receipts (`limits.batch_items`).
    *
    * @generated from field: repeated string receipts = 2;
    */
   receipts: string[];
 
   /**
-   * How long the messages wait before their next attempt, at most 12 h; the queue's backoff by default.
+   * The delay before the next attempt: at most 12 h. Unset means the queue's `retry_backoff`.
    *
    * @generated from field: google.protobuf.Duration delay = 3;
    */
   delay?: Duration | undefined;
 
   /**
-   * Dead-letter now instead of another attempt.
+   * If true, the messages are dead-lettered instead of retried.
    *
    * @generated from field: bool dead_letter = 4;
    */
   deadLetter: boolean;
 
   /**
-   * Kept with a dead-lettered message; at most 1 KiB.
+   * Stored with a dead-lettered message: at most 1 KiB.
    *
    * @generated from field: string reason = 5;
    */
   reason: string;
 
   /**
-   * Nobody began to work on the messages: they are ready at once, and the attempt doesn't count. Not together with `delay`,
-   * `dead_letter` or `reason`.
+   * If true, the consumer has not started to process the messages: they are ready immediately and the attempt
+   * is not counted. Cannot be combined with `delay`, `dead_letter` or `reason`.
    *
    * @generated from field: bool unstarted = 6;
    */
@@ -448,7 +462,7 @@ export const NackRequestSchema: GenMessage<NackRequest> = /*@__PURE__*/
  */
 export type NackResponse = Message<"bbq.v1.NackResponse"> & {
   /**
-   * Receipts that settled nothing; the others did.
+   * The receipts that had no effect. All others succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -467,21 +481,21 @@ export const NackResponseSchema: GenMessage<NackResponse> = /*@__PURE__*/
  */
 export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
   /**
-   * The queue's name.
+   * The queue name.
    *
    * @generated from field: string queue = 1;
    */
   queue: string;
 
   /**
-   * One to 10,000 receipts.
+   * 1 to 10,000 receipts (`limits.batch_items`).
    *
    * @generated from field: repeated string receipts = 2;
    */
   receipts: string[];
 
   /**
-   * How long each lease lasts from now: 1 s to 12 h; the queue's setting by default.
+   * The new duration of each lease, measured from now: 1 s to 12 h. Unset means the queue's `lease_duration`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 3;
    */
@@ -500,7 +514,7 @@ export const ExtendRequestSchema: GenMessage<ExtendRequest> = /*@__PURE__*/
  */
 export type ExtendResponse = Message<"bbq.v1.ExtendResponse"> & {
   /**
-   * Receipts that extended nothing; the others did.
+   * The receipts that had no effect. All others succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -519,22 +533,25 @@ export const ExtendResponseSchema: GenMessage<ExtendResponse> = /*@__PURE__*/
  */
 export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
   /**
-   * What to settle; one stale receipt aborts all, also one whose message is gone.
+   * The messages to ack. One stale receipt aborts the transaction, even if its message has already been
+   * acked.
    *
    * @generated from field: repeated bbq.v1.AckRequest acks = 1;
    */
   acks: AckRequest[];
 
   /**
-   * What to publish; messages and receipts together are at most 10,000.
+   * The messages to publish, without a `producer_id`. Messages and receipts total at most 10,000
+   * (`limits.batch_items`).
    *
    * @generated from field: repeated bbq.v1.PublishRequest publishes = 2;
    */
   publishes: PublishRequest[];
 
   /**
-   * Makes a retry safe: the same request under the same id gives the first outcome again, for an hour, unless the caller's token makes
-   * very many meanwhile. Ids belong to the token's name, so a new token of that name finds them. At most 256 bytes.
+   * Makes the transaction idempotent: at most 256 bytes; empty disables this. The same request with the same
+   * ID returns the original result for an hour, or less if the caller uses very many IDs. A different request
+   * fails with TRANSACTION_ID_REUSED. IDs are scoped to the token name, so they survive token rotation.
    *
    * @generated from field: string transaction_id = 3;
    */
@@ -553,7 +570,7 @@ export const TransactRequestSchema: GenMessage<TransactRequest> = /*@__PURE__*/
  */
 export type TransactResponse = Message<"bbq.v1.TransactResponse"> & {
   /**
-   * One for each publish, in the same order.
+   * One response per publish, in request order.
    *
    * @generated from field: repeated bbq.v1.PublishResponse publishes = 1;
    */
@@ -568,13 +585,17 @@ export const TransactResponseSchema: GenMessage<TransactResponse> = /*@__PURE__*
   messageDesc(file_bbq_v1_queue_service, 15);
 
 /**
- * The data plane: what producers and consumers call.
+ * The data plane, for producers and consumers.
+ *
+ * Errors carry a `google.rpc.ErrorInfo` whose reasons are listed in docs/protocol.md. Any call that names a
+ * queue can fail with NOT_FOUND (QUEUE_NOT_FOUND) or PERMISSION_DENIED (PERMISSION_MISSING).
  *
  * @generated from service bbq.v1.QueueService
  */
 export const QueueService: GenService<{
   /**
-   * Stores messages, all or none, in order. The reply says that they survive what the queue's durability promises.
+   * Stores messages atomically and in order. The response confirms that they are as durable as the queue's
+   * `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota or the disk is full.
    *
    * @generated from rpc bbq.v1.QueueService.Publish
    */
@@ -584,7 +605,8 @@ export const QueueService: GenService<{
     output: typeof PublishResponseSchema;
   },
   /**
-   * Delivers messages as they come, each leased to this stream. When the stream ends, what it still holds is ready again.
+   * Streams messages, each leased to this stream. When the client ends the stream, its unsettled messages are
+   * requeued.
    *
    * @generated from rpc bbq.v1.QueueService.Subscribe
    */
@@ -594,7 +616,8 @@ export const QueueService: GenService<{
     output: typeof SubscribeResponseSchema;
   },
   /**
-   * Waits for messages and returns them leased by deadline alone.
+   * Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
+   * expire.
    *
    * @generated from rpc bbq.v1.QueueService.Receive
    */
@@ -604,7 +627,7 @@ export const QueueService: GenService<{
     output: typeof ReceiveResponseSchema;
   },
   /**
-   * Settles messages for good.
+   * Acknowledges messages, which removes them from the queue.
    *
    * @generated from rpc bbq.v1.QueueService.Ack
    */
@@ -614,7 +637,7 @@ export const QueueService: GenService<{
     output: typeof AckResponseSchema;
   },
   /**
-   * Gives messages back for another attempt.
+   * Returns messages to the queue for another attempt, or dead-letters them.
    *
    * @generated from rpc bbq.v1.QueueService.Nack
    */
@@ -624,7 +647,7 @@ export const QueueService: GenService<{
     output: typeof NackResponseSchema;
   },
   /**
-   * Moves the end of leases to `lease_duration` from now.
+   * Resets leases to expire `lease_duration` from now.
    *
    * @generated from rpc bbq.v1.QueueService.Extend
    */
@@ -634,7 +657,8 @@ export const QueueService: GenService<{
     output: typeof ExtendResponseSchema;
   },
   /**
-   * Settles and publishes over several queues of one namespace, both or neither.
+   * Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
+   * (STALE_RECEIPT) if any receipt is no longer valid.
    *
    * @generated from rpc bbq.v1.QueueService.Transact
    */

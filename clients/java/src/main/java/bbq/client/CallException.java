@@ -25,9 +25,9 @@ public final class CallException extends BbqException {
   private static final long serialVersionUID = 1L;
   /** Refusals that are about some messages of a publish, or about how large it is, under a code that may be about anything. */
   private static final Set<String> OF_ONE_MESSAGE = Set.of(
-      "PRIORITY_IN_FIFO",
-      "NOT_BY_KEY",
-      "DEDUPLICATION_OFF",
+      "PRIORITY_NOT_SUPPORTED",
+      "ORDERING_KEY_NOT_SUPPORTED",
+      "DEDUPLICATION_DISABLED",
       "LIMIT_EXCEEDED",
       "REQUEST_TOO_LARGE",
       "TOO_MANY_DELAYED_MESSAGES",

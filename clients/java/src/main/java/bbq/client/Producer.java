@@ -36,7 +36,7 @@ final class Producer {
     try {
       long call = begin(end);
       try {
-        request.setProducerId(id).setCall(call).setFirstOpenCall(firstOpen());
+        request.setProducerId(id).setRequestSequence(call).setFirstUnconfirmedSequence(firstOpen());
         Duration left = Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
         List<PublishResult> results = connection
             .unary(QueueServiceGrpc.getPublishMethod(), request.build(), Repeat.PUBLISH, left)

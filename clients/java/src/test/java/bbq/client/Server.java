@@ -228,7 +228,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     List<String> bodies = request.getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList();
     publishes.add(bodies);
     messages.addAll(request.getMessagesList());
-    calls.add(request.getCall() + "/" + request.getFirstOpenCall());
+    calls.add(request.getRequestSequence() + "/" + request.getFirstUnconfirmedSequence());
     arrived.countDown();
     pass();
     Throwable failure = failures.poll();

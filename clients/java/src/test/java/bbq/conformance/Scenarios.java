@@ -286,9 +286,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     fails("INVALID_ARGUMENT", "INVALID_FIELD", () -> create("bad name"));
     create(queue + "-fifo", QueueSettings.newBuilder().setOrdering(Ordering.ORDERING_FIFO));
     Message urgent = Message.of("").priority(5);
-    fails("FAILED_PRECONDITION", "PRIORITY_IN_FIFO", () -> client.publish(queue + "-fifo", urgent));
+    fails("FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED", () -> client.publish(queue + "-fifo", urgent));
     Message once = Message.of("").deduplicationId("x");
-    fails("FAILED_PRECONDITION", "DEDUPLICATION_OFF", () -> client.publish(queue, once));
+    fails("FAILED_PRECONDITION", "DEDUPLICATION_DISABLED", () -> client.publish(queue, once));
     create(queue + "-small", QueueSettings.newBuilder().setMaxMessages(1));
     fails("RESOURCE_EXHAUSTED", "QUEUE_FULL", () -> client.publishAll(queue + "-small", numbered(2)));
     refusedWith("wrong", "UNAUTHENTICATED", "BAD_TOKEN");

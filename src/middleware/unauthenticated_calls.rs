@@ -125,7 +125,8 @@ mod tests {
         let status = status.unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert!(
-            status.message().contains("192.0.2.2") && status.message().contains("limits.open_calls"),
+            status.message().contains("192.0.2.2")
+                && status.message().contains("limits.unauthenticated_calls"),
             "{status}"
         );
         let newcomer = watch(3).await;
