@@ -15,15 +15,12 @@ mod clock;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod handle;
-mod look;
 mod node;
 mod queue_metrics;
 mod reads;
 mod recovery;
-mod seat;
 mod subscription;
 mod task;
-mod voters;
 mod watch;
 
 pub use ages::read_ages;
@@ -32,11 +29,9 @@ pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, Wall, wall as wall_clock};
 pub use handle::Handle;
-pub use look::{ClusterView, KnownNode};
-pub use node::{NodeError, NodeHandle, NodeTask, Office, Parting};
+pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use queue_metrics::QueueMetrics;
 pub use recovery::{start, start_by};
-pub use seat::{Mail, NodeOrder, Post};
 pub use subscription::{Handout, Subscription};
 pub use task::Broker;
 pub use watch::{Stats, Watch};

@@ -11,51 +11,51 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::clock::{Clock, wall_us};
 use super::handle::Handle;
 use super::recovery::{open_office, recover};
-use super::seat::{Heard, Mail, MemberView, NodeOrder, Seat};
 use super::task::BrokerEnd;
 use crate::leader::calls::error::Stopped;
 use crate::leader::gauges;
 use crate::leader::settings::BrokerSettings;
 use crate::raft::replica::{RecoveryError, Replica};
-use crate::raft::{Charter, Member, Participant, Standing};
+use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
+use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, Watchers};
 
 /// The node that answers callers.
 #[derive(Clone)]
-pub enum Office {
+pub enum Leadership {
     /// Nobody, as far as this node knows.
-    Vacant,
+    Unknown,
     /// Another member.
-    Elsewhere(u64),
+    Remote(u64),
     /// This node.
-    Here(Handle),
+    Local(Handle),
 }
 
 /// A node's role when it was told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Parting {
+pub enum ExitRole {
     /// It led, and everything is in a checkpoint.
-    Led,
+    Leader,
     /// It followed, and had the entries up to this one.
-    Followed(u64),
+    Follower(u64),
 }
 
 /// A node, to be run by one task.
 pub struct NodeTask {
     replica: Replica,
-    seat: Seat,
+    driver: RaftDriver,
     settings: BrokerSettings,
-    office: watch::Sender<Office>,
+    office: watch::Sender<Leadership>,
 }
 
 /// How others reach a node.
 pub struct NodeHandle {
     /// Tells it what to do.
-    pub orders: mpsc::UnboundedSender<NodeOrder>,
+    pub commands: mpsc::UnboundedSender<NodeCommand>,
     /// The node that answers callers now.
-    pub office: watch::Receiver<Office>,
-    pub charter: watch::Receiver<Charter>,
+    pub leadership: watch::Receiver<Leadership>,
+    pub config: watch::Receiver<ClusterConfig>,
     /// How far it is behind the leader.
-    pub standing: watch::Receiver<Standing>,
+    pub sync_state: watch::Receiver<SyncState>,
 }
 
 impl NodeTask {
@@ -66,40 +66,41 @@ impl NodeTask {
     pub fn start(
         opened: Opened,
         settings: BrokerSettings,
-        part: Option<Participant>,
-        mail: Mail,
+        part: Option<RaftOptions>,
+        mail: Mailbox,
     ) -> Result<(Self, NodeHandle), NodeError> {
         let checkpoint = opened.snapshot.applied.index;
         let (mut replica, events) = recover(opened, &settings)?;
         let (orders, ordered) = mpsc::unbounded_channel();
-        let shown = MemberView::default();
-        let (charter, standing) = (shown.charter.subscribe(), shown.standing.subscribe());
-        let (office, answering) = watch::channel(Office::Vacant);
-        let mut seat = Seat::new(events, ordered, Some(mail), shown);
+        let shown = Watchers::default();
+        let (charter, standing) = (shown.config.subscribe(), shown.sync_state.subscribe());
+        let (office, answering) = watch::channel(Leadership::Unknown);
+        let mut driver = RaftDriver::new(events, ordered, Some(mail), shown);
         if let Some(part) = part {
-            seat.join(Member::new(part, &mut replica, checkpoint)?);
+            driver.join(RaftNode::new(part, &mut replica, checkpoint)?);
         }
-        let handle = NodeHandle { orders, office: answering, charter, standing };
-        Ok((Self { replica, seat, settings, office }, handle))
+        let handle =
+            NodeHandle { commands: orders, leadership: answering, config: charter, sync_state: standing };
+        Ok((Self { replica, driver, settings, office }, handle))
     }
 
     /// Leads and follows until it is told to end.
     ///
     /// # Errors
     /// If the store failed, or this node may not take part any more. The process must end.
-    pub async fn run(mut self) -> Result<Parting, Stopped> {
+    pub async fn run(mut self) -> Result<ExitRole, Stopped> {
         loop {
             if let Some(parting) = self.follow().await? {
                 return Ok(parting);
             }
             let clock = self.clock();
-            let (handle, broker) = open_office(self.replica, self.seat, clock, self.settings.clone());
-            self.office.send_replace(Office::Here(handle));
+            let (handle, broker) = open_office(self.replica, self.driver, clock, self.settings.clone());
+            self.office.send_replace(Leadership::Local(handle));
             match broker.serve_term().await? {
-                BrokerEnd::Finished => return Ok(Parting::Led),
-                BrokerEnd::Deposed { replica, seat } => {
-                    self.office.send_replace(Office::Vacant);
-                    (self.replica, self.seat) = (*replica, *seat);
+                BrokerEnd::Finished => return Ok(ExitRole::Leader),
+                BrokerEnd::Deposed { replica, driver } => {
+                    self.office.send_replace(Leadership::Unknown);
+                    (self.replica, self.driver) = (*replica, *driver);
                 }
             }
         }
@@ -109,38 +110,38 @@ impl NodeTask {
     /// else knows how late it is.
     fn clock(&self) -> Clock {
         let record = self.replica.engine.record();
-        match self.seat.told_time() {
+        match self.driver.leader_time() {
             Some(told) => Clock::going_on(told.max(record.now), record.clock_offset, Box::new(wall_us)),
             None => Clock::starting_after(record, Box::new(wall_us)),
         }
     }
 
     /// Follows until this node leads, and may fill entries. Otherwise says why it ends.
-    async fn follow(&mut self) -> Result<Option<Parting>, Stopped> {
+    async fn follow(&mut self) -> Result<Option<ExitRole>, Stopped> {
         let every = Duration::from_millis(self.replica.store.options().checkpoint_interval_ms.max(1));
         let mut checkpoints = interval(every);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            self.seat.go_on(&mut self.replica)?;
-            if self.seat.is_stopping() {
+            self.driver.advance(&mut self.replica)?;
+            if self.driver.is_stopping() {
                 // Entries that are not agreed upon yet stay in the journal.
-                return Ok(Some(Parting::Followed(self.replica.last().index)));
+                return Ok(Some(ExitRole::Follower(self.replica.last().index)));
             }
-            if self.seat.place(&self.replica).is_some() {
+            if self.driver.next_log_id(&self.replica).is_some() {
                 return Ok(None);
             }
-            let leader = self.seat.leader().filter(|_| self.seat.leads().is_none());
+            let leader = self.driver.leader().filter(|_| self.driver.leader_term().is_none());
             self.office.send_if_modified(|office| {
-                let known = if let Office::Elsewhere(known) = office { Some(*known) } else { None };
+                let known = if let Leadership::Remote(known) = office { Some(*known) } else { None };
                 let changed = known != leader;
                 if changed {
-                    *office = leader.map_or(Office::Vacant, Office::Elsewhere);
+                    *office = leader.map_or(Leadership::Unknown, Leadership::Remote);
                 }
                 changed
             });
             tokio::select! {
                 biased;
-                heard = self.seat.next() => self.on_heard(heard)?,
+                heard = self.driver.next() => self.on_heard(heard)?,
                 _ = checkpoints.tick() => {
                     self.replica.begin_checkpoint();
                 }
@@ -152,20 +153,20 @@ impl NodeTask {
         }
     }
 
-    fn on_heard(&mut self, heard: Heard) -> Result<(), Stopped> {
+    fn on_heard(&mut self, heard: DriverEvent) -> Result<(), Stopped> {
         match heard {
-            Heard::Store(None) => {
+            DriverEvent::Store(None) => {
                 return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
             }
-            Heard::Store(Some(StoreEvent::Failed { what })) => return Err(Stopped::Store(what.into())),
-            Heard::Store(Some(event)) => {
+            DriverEvent::Store(Some(StoreEvent::Failed { what })) => return Err(Stopped::Store(what.into())),
+            DriverEvent::Store(Some(event)) => {
                 gauges::note(&event);
                 self.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
                 gauges::disk(&self.replica.store);
             }
-            Heard::Letter(letter) => self.seat.on_letter(letter),
-            Heard::Tick => self.seat.on_tick(&self.replica.store),
-            Heard::Order(order) => self.seat.on_order(&mut self.replica, order),
+            DriverEvent::Message(letter) => self.driver.on_message(letter),
+            DriverEvent::Tick => self.driver.on_tick(&self.replica.store),
+            DriverEvent::Command(order) => self.driver.on_command(&mut self.replica, order),
         }
         Ok(())
     }
@@ -179,5 +180,21 @@ pub enum NodeError {
     Recovery(#[from] RecoveryError),
     /// It can't take part in its cluster.
     #[error(transparent)]
-    Consensus(#[from] crate::raft::ConsensusError),
+    Raft(#[from] RaftError),
+}
+
+impl From<RaftError> for Stopped {
+    fn from(error: RaftError) -> Self {
+        let why = error.to_string().into();
+        match error {
+            RaftError::Disk(_) | RaftError::Append(_) | RaftError::Unreadable(_) | RaftError::Recovery(_) => {
+                Self::Store(why)
+            }
+            RaftError::LostEntries { .. } => Self::Forgot(why),
+            RaftError::Entry { .. }
+            | RaftError::UnsupportedVersion { .. }
+            | RaftError::ConflictingCommit { .. }
+            | RaftError::Library(_) => Self::Cluster(why),
+        }
+    }
 }

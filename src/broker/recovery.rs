@@ -9,12 +9,12 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use super::clock::{Clock, Wall, wall_us};
 use super::handle::{Handle, HandleState};
 use super::queue_metrics::QueueMetrics;
-use super::seat::Seat;
 use super::task::Broker;
 use super::watch::StatsCopier;
 use crate::leader::gauges;
 use crate::leader::inbox::{Entrance, Inbox};
 use crate::leader::settings::BrokerSettings;
+use crate::raft::RaftDriver;
 use crate::raft::replica::{RecoveryError, Replica};
 
 /// Replays what the checkpoint lacks and gives the broker, to be run, and the way to it.
@@ -33,7 +33,7 @@ pub fn start_by(
 ) -> Result<(Handle, Broker), RecoveryError> {
     let (replica, events) = recover(opened, &settings)?;
     let clock = Clock::starting_after(replica.engine.record(), wall);
-    Ok(open_office(replica, Seat::alone(events), clock, settings))
+    Ok(open_office(replica, RaftDriver::standalone(events), clock, settings))
 }
 
 /// Replays what the checkpoint lacks.
@@ -66,7 +66,7 @@ pub(super) fn recover(
 /// A broker over a state that is up to date, and the way to it.
 pub(super) fn open_office(
     replica: Replica,
-    seat: Seat,
+    driver: RaftDriver,
     clock: Clock,
     settings: BrokerSettings,
 ) -> (Handle, Broker) {
@@ -87,6 +87,6 @@ pub(super) fn open_office(
         clock: clock.view().clone(),
     });
     let inbox = Inbox { entrance, notices: notice_inbox };
-    let broker = Broker::new((replica, seat), clock, inbox, (&handle, sender, stats), settings);
+    let broker = Broker::new((replica, driver), clock, inbox, (&handle, sender, stats), settings);
     (handle, broker)
 }

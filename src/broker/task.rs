@@ -13,7 +13,6 @@ use super::clock::Clock;
 use super::handle::Handle;
 use super::queue_metrics::{self, QueueMetricsSender};
 use super::reads::Reads;
-use super::seat::{Heard, Seat};
 use super::watch::StatsCopier;
 use crate::leader::Leader;
 use crate::leader::batch::{Batch, Stage};
@@ -27,6 +26,7 @@ use crate::leader::outbox::{Mark, Outbox};
 use crate::leader::settings::BrokerSettings;
 use crate::leader::upkeep::disk::DiskWatch;
 use crate::raft::replica::Replica;
+use crate::raft::{DriverEvent, RaftDriver};
 
 /// A checkpoint that runs longer than this hangs: the largest take seconds, and minutes on a disk that is busy with other things.
 const CHECKPOINT_MAX: Duration = Duration::from_secs(600);
@@ -44,7 +44,7 @@ pub struct Broker {
     stats: StatsCopier,
     reads: Reads,
     clock: Clock,
-    seat: Seat,
+    driver: RaftDriver,
     /// The election that it was made for.
     term: Option<u64>,
     inbox: Inbox,
@@ -58,11 +58,11 @@ pub(super) enum BrokerEnd {
     /// It was told to finish, and has.
     Finished,
     /// Others lead.
-    Deposed { replica: Box<Replica>, seat: Box<Seat> },
+    Deposed { replica: Box<Replica>, driver: Box<RaftDriver> },
 }
 
 enum Wake {
-    Heard(Heard),
+    DriverEvent(DriverEvent),
     Notice(Option<Notice>),
     /// Something was published or asked.
     Call,
@@ -75,14 +75,14 @@ enum Wake {
 
 impl Broker {
     pub(super) fn new(
-        (replica, seat): (Replica, Seat),
+        (replica, driver): (Replica, RaftDriver),
         clock: Clock,
         inbox: Inbox,
         (handle, queue_metrics, stats): (&Handle, QueueMetricsSender, StatsCopier),
         settings: BrokerSettings,
     ) -> Self {
         let mut core = Core::new(replica, settings);
-        core.level = seat.level();
+        core.level = driver.feature_version();
         Self {
             leader: Leader::new(core.settings.unsent_bytes_max),
             core,
@@ -92,8 +92,8 @@ impl Broker {
             stats,
             reads: Reads::new(handle.shared.notices.clone()),
             clock,
-            term: seat.leads(),
-            seat,
+            term: driver.leader_term(),
+            driver,
             inbox,
             outbox: Outbox::default(),
             stopped: Arc::clone(&handle.shared.stopped),
@@ -121,11 +121,11 @@ impl Broker {
         let _ = self.stopped.set(why.clone());
         self.core.consumers.end_all(&why);
         let (is_deposed, hangs) = (self.is_deposed(), self.hangs());
-        let (replica, seat) = (self.core.replica, self.seat);
+        let (replica, driver) = (self.core.replica, self.driver);
         if ended.is_ok() && is_deposed {
             gauges::clear();
             queue_metrics::clear(&self.queue_metrics);
-            return Ok(BrokerEnd::Deposed { replica: Box::new(replica), seat: Box::new(seat) });
+            return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
         if hangs {
             // Dropping the store would wait for what hangs. The journal has everything; the process ends without it.
@@ -135,7 +135,7 @@ impl Broker {
     }
 
     fn is_deposed(&self) -> bool {
-        self.seat.leads() != self.term
+        self.driver.leader_term() != self.term
     }
 
     fn hangs(&self) -> bool {
@@ -168,7 +168,7 @@ impl Broker {
     /// Whether everything is in a checkpoint and nothing more is to come.
     fn finished(&self) -> bool {
         // Members go on without this one, and its journal has what no checkpoint has.
-        let is_saved = self.core.replica.is_saved() || !self.seat.is_alone();
+        let is_saved = self.core.replica.is_checkpointed() || !self.driver.is_standalone();
         self.finishing && self.leader.is_idle() && self.admission.is_idle() && is_saved
     }
 
@@ -180,7 +180,8 @@ impl Broker {
 
     fn busy(&self) -> bool {
         let replica = &self.core.replica;
-        replica.in_flight() >= self.core.settings.entries_in_flight || self.seat.place(replica).is_none()
+        replica.in_flight() >= self.core.settings.entries_in_flight
+            || self.driver.next_log_id(replica).is_none()
     }
 
     async fn wait(&mut self, checkpoints: &mut Interval) -> Wake {
@@ -191,10 +192,10 @@ impl Broker {
         let deadline = self.leader.next_due(&self.core).filter(|_| !self.finishing);
         let pause = deadline.map_or(Duration::MAX, |at| at.since(now).into());
         let more = ready && self.has_more();
-        let (inbox, seat) = (&mut self.inbox, &mut self.seat);
+        let (inbox, driver) = (&mut self.inbox, &mut self.driver);
         tokio::select! {
             biased;
-            heard = seat.next() => Wake::Heard(heard),
+            heard = driver.next() => Wake::DriverEvent(heard),
             _ = checkpoints.tick() => Wake::Checkpoint,
             () = self.stats.due() => Wake::Stats,
             notice = inbox.notices.recv(), if ready => Wake::Notice(notice),
@@ -207,9 +208,9 @@ impl Broker {
 
     fn handle(&mut self, wake: Wake) -> Result<(), Stopped> {
         let mut batch = Batch::new(self.clock.now());
-        self.seat.tell_time(batch.now);
+        self.driver.set_leader_time(batch.now);
         match wake {
-            Wake::Heard(heard) => self.on_heard(heard)?,
+            Wake::DriverEvent(heard) => self.on_heard(heard)?,
             Wake::Notice(Some(notice)) => {
                 self.finishing |= self.leader.on_notice(&mut self.core, &mut batch, notice)?;
             }
@@ -231,10 +232,10 @@ impl Broker {
             // The broker holds a sender of them itself.
             Wake::Notice(None) => self.finishing = true,
         }
-        while let Some(event) = self.seat.next_event() {
+        while let Some(event) = self.driver.try_store_event() {
             self.on_event(Some(event))?;
         }
-        self.seat.go_on(&mut self.core.replica)?;
+        self.driver.advance(&mut self.core.replica)?;
         if self.is_deposed() {
             return Ok(());
         }
@@ -251,8 +252,9 @@ impl Broker {
     fn fill(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         self.leader.keep_clock(&mut self.core, batch, self.clock.view().offset());
         if !self.finishing {
-            self.leader
-                .do_what_is_due(&mut self.core, batch, &|| is_awaited(&self.inbox, &self.outbox, &self.seat));
+            self.leader.do_what_is_due(&mut self.core, batch, &|| {
+                is_awaited(&self.inbox, &self.outbox, &self.driver)
+            });
         }
         if self.core.census.is_under_way() && self.core.census.count(&self.core.replica.engine) {
             gauges::set(
@@ -289,7 +291,7 @@ impl Broker {
             }
         }
         // After the calls, or these would wait until all of it is done.
-        self.leader.go_on(&mut self.core, batch, &|| is_awaited(&self.inbox, &self.outbox, &self.seat));
+        self.leader.go_on(&mut self.core, batch, &|| is_awaited(&self.inbox, &self.outbox, &self.driver));
         // Messages that go from queue to queue would keep the server from ending. The next start goes on with them.
         if !self.finishing {
             self.leader.deliver(&mut self.core, batch);
@@ -306,22 +308,22 @@ impl Broker {
         self.reads.start(&mut batch, &self.core.replica.store);
         let changed = !batch.is_empty();
         let (entry, mut outgoing, mut early) = batch.into_parts();
-        if !self.seat.is_alone() {
+        if !self.driver.is_standalone() {
             // That it is written on one node is nothing that lasts.
             outgoing.append(&mut early);
         }
         if changed {
             let awaited = if early.is_empty() { Awaited::Durable } else { Awaited::Written };
             let replica = &mut self.core.replica;
-            let place = self.seat.place(replica);
+            let place = self.driver.next_log_id(replica);
             let id = place.ok_or_else(|| Stopped::Store("an entry was filled that has no place".into()))?;
-            self.seat.append(replica, id, entry, awaited)?;
+            self.driver.append(replica, id, entry, awaited)?;
         }
         // A reply without an entry may be stale if another node leads by now. An entry needs no check: it would not be committed.
-        let question = if changed || outgoing.is_empty() { 0 } else { self.seat.ask() };
+        let question = if changed || outgoing.is_empty() { 0 } else { self.driver.read_index() };
         if question > 0 {
             // Or it would be sent with the next tick.
-            self.seat.go_on(&mut self.core.replica)?;
+            self.driver.advance(&mut self.core.replica)?;
         }
         self.outbox.add(Mark { entry: self.core.replica.last().index, question }, outgoing, early);
         self.let_go();
@@ -338,27 +340,27 @@ impl Broker {
         }
     }
 
-    fn on_heard(&mut self, heard: Heard) -> Result<(), Stopped> {
+    fn on_heard(&mut self, heard: DriverEvent) -> Result<(), Stopped> {
         match heard {
-            Heard::Store(event) => return self.on_event(event),
-            Heard::Letter(letter) => self.seat.on_letter(letter),
-            Heard::Tick => {
-                self.seat.on_tick(&self.core.replica.store);
-                self.core.others = self.seat.others_room();
-                self.core.level = self.seat.level();
+            DriverEvent::Store(event) => return self.on_event(event),
+            DriverEvent::Message(letter) => self.driver.on_message(letter),
+            DriverEvent::Tick => {
+                self.driver.on_tick(&self.core.replica.store);
+                self.core.others = self.driver.peer_disk_space();
+                self.core.level = self.driver.feature_version();
                 if !self.outbox.is_empty() {
                     // The last question may have been lost.
-                    self.seat.ask();
+                    self.driver.read_index();
                 }
             }
-            Heard::Order(order) => {
-                let was_alone = self.seat.is_alone();
-                self.seat.on_order(&mut self.core.replica, order);
-                if was_alone && !self.seat.is_alone() {
-                    self.seat.go_on(&mut self.core.replica)?;
-                    self.term = self.seat.leads();
+            DriverEvent::Command(order) => {
+                let was_alone = self.driver.is_standalone();
+                self.driver.on_command(&mut self.core.replica, order);
+                if was_alone && !self.driver.is_standalone() {
+                    self.driver.advance(&mut self.core.replica)?;
+                    self.term = self.driver.leader_term();
                 }
-                self.finishing |= self.seat.is_stopping();
+                self.finishing |= self.driver.is_stopping();
             }
         }
         Ok(())
@@ -386,7 +388,7 @@ impl Broker {
     fn let_go(&mut self) {
         let replica = &self.core.replica;
         let Replica { journal, store, .. } = replica;
-        let mark = Mark { entry: self.seat.committed(replica), question: self.seat.confirmed() };
+        let mark = Mark { entry: self.driver.commit_index(replica), question: self.driver.confirmed_read() };
         for outgoing in self.outbox.take(mark, journal.written()) {
             outgoing.leave(|| store.reader());
         }
@@ -394,6 +396,6 @@ impl Broker {
 }
 
 /// Whether somebody waits for a step to end: with a call, or for an entry that has become durable.
-fn is_awaited(inbox: &Inbox, outbox: &Outbox, seat: &Seat) -> bool {
-    inbox.len() > 0 || !outbox.is_empty() && seat.has_events()
+fn is_awaited(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
+    inbox.len() > 0 || !outbox.is_empty() && driver.has_store_events()
 }

@@ -55,7 +55,7 @@ pub(super) enum ClusterCommand {
         node: u64,
     },
     /// Let a stopped node go on without the others, when most of them are gone for good
-    ForceNew {
+    ForcedCluster {
         /// The node's data directory
         #[arg(value_name = "DIR")]
         data_dir: PathBuf,
@@ -65,7 +65,7 @@ pub(super) enum ClusterCommand {
 impl ClusterCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
-        if let Self::ForceNew { data_dir } = self {
+        if let Self::ForcedCluster { data_dir } = self {
             return alone(data_dir, &mut output).await;
         }
         with_client(global, async |client| match self {
@@ -108,7 +108,7 @@ impl ClusterCommand {
                 client.remove_node(node).await?;
                 output.record(format_args!("node {node} is no part of the cluster any more"), &json!({"removed": node}))
             }
-            Self::ForceNew { .. } => Ok(()),
+            Self::ForcedCluster { .. } => Ok(()),
         })
         .await
     }
@@ -116,8 +116,9 @@ impl ClusterCommand {
 
 async fn alone(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let directory = data_dir.clone();
-    let gone = tokio::task::spawn_blocking(move || server::go_alone(&directory, &StoreOptions::default()));
-    let server::Alone { node, last } = gone.await.context("the change failed")??;
+    let gone =
+        tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
+    let server::ForcedCluster { node, last_index: last } = gone.await.context("the change failed")??;
     let shown = data_dir.display();
     tell(format_args!(
         "the other nodes are no part of this cluster any more: never start them again, give new ones an empty directory"

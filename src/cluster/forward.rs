@@ -13,7 +13,7 @@ use hyper::client::conn::http2::SendRequest;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::ways::{ForwardedCaller, Ways, caller};
+use super::ways::{ForwardedCaller, LeaderPool, caller};
 use crate::body;
 use crate::middleware::authenticator::Authenticator;
 use crate::service::status::{leader_lost, no_leader};
@@ -27,7 +27,7 @@ const LEADER: &str = "bbq-leader";
 pub struct Forwarder {
     dialer: Dialer,
     address: String,
-    ways: Ways,
+    ways: LeaderPool,
     retired: CancellationToken,
 }
 
@@ -36,7 +36,7 @@ const FAREWELL: Duration = Duration::from_millis(300);
 
 impl Forwarder {
     pub(super) fn new(dialer: Dialer, address: String) -> Self {
-        Self { dialer, address, ways: Ways::default(), retired: CancellationToken::new() }
+        Self { dialer, address, ways: LeaderPool::default(), retired: CancellationToken::new() }
     }
 
     /// Another node leads: whatever still waits for this one ends.

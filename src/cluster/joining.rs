@@ -7,11 +7,11 @@ use bbq_client::proto::JoinClusterRequest;
 use bbq_client::{Client, PROFILE_VARIABLE, Pem, Profile};
 use bbq_store as store;
 
-use super::copying;
-use super::links::Links;
+use super::join_token::JoinToken;
 use super::membership::Membership;
-use super::opening::{Home, Started, open};
-use super::ticket::Ticket;
+use super::opening::{NodeContext, Started, open};
+use super::peers::PeerConnections;
+use super::snapshot;
 use super::wall;
 use crate::transport::tls::{self, CertificateSet};
 
@@ -19,9 +19,9 @@ use crate::transport::tls::{self, CertificateSet};
 ///
 /// # Errors
 /// If the ticket is of no use, the directory is not empty, or no node of the cluster answers.
-pub async fn join(home: &Home, ticket: &str) -> anyhow::Result<()> {
-    let ticket: Ticket = ticket.parse()?;
-    let Home { config, listen } = home;
+pub async fn join(home: &NodeContext, ticket: &str) -> anyhow::Result<()> {
+    let ticket: JoinToken = ticket.parse()?;
+    let NodeContext { config, listen } = home;
     let directory = config.data_dir.clone();
     if let Some(known) = Membership::load(&directory)? {
         if !known.joined(ticket.cluster) {
@@ -82,7 +82,7 @@ pub async fn join(home: &Home, ticket: &str) -> anyhow::Result<()> {
 }
 
 /// A new node calls the cluster as a client. The ticket has the cluster's own authority. Any other certificates come from a named profile.
-fn profile(ticket: &Ticket) -> anyhow::Result<Profile> {
+fn profile(ticket: &JoinToken) -> anyhow::Result<Profile> {
     let named = std::env::var_os(PROFILE_VARIABLE).filter(|path| std::path::Path::new(path).exists());
     let named = named.map(Profile::load).transpose()?.unwrap_or_else(|| Profile::new(""));
     let other_ca = named.ca.map(|ca| ca.text("ca")).transpose()?.unwrap_or_default();
@@ -99,7 +99,7 @@ fn profile(ticket: &Ticket) -> anyhow::Result<Profile> {
 ///
 /// # Errors
 /// If the directory can't be opened, or its journal is damaged.
-pub async fn start(home: &Home, links: &Arc<Links>) -> anyhow::Result<Started> {
+pub async fn start(home: &NodeContext, links: &Arc<PeerConnections>) -> anyhow::Result<Started> {
     let directory = &home.config.data_dir;
     match Membership::load(directory)? {
         Some(Membership { node, address, others, .. })
@@ -120,9 +120,9 @@ pub async fn start(home: &Home, links: &Arc<Links>) -> anyhow::Result<Started> {
              anew with an empty data directory"
         ),
         Some(membership) if !membership.others.is_empty() && !store::has_charter(directory) => {
-            links.belong(membership.cluster, membership.node);
-            let copy = copying::first(home, links, &membership).await;
-            let started = copying::begin(home, links, (copy, None)).await?;
+            links.set_identity(membership.cluster, membership.node);
+            let copy = snapshot::first(home, links, &membership).await;
+            let started = snapshot::begin(home, links, (copy, None)).await?;
             membership.settle(directory)?;
             Ok(started)
         }

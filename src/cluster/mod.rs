@@ -2,16 +2,16 @@
 //!
 //! [`consensus`](crate::raft) decides what the nodes agree upon. A single server has all of this too, and uses none of it.
 
-mod administration;
-mod alone;
-mod copying;
+mod admin;
+mod force_new;
 mod forward;
-mod front;
+mod join_token;
 mod joining;
-mod links;
 mod membership;
 mod opening;
-mod ticket;
+mod peers;
+mod router;
+mod snapshot;
 mod ways;
 
 use std::path::PathBuf;
@@ -19,28 +19,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use administration::Administration;
-use administration::Joins;
-pub use alone::{Alone, go_alone};
+pub use admin::Administration;
+use admin::Joins;
 use bbq_types::WallTime;
+pub use force_new::{ForcedCluster, force_new_cluster};
 use forward::Forwarder;
-pub use front::{CallRoute, Front, Stack};
 use http::HeaderValue;
+pub use join_token::{InvalidJoinToken, JoinToken};
 pub use joining::{join, start};
-pub use links::Links;
 pub use membership::Membership;
-pub use opening::{Home, Started};
-pub use ticket::{NoTicket, Ticket};
+pub use opening::{NodeContext, Started};
+pub use peers::PeerConnections;
+pub use router::{Route, Router, Stack};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::broker::{
-    BrokerError, ClusterView, Handle, NodeHandle, NodeOrder, Office, Parting, Stopped, wall_clock,
-};
+use crate::broker::{BrokerError, ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
 use crate::middleware::authenticator::Authenticator;
 use crate::middleware::tokens::Replicate;
-use crate::raft::{self, ChangeRefused, Charter, CharterChange};
+use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
 use crate::transport::nodes::OnFrames;
 
@@ -61,9 +59,9 @@ pub type Reach = Box<dyn Fn(&[String]) + Send + Sync>;
 /// Callbacks from the cluster into the rest of the server.
 pub struct Hooks {
     /// Called whenever this node begins to lead.
-    pub build: BuildStack,
+    pub build_stack: BuildStack,
     /// The members have changed: this is where clients reach them.
-    pub reach: Reach,
+    pub on_addresses: Reach,
 }
 
 /// How a client's profile names nodes: it tries one after the other.
@@ -74,11 +72,11 @@ pub fn url(addresses: &[String]) -> String {
 
 /// The cluster that this server belongs to, or could.
 pub struct Cluster {
-    home: Home,
-    links: Arc<Links>,
+    home: NodeContext,
+    links: Arc<PeerConnections>,
     callers: Arc<Authenticator>,
     hooks: Hooks,
-    place: watch::Sender<CallRoute>,
+    place: watch::Sender<Route>,
     /// The header that tells clients the addresses of the nodes.
     nodes: watch::Sender<Option<HeaderValue>>,
     /// The node that runs now.
@@ -91,13 +89,18 @@ pub struct Cluster {
 impl Cluster {
     /// The cluster of a server with these tokens.
     #[must_use]
-    pub fn new(home: Home, links: Arc<Links>, callers: Arc<Authenticator>, hooks: Hooks) -> Arc<Self> {
+    pub fn new(
+        home: NodeContext,
+        links: Arc<PeerConnections>,
+        callers: Arc<Authenticator>,
+        hooks: Hooks,
+    ) -> Arc<Self> {
         let cluster = Arc::new(Self {
             home,
             links,
             callers,
             hooks,
-            place: watch::Sender::new(CallRoute::Nowhere),
+            place: watch::Sender::new(Route::NoLeader),
             nodes: watch::Sender::default(),
             node: Mutex::default(),
             is_stopping: AtomicBool::new(false),
@@ -105,43 +108,42 @@ impl Cluster {
         });
         let shared = Arc::downgrade(&cluster);
         cluster.callers.table.share(Replicate(Box::new(move |contents, version| {
-            let Some(cluster) = shared.upgrade().filter(|cluster| cluster.charter().cluster != 0) else {
+            let Some(cluster) = shared.upgrade().filter(|cluster| cluster.config().cluster_id != 0) else {
                 return Ok(());
             };
-            if version > 1 && cluster.charter().level < TOKENS_2_LEVEL {
+            if version > 1 && cluster.config().feature_version < TOKENS_2_LEVEL {
                 return Err(std::io::Error::other(BrokerError::OldNode));
             }
-            let change = CharterChange::Tokens(contents.to_vec().into());
-            let changed = tokio::runtime::Handle::current().block_on(cluster.change(&change));
+            let change = ConfChange::Tokens(contents.to_vec().into());
+            let changed = tokio::runtime::Handle::current().block_on(cluster.propose(&change));
             changed.map_err(std::io::Error::other)
         })));
         cluster
     }
 
     /// This node ends: calls that it passes on don't hold it up.
-    pub fn leave(&self) {
-        if let CallRoute::Leader(leader) = &*self.place.borrow() {
+    pub fn stop_forwarding(&self) {
+        if let Route::Forward(leader) = &*self.place.borrow() {
             leader.retire();
         }
     }
 
     /// Takes calls.
     #[must_use]
-    pub fn front(self: &Arc<Self>) -> Front {
-        Front::new(Arc::clone(self))
+    pub fn router(self: &Arc<Self>) -> Router {
+        Router::new(Arc::clone(self))
     }
 
     /// Why calls can't be answered while nobody leads, and which nodes to look after.
     async fn leaderless(&self) -> String {
-        let Ok(look) = self.look().await else {
+        let Ok(look) = self.status().await else {
             return "this server is ending".into();
         };
         let is_silent = |node: &&raft::Node| {
-            look.charter.voters.contains(&node.number)
-                && look.known(node.number).is_some_and(|node| !node.is_heard_of)
+            look.config.voters.contains(&node.id) && look.node(node.id).is_some_and(|node| !node.is_reachable)
         };
-        let silent = look.charter.nodes.iter().filter(is_silent);
-        let silent: Vec<_> = silent.map(|node| format!("node {} ({})", node.number, node.address)).collect();
+        let silent = look.config.nodes.iter().filter(is_silent);
+        let silent: Vec<_> = silent.map(|node| format!("node {} ({})", node.id, node.address)).collect();
         if silent.is_empty() {
             return "the nodes of the cluster are about to choose a leader; try again in a moment".into();
         }
@@ -155,7 +157,7 @@ impl Cluster {
 
     /// Where calls are answered now.
     #[must_use]
-    pub fn place(&self) -> watch::Receiver<CallRoute> {
+    pub fn route(&self) -> watch::Receiver<Route> {
         self.place.subscribe()
     }
 
@@ -164,10 +166,10 @@ impl Cluster {
     }
 
     /// Tells the node what to do. If there is none, it has ended.
-    pub fn order(&self, order: NodeOrder) {
+    pub fn send_command(&self, order: NodeCommand) {
         let node = self.node();
         if let Some(node) = &*node {
-            _ = node.orders.send(order);
+            _ = node.commands.send(order);
         }
     }
 
@@ -175,17 +177,17 @@ impl Cluster {
     #[must_use]
     pub fn handle(&self) -> Option<Handle> {
         let node = self.node();
-        match &*node.as_ref()?.office.borrow() {
-            Office::Here(handle) => Some(handle.clone()),
-            Office::Vacant | Office::Elsewhere(_) => None,
+        match &*node.as_ref()?.leadership.borrow() {
+            Leadership::Local(handle) => Some(handle.clone()),
+            Leadership::Unknown | Leadership::Remote(_) => None,
         }
     }
 
     /// The charter, as far as this node knows it.
     #[must_use]
-    pub fn charter(&self) -> Charter {
+    pub fn config(&self) -> ClusterConfig {
         let node = self.node();
-        node.as_ref().map(|node| node.charter.borrow().clone()).unwrap_or_default()
+        node.as_ref().map(|node| node.config.borrow().clone()).unwrap_or_default()
     }
 
     /// Takes what other nodes send.
@@ -196,7 +198,7 @@ impl Cluster {
             let cluster = Arc::clone(&cluster);
             Box::pin(async move {
                 if let Some(frames) = cluster.links.receive(frames).await
-                    && let Err(error) = copying::give(&cluster, frames).await
+                    && let Err(error) = snapshot::give(&cluster, frames).await
                 {
                     tracing::info!("another node did not get its copy of the state: {error:#}");
                 }
@@ -207,21 +209,21 @@ impl Cluster {
     /// Tells the node to end, and lets no other one begin.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        self.order(NodeOrder::Stop);
+        self.send_command(NodeCommand::Stop);
     }
 
     /// Runs nodes until one is told to end: one after the other, if they have to go on with the leader's state.
     ///
     /// # Errors
     /// If the store failed, or the node can't take part any more.
-    pub async fn live(self: Arc<Self>, mut started: Started) -> anyhow::Result<()> {
+    pub async fn run(self: Arc<Self>, mut started: Started) -> anyhow::Result<()> {
         loop {
             let (node, handle) = started;
-            let (office, charter) = (handle.office.clone(), handle.charter.clone());
-            let shown = (handle.standing.clone(), office.clone(), charter.clone());
+            let (office, charter) = (handle.leadership.clone(), handle.config.clone());
+            let shown = (handle.sync_state.clone(), office.clone(), charter.clone());
             *self.node() = Some(handle);
             if self.is_stopping.load(Ordering::SeqCst) {
-                self.order(NodeOrder::Stop);
+                self.send_command(NodeCommand::Stop);
             }
             let _following = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).follow(office, charter)));
             let mut running = std::pin::pin!(node.run());
@@ -234,63 +236,67 @@ impl Cluster {
                     }
                     return parting.map(drop).map_err(Into::into);
                 }
-                copy = copying::once_behind(&self.home, &self.links, shown) => copy,
+                copy = snapshot::once_behind(&self.home, &self.links, shown) => copy,
                 () = self.links.until_removed() => anyhow::bail!(
                     "this node was taken out of its cluster (`bbq cluster remove`), which has everything that is in {}: delete that directory, \
                      or join with a new one",
                     self.data_dir().display()
                 ),
             };
-            self.order(NodeOrder::Stop);
+            self.send_command(NodeCommand::Stop);
             let last = match running.await? {
-                Parting::Led => u64::MAX,
-                Parting::Followed(last) => last,
+                ExitRole::Leader => u64::MAX,
+                ExitRole::Follower(last) => last,
             };
             if self.is_stopping.load(Ordering::SeqCst) {
                 return Ok(());
             }
-            started = copying::begin(&self.home, &self.links, (copy, Some(last))).await?;
+            started = snapshot::begin(&self.home, &self.links, (copy, Some(last))).await?;
         }
     }
 
-    async fn follow(self: Arc<Self>, office: watch::Receiver<Office>, charter: watch::Receiver<Charter>) {
+    async fn follow(
+        self: Arc<Self>,
+        office: watch::Receiver<Leadership>,
+        charter: watch::Receiver<ClusterConfig>,
+    ) {
         let asked = self.ask_while_vacant(office.clone());
         tokio::join!(self.follow_office(office), self.follow_charter(charter), asked);
     }
 
     /// A node that was removed while it was down hears of nobody. The others tell it, if it asks.
-    async fn ask_while_vacant(&self, mut office: watch::Receiver<Office>) {
-        while office.wait_for(|office| matches!(office, Office::Vacant)).await.is_ok() {
+    async fn ask_while_vacant(&self, mut office: watch::Receiver<Leadership>) {
+        while office.wait_for(|office| matches!(office, Leadership::Unknown)).await.is_ok() {
             tokio::time::sleep(ASK_EVERY).await;
-            if matches!(*office.borrow(), Office::Vacant) {
-                self.links.ask_for_membership().await;
+            if matches!(*office.borrow(), Leadership::Unknown) {
+                self.links.check_membership().await;
             }
         }
     }
 
-    async fn follow_office(self: &Arc<Self>, mut office: watch::Receiver<Office>) {
+    async fn follow_office(self: &Arc<Self>, mut office: watch::Receiver<Leadership>) {
         loop {
             let now = office.borrow_and_update().clone();
-            if self.charter().cluster != 0 {
+            if self.config().cluster_id != 0 {
                 match &now {
-                    Office::Vacant => tracing::warn!("this node knows of no leader"),
-                    Office::Elsewhere(leader) => tracing::info!(node = leader, "another node leads"),
-                    Office::Here(_) => tracing::info!("this node leads"),
+                    Leadership::Unknown => tracing::warn!("this node knows of no leader"),
+                    Leadership::Remote(leader) => tracing::info!(node = leader, "another node leads"),
+                    Leadership::Local(_) => tracing::info!("this node leads"),
                 }
             }
             let place = match now {
-                Office::Vacant if matches!(&*self.place.borrow(), CallRoute::Here(_)) => CallRoute::Deposed,
-                Office::Vacant => CallRoute::Nowhere,
-                Office::Elsewhere(leader) => self.leader(leader).await,
-                Office::Here(handle) => match (self.hooks.build)(handle, Arc::clone(self)) {
-                    Ok(stack) => CallRoute::Here(stack),
+                Leadership::Unknown if matches!(&*self.place.borrow(), Route::Local(_)) => Route::Deposed,
+                Leadership::Unknown => Route::NoLeader,
+                Leadership::Remote(leader) => self.leader(leader).await,
+                Leadership::Local(handle) => match (self.hooks.build_stack)(handle, Arc::clone(self)) {
+                    Ok(stack) => Route::Local(stack),
                     Err(error) => {
                         tracing::error!(%error, "this node leads, and can't serve");
-                        CallRoute::Nowhere
+                        Route::NoLeader
                     }
                 },
             };
-            if let CallRoute::Leader(before) = self.place.send_replace(place) {
+            if let Route::Forward(before) = self.place.send_replace(place) {
                 before.retire();
             }
             if office.changed().await.is_err() {
@@ -300,27 +306,27 @@ impl Cluster {
     }
 
     /// The way to another node.
-    async fn leader(&self, node: u64) -> CallRoute {
-        let Some(dialer) = self.links.dialer() else { return CallRoute::Nowhere };
+    async fn leader(&self, node: u64) -> Route {
+        let Some(dialer) = self.links.dialer() else { return Route::NoLeader };
         // The entry that says where it is may still be on its way.
         for _ in 0..50 {
-            if let Some(address) = self.charter().address(node) {
-                return CallRoute::Leader(Arc::new(Forwarder::new(dialer.clone(), address.to_owned())));
+            if let Some(address) = self.config().address(node) {
+                return Route::Forward(Arc::new(Forwarder::new(dialer.clone(), address.to_owned())));
             }
             sleep(Duration::from_millis(20)).await;
         }
-        CallRoute::Nowhere
+        Route::NoLeader
     }
 
-    async fn follow_charter(&self, mut charter: watch::Receiver<Charter>) {
+    async fn follow_charter(&self, mut charter: watch::Receiver<ClusterConfig>) {
         loop {
             let now = charter.borrow_and_update().clone();
-            if now.cluster != 0 {
+            if now.cluster_id != 0 {
                 let addresses: Vec<_> = now.nodes.iter().map(|node| node.address.clone()).collect();
                 let (tokens, contents) = (Arc::clone(&self.callers.table), now.tokens.clone());
-                self.links.know(now);
-                self.nodes.send_replace(front::named(&addresses));
-                (self.hooks.reach)(&addresses);
+                self.links.set_config(now);
+                self.nodes.send_replace(router::named(&addresses));
+                (self.hooks.on_addresses)(&addresses);
                 let adopted = tokio::task::spawn_blocking(move || tokens.adopt(&contents)).await;
                 if let Ok(Err(error)) = adopted {
                     tracing::error!(%error, "the tokens of the cluster are not taken over");
@@ -332,23 +338,23 @@ impl Cluster {
         }
     }
 
-    async fn look(&self) -> Result<ClusterView, ClusterError> {
+    async fn status(&self) -> Result<ClusterStatus, ClusterError> {
         let (reply, look) = oneshot::channel();
-        self.order(NodeOrder::Look(reply));
+        self.send_command(NodeCommand::Status(reply));
         look.await.map_err(|_| ClusterError::Unavailable("the server is ending".into()))
     }
 
-    async fn change(&self, change: &CharterChange) -> Result<(), ClusterError> {
+    async fn propose(&self, change: &ConfChange) -> Result<(), ClusterError> {
         let busy = || {
             ClusterError::Unavailable("the cluster's members are busy with another change; try again".into())
         };
         let changed = timeout(CHANGE_MAX, async {
             loop {
                 let (reply, changed) = oneshot::channel();
-                self.order(NodeOrder::Change(change.clone(), reply));
+                self.send_command(NodeCommand::ProposeConfChange(change.clone(), reply));
                 match changed.await {
-                    Ok(Err(ChangeRefused::Pending)) => sleep(Duration::from_millis(50)).await,
-                    Ok(Err(refused @ ChangeRefused::NotLeading)) => {
+                    Ok(Err(ProposeError::Pending)) => sleep(Duration::from_millis(50)).await,
+                    Ok(Err(refused @ ProposeError::NotLeader)) => {
                         return Err(ClusterError::Unavailable(format!("{refused}; try again")));
                     }
                     Ok(Ok(())) => return Ok(()),
@@ -365,7 +371,7 @@ impl Cluster {
 }
 
 /// The number of the first node of each cluster.
-pub const FIRST: u64 = 1;
+pub const FIRST_NODE_ID: u64 = 1;
 
 /// Names a new cluster.
 fn new_id() -> u64 {

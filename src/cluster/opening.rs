@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bbq_store::{self as store, OpenError};
 
-use super::links::{Links, Sender};
 use super::membership::Membership;
-use crate::broker::{Mail, NodeHandle, NodeTask};
+use super::peers::{PeerConnections, Sender};
+use crate::broker::{NodeHandle, NodeTask};
 use crate::config::Config;
-use crate::raft::{self, Charter, Participant};
+use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions};
 
 /// How long whoever reads from the last node's files may take to let go.
 const LOCKED_MAX: Duration = Duration::from_secs(30);
@@ -21,12 +21,12 @@ pub type Started = (NodeTask, NodeHandle);
 
 /// Where a server is at home.
 #[derive(Clone)]
-pub struct Home {
+pub struct NodeContext {
     pub config: Arc<Config>,
     pub listen: SocketAddr,
 }
 
-impl Home {
+impl NodeContext {
     /// Where others reach it.
     pub(super) fn address(&self) -> anyhow::Result<String> {
         if !self.config.advertise.is_empty() {
@@ -42,29 +42,29 @@ impl Home {
     }
 }
 
-/// Builds this node's [`Participant`]. `tokens` are those of the first node, which begins with them.
-pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> Participant {
+/// Builds this node's [`RaftOptions`]. `tokens` are those of the first node, which begins with them.
+pub(super) fn part(membership: &Membership, tokens: Vec<u8>) -> RaftOptions {
     let Membership { cluster, node, address, .. } = membership.clone();
-    let charter = Charter::of(cluster, vec![raft::Node { number: node, address }]);
-    Participant {
-        node,
-        charter: Charter { tokens: tokens.into(), ..charter },
-        luck: rand::random(),
-        level: raft::LEVEL,
+    let charter = ClusterConfig::new(cluster, vec![raft::Node { id: node, address }]);
+    RaftOptions {
+        id: node,
+        initial_config: ClusterConfig { tokens: tokens.into(), ..charter },
+        seed: rand::random(),
+        feature_version: raft::FEATURE_VERSION,
     }
 }
 
 /// Begins a node with what its data directory has.
 pub(super) async fn open(
-    home: &Home,
-    links: &Arc<Links>,
+    home: &NodeContext,
+    links: &Arc<PeerConnections>,
     membership: Option<Membership>,
 ) -> anyhow::Result<Started> {
     let config = Arc::clone(&home.config);
-    let mail = Mail { post: Arc::new(Sender(Arc::clone(links))), letters: links.inbox() };
+    let mail = Mailbox { transport: Arc::new(Sender(Arc::clone(links))), inbound: links.inbox() };
     let part = match &membership {
         Some(membership) => {
-            links.belong(membership.cluster, membership.node);
+            links.set_identity(membership.cluster, membership.node);
             let tokens = std::fs::read(config.data_dir.join("tokens.json")).unwrap_or_default();
             Some(part(membership, tokens))
         }
@@ -73,7 +73,7 @@ pub(super) async fn open(
     let opened = tokio::task::spawn_blocking(move || {
         let opened = unlocked(|| store::open(&config.data_dir, &config.store), part.is_some());
         let opened = match (opened, &part) {
-            (Err(damage @ OpenError::Corrupt { .. }), Some(Participant { node, .. })) => bail!(
+            (Err(damage @ OpenError::Corrupt { .. }), Some(RaftOptions { id: node, .. })) => bail!(
                 "{damage}. But this is node {node} of a cluster, and the others count on what it has: put no old copy back. Take it out (`bbq cluster \
                  remove {node}`), and let it join anew with an empty data directory"
             ),

@@ -22,7 +22,7 @@ pub(super) type ForwardedCaller = Option<Owner>;
 type Way = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 
 #[derive(Default)]
-pub(super) struct Ways(Mutex<HashMap<ForwardedCaller, (Way, Instant)>>);
+pub(super) struct LeaderPool(Mutex<HashMap<ForwardedCaller, (Way, Instant)>>);
 
 /// Whose connection a call takes. The leader decides for itself whether the token counts.
 pub(super) async fn caller(callers: &Authenticator, head: &Parts) -> ForwardedCaller {
@@ -31,7 +31,7 @@ pub(super) async fn caller(callers: &Authenticator, head: &Parts) -> ForwardedCa
     Some(callers.check(caller, &Owner::at(peer.address)).await.ok()?.owner.clone())
 }
 
-impl Ways {
+impl LeaderPool {
     pub(super) fn of(&self, caller: ForwardedCaller) -> Way {
         let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !ways.contains_key(&caller)
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn each_token_has_a_way_of_its_own_and_there_are_not_too_many() {
-        let ways = Ways::default();
+        let ways = LeaderPool::default();
         let of = |name: u32| ways.of(Some(Owner::Token(name.to_string().into())));
         assert!(Arc::ptr_eq(&of(1), &of(1)));
         assert!(!Arc::ptr_eq(&of(1), &of(2)));

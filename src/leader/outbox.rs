@@ -91,7 +91,7 @@ pub(crate) struct Outbox {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) entry: u64,
-    /// Others were asked so often whether this node still leads, see `Seat::ask`.
+    /// Others were asked so often whether this node still leads, see `RaftDriver::ask`.
     pub(crate) question: u64,
 }
 

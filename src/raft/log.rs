@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use super::ConsensusError;
+use super::RaftError;
 
 /// The first byte of an entry that changes who belongs to the cluster.
 pub(super) const MEMBERS: u8 = 2;
@@ -122,8 +122,8 @@ impl Log {
     }
 
     /// Fails after a read error. Then nothing that the library decided since may be stored or sent.
-    pub(super) fn check(&self) -> std::result::Result<(), ConsensusError> {
-        self.unreadable.take().map_or(Ok(()), |error| Err(ConsensusError::Unreadable(error)))
+    pub(super) fn check(&self) -> std::result::Result<(), RaftError> {
+        self.unreadable.take().map_or(Ok(()), |error| Err(RaftError::Unreadable(error)))
     }
 
     fn last(&self) -> LogId {

@@ -4,52 +4,59 @@
 //! is *committed* decides two things only: what may leave, and what a checkpoint may take. If the others agree on something else, the
 //! journal is cut off, and the state is built anew.
 //!
-//! It has no task, no clock and no network. Whoever owns a [`Member`] says when time passes, hands it what the others and the store's
+//! It has no task, no clock and no network. Whoever owns a [`RaftNode`] says when time passes, hands it what the others and the store's
 //! threads say, and sends its letters. The same calls in the same order do the same.
 
-mod agreed;
-mod alone;
-mod charter;
-mod letter;
+mod config;
+mod config_store;
+mod driver;
+mod election;
+mod force_new;
 mod log;
-mod member;
-mod others;
+mod message;
+mod node;
 mod outgoing;
-mod patience;
+mod peers;
 pub mod replica;
+mod status;
 mod steps;
+mod voters;
 
 use std::io;
 
-pub use alone::go_alone;
 use bbq_types::LogId;
-pub use charter::{Charter, CharterChange, Node, Role};
-pub use letter::{Letter, MemberReport};
-pub use member::Member;
-pub use others::Standing;
+pub use config::{ClusterConfig, ConfChange, Node, Role};
+pub(crate) use driver::{DriverEvent, RaftDriver, Watchers};
+pub use driver::{Mailbox, NodeCommand, Transport};
+pub use force_new::force_new_cluster;
+pub use message::{NodeReport, RaftMessage};
+pub use node::RaftNode;
+pub use peers::SyncState;
+pub use status::{ClusterStatus, NodeStatus};
+pub(crate) use voters::PeerDiskSpace;
 
 use crate::raft::replica::RecoveryError;
 
 /// The newest entries that this program can carry out. Raise it with each command, setting or field that older programs don't know, and write
-/// that only once [`Charter::level`] has come to it: until then a node of the cluster may still run an older program.
-pub const LEVEL: u32 = 3;
+/// that only once [`ClusterConfig::level`] has come to it: until then a node of the cluster may still run an older program.
+pub const FEATURE_VERSION: u32 = 3;
 
 /// A node that takes part in consensus.
 #[derive(Clone, Debug)]
-pub struct Participant {
+pub struct RaftOptions {
     /// This node's number, from 1.
-    pub node: u64,
+    pub id: u64,
     /// The charter to use as long as the journal has none.
-    pub charter: Charter,
+    pub initial_config: ClusterConfig,
     /// Draws how long it waits for a leader. Nodes must not have the same.
-    pub luck: u64,
-    /// The newest entries that its program can carry out: [`LEVEL`].
-    pub level: u32,
+    pub seed: u64,
+    /// The newest entries that its program can carry out: [`FEATURE_VERSION`].
+    pub feature_version: u32,
 }
 
 /// Why a member can't go on.
 #[derive(Debug, thiserror::Error)]
-pub enum ConsensusError {
+pub enum RaftError {
     /// Its vote could not be written, or its journal not be read.
     #[error("cannot take part in elections: {0}")]
     Disk(io::Error),
@@ -65,12 +72,15 @@ pub enum ConsensusError {
     #[error(
         "the cluster has entries of level {agreed}, and this program knows those up to {known}; update this node"
     )]
-    Outdated {
+    UnsupportedVersion {
         /// The level that all other nodes know.
         agreed: u32,
         /// The level that this program knows.
         known: u32,
     },
+    /// A standalone node could not append an entry.
+    #[error(transparent)]
+    Append(io::Error),
     /// Its state could not be built anew.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
@@ -78,7 +88,7 @@ pub enum ConsensusError {
         "this node had entry {confirmed} and has only {last}: its disk lost what it said was stored. Remove the node from the cluster \
          (`bbq cluster remove`), and let it join anew with an empty data directory"
     )]
-    Forgot {
+    LostEntries {
         /// The entry that this node confirmed to the leader.
         confirmed: u64,
         /// The last entry that this node has.
@@ -90,7 +100,7 @@ pub enum ConsensusError {
          copy of its data directory put back?). This node still has everything up to entry {last}. To look at the messages in it, copy its \
          directory, let the copy go on alone (`bbq cluster force-new DIR`), and start a server with it"
     )]
-    Contradicted {
+    ConflictingCommit {
         /// The agreed entry, as this node has it.
         agreed: LogId,
         /// The last entry that it has.
@@ -102,9 +112,9 @@ pub enum ConsensusError {
 
 /// Why a change of the members, or of what they share, can't be made now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeRefused {
+pub enum ProposeError {
     #[error("this node does not lead the cluster")]
-    NotLeading,
+    NotLeader,
     #[error("another change of the cluster's members is under way; try again in a moment")]
     Pending,
 }

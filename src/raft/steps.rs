@@ -5,18 +5,18 @@ use std::collections::VecDeque;
 use bbq_types::LogId;
 use raft::eraftpb::Entry;
 
-use super::{ConsensusError, log};
+use super::{RaftError, log};
 use crate::raft::replica::Replica;
 
 #[derive(Default)]
-pub(super) struct Steps {
+pub(super) struct ApplyQueue {
     /// Entries that the leader appended to the replica, and that the log does not have yet.
     ahead: VecDeque<LogId>,
     /// Entries that the log has, and the replica will have once its state is built anew.
     behind: VecDeque<Entry>,
 }
 
-impl Steps {
+impl ApplyQueue {
     /// The replica has an entry that the log will have next.
     pub(super) fn lead(&mut self, id: LogId) {
         self.ahead.push_back(id);
@@ -43,12 +43,14 @@ impl Steps {
     }
 
     /// Lets the replica have what is in the log.
-    pub(super) fn follow(&mut self, replica: &mut Replica) -> Result<(), ConsensusError> {
-        while replica.is_back()
+    pub(super) fn follow(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        while replica.is_ready()
             && let Some(entry) = self.behind.pop_front()
         {
             let id = log::id(&entry);
-            replica.take(id, &log::payload(&entry)).map_err(|error| ConsensusError::Entry { id, error })?;
+            replica
+                .apply_and_append(id, &log::payload(&entry))
+                .map_err(|error| RaftError::Entry { id, error })?;
         }
         Ok(())
     }

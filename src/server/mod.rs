@@ -32,9 +32,9 @@ use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
 use crate::cluster::{
-    self, Administration, BuildStack, CallRoute, Cluster, Front, Home, Hooks, Links, Membership,
+    self, Administration, BuildStack, Cluster, Hooks, Membership, NodeContext, PeerConnections, Route, Router,
 };
-pub use crate::cluster::{Alone, go_alone};
+pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, PlaintextAddress};
 use crate::middleware::authenticator::Authenticator;
 use crate::middleware::metrics::Follow;
@@ -98,8 +98,8 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
 
     // The data: without a cluster, nothing else touches the directory before it is open and locked. A node of a cluster may have to get its
     // data from others, for which it needs its certificate.
-    let home = Home { config: Arc::new(config.clone()), listen: calls };
-    let links = Links::new();
+    let home = NodeContext { config: Arc::new(config.clone()), listen: calls };
+    let links = PeerConnections::new();
     if let Some(ticket) = ticket {
         tokio::select! {
             joined = cluster::join(&home, ticket) => joined?,
@@ -116,7 +116,7 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
     // None since the start.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
     if let Some(dialer) = Dialer::new(&identity)? {
-        links.dial_by(dialer);
+        links.set_dialer(dialer);
     }
     let started = match alone {
         Some(started) => started,
@@ -125,15 +125,21 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
             () = signals.end() => return Ok(()),
         },
     };
-    let agreed = started.1.charter.borrow().tokens.clone();
+    let agreed = started.1.config.borrow().tokens.clone();
     let tokens = first_start::tokens(&config, calls, ca, is_member.then_some(&agreed))?;
     let authenticator = tokens::authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
     // The services, and the stack above them, once this node leads.
     let health = Arc::new(Mutex::new(None));
     let hooks = Hooks {
-        build: build(config.clone(), queue_metrics, Arc::clone(&health), Arc::clone(&authenticator), follow),
-        reach: {
+        build_stack: build(
+            config.clone(),
+            queue_metrics,
+            Arc::clone(&health),
+            Arc::clone(&authenticator),
+            follow,
+        ),
+        on_addresses: {
             let config = config.clone();
             Box::new(move |addresses| first_start::reach(&config, addresses))
         },
@@ -141,12 +147,12 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
     let cluster = Cluster::new(home, links, authenticator, hooks);
     tasks.spawn(tokens::save_uses_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_frames = cluster.on_frames();
-    let front = cluster.front();
-    let mut place = cluster.place();
-    let mut running: Running = tokio::spawn(Arc::clone(&cluster).live(started));
+    let front = cluster.router();
+    let mut place = cluster.route();
+    let mut running: Running = tokio::spawn(Arc::clone(&cluster).run(started));
     if !is_member {
         tokio::select! {
-            _ = place.wait_for(|place| !matches!(place, CallRoute::Nowhere)) => {}
+            _ = place.wait_for(|place| !matches!(place, Route::NoLeader)) => {}
             ended = &mut running => return ended.context("the broker's task failed")?,
         }
     }
@@ -244,11 +250,11 @@ fn build(
 }
 
 /// Ready is who answers calls, or knows who does.
-async fn show_readiness(mut place: watch::Receiver<CallRoute>, readiness: Readiness) {
+async fn show_readiness(mut place: watch::Receiver<Route>, readiness: Readiness) {
     loop {
         let phase = match &*place.borrow_and_update() {
-            CallRoute::Nowhere | CallRoute::Deposed => Phase::Leaderless,
-            CallRoute::Leader(_) | CallRoute::Here(_) => Phase::Ready,
+            Route::NoLeader | Route::Deposed => Phase::Leaderless,
+            Route::Forward(_) | Route::Local(_) => Phase::Ready,
         };
         readiness.show(phase);
         if place.changed().await.is_err() {
@@ -290,7 +296,7 @@ async fn stop(
     running: Running,
 ) -> anyhow::Result<()> {
     tokens::save_uses(tokens, cluster).await;
-    if cluster.handle().is_some() && cluster.charter().voters.len() > 1 {
+    if cluster.handle().is_some() && cluster.config().voters.len() > 1 {
         tracing::info!("another node takes over");
         if let Err(error) =
             service::ClusterControl::transfer_leader(&Administration(Arc::clone(cluster)), 0).await
@@ -301,7 +307,7 @@ async fn stop(
     tracing::info!("draining: new calls are refused, those in flight finish");
     let in_time = tokio::time::timeout(bound(config), async {
         drain.begin();
-        cluster.leave();
+        cluster.stop_forwarding();
         if let Some(handle) = cluster.handle() {
             handle.drain().await;
         }
@@ -361,7 +367,7 @@ fn plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
 /// Serves the page and calls as JSON. Says where.
 fn web(
     listener: TcpListener,
-    front: Front,
+    front: Router,
     config: &Config,
     identity: &ServerIdentity,
     (drain, observer): (&Drain, Arc<dyn TransportObserver>),

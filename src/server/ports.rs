@@ -3,7 +3,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use crate::cluster::{FIRST, Membership};
+use crate::cluster::{FIRST_NODE_ID, Membership};
 use crate::config::{Config, Listen};
 use crate::transport::bind::bind_tcp;
 use crate::transport::{BindError, BoundPair, bind_pair};
@@ -44,7 +44,7 @@ pub(super) fn bind(
     {
         // The first node has the usual ones, as it had before there were others. Each other one has those after that of its calls, whichever
         // nodes run now: so they are the same at the next start.
-        let is_first = membership.is_some_and(|known| known.node == FIRST);
+        let is_first = membership.is_some_and(|known| known.node == FIRST_NODE_ID);
         for (listen, usual, behind) in [
             (&mut config.operations_listen, usual.operations_listen, 1),
             (&mut config.web.listen, usual.web.listen, 2),

@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 
 use super::{stack, tokens};
 use crate::broker::{self, Handle};
-use crate::cluster::{Administration, Cluster, Home, Hooks, Links, Stack};
+use crate::cluster::{Administration, Cluster, Hooks, NodeContext, PeerConnections, Stack};
 use crate::config::Config;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
@@ -41,11 +41,14 @@ impl Rig {
         let shared = Arc::new(tokens::ServedTokens::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let (_, health) = tonic_health::server::health_reporter();
-        let home = Home { config: Arc::new(config.clone()), listen: config.listen };
-        let hooks = Hooks { build: Box::new(|_, _| unreachable!("it is no node")), reach: Box::new(|_| ()) };
+        let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };
+        let hooks = Hooks {
+            build_stack: Box::new(|_, _| unreachable!("it is no node")),
+            on_addresses: Box::new(|_| ()),
+        };
         let cluster = ClusterServer::new(Arc::new(Administration(Cluster::new(
             home,
-            Links::new(),
+            PeerConnections::new(),
             Arc::clone(&authenticator),
             hooks,
         ))));

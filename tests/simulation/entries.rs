@@ -66,7 +66,7 @@ impl Entries {
             };
             let mut effects = Effects::default();
             let outcome = replica.engine.apply(now, command, &mut effects);
-            replica.keep(effects.changes);
+            replica.store_changes(effects.changes);
             if let (Some((queue, count)), Outcome::Published(stored)) = (published, outcome) {
                 let stored: Few<Published> = stored;
                 let count = count - stored[0].duplicates.len();

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use bbq::raft::replica::Replica;
-use bbq::raft::{self, Charter, LEVEL, Letter, Member, Participant};
+use bbq::raft::{self, ClusterConfig, FEATURE_VERSION, RaftMessage, RaftNode, RaftOptions};
 use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
@@ -59,8 +59,8 @@ struct Known {
     read: u64,
     /// Who led in each term.
     leaders: BTreeMap<u64, u64>,
-    letters: Vec<Letter>,
-    inboxes: Vec<VecDeque<Letter>>,
+    letters: Vec<RaftMessage>,
+    inboxes: Vec<VecDeque<RaftMessage>>,
     /// The last entry of each, once that is agreed upon.
     settled: Vec<Option<LogId>>,
     calm: bool,
@@ -81,7 +81,7 @@ struct Reading {
 }
 
 struct Node {
-    member: Member,
+    member: RaftNode,
     replica: Replica,
     events: UnboundedReceiver<StoreEvent>,
     number: u64,
@@ -121,7 +121,7 @@ struct World {
     known: Arc<Mutex<Known>>,
     images: Vec<Option<Image>>,
     /// What is under way, and when it arrives.
-    under_way: Vec<(u64, Letter)>,
+    under_way: Vec<(u64, RaftMessage)>,
     /// Whom nobody hears, and who hears nobody.
     cut_off: (u64, u64),
     /// Who does nothing until when: it does not notice that time passes.
@@ -298,10 +298,15 @@ impl Node {
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
             .map_err(|error| format!("node {number} does not recover: {error}"))?;
-        let node = |number| raft::Node { number, address: String::new() };
-        let charter = Charter::of(1, (1..=world.images.len() as u64).map(node).collect());
-        let part = Participant { node: number, charter, luck: world.rng.next_u64(), level: LEVEL };
-        let member = Member::new(part, &mut replica, checkpoint).map_err(|error| error.to_string())?;
+        let node = |number| raft::Node { id: number, address: String::new() };
+        let charter = ClusterConfig::new(1, (1..=world.images.len() as u64).map(node).collect());
+        let part = RaftOptions {
+            id: number,
+            initial_config: charter,
+            seed: world.rng.next_u64(),
+            feature_version: FEATURE_VERSION,
+        };
+        let member = RaftNode::new(part, &mut replica, checkpoint).map_err(|error| error.to_string())?;
         Ok(Self {
             member,
             replica,
@@ -344,9 +349,9 @@ impl Node {
         let known = Arc::clone(&self.known);
         let mut known = known.lock().unwrap();
         for letter in std::mem::take(&mut known.inboxes[place(self.number)]) {
-            self.member.read(letter);
+            self.member.step(letter);
         }
-        let was_back = self.replica.is_back();
+        let was_back = self.replica.is_ready();
         for _ in 0..self.schedule.below(4) {
             let Ok(event) = self.events.try_recv() else { break };
             if let StoreEvent::Failed { what } = event {
@@ -354,7 +359,7 @@ impl Node {
             }
             self.replica.handle(&event).map_err(|error| error.to_string())?;
         }
-        if !was_back && self.replica.is_back() {
+        if !was_back && self.replica.is_ready() {
             known.rebuilt += 1;
             self.checked = None;
         }
@@ -362,7 +367,7 @@ impl Node {
             drawn if drawn < self.pace => self.member.tick(),
             12..30 if !known.calm && self.replica.in_flight() < 6 => {
                 let is_asked = !self.is_idle || self.schedule.below(500) == 0;
-                if let Some(id) = self.member.next(&self.replica).filter(|_| is_asked) {
+                if let Some(id) = self.member.next_log_id(&self.replica).filter(|_| is_asked) {
                     let entry = known.entries.fill(&mut self.replica, id, &self.schedule);
                     self.member
                         .append(&mut self.replica, id, entry, Awaited::Durable)
@@ -370,34 +375,34 @@ impl Node {
                     self.waiting.push_back(id);
                 }
             }
-            32..36 if self.member.next(&self.replica).is_some() => {
-                let question = if self.wrong.unasked { 0 } else { self.member.ask() };
+            32..36 if self.member.next_log_id(&self.replica).is_some() => {
+                let question = if self.wrong.unasked { 0 } else { self.member.read_index() };
                 let answered = known.answered.iter().map(|id| id.index).max().unwrap_or_default();
                 self.readings.push_back(Reading { question, last: self.replica.last().index, answered });
             }
             30 => _ = self.replica.begin_checkpoint(),
             31 if !known.calm && self.schedule.below(20) == 0 => {
-                self.member.hand_over(1 + self.schedule.below(known.inboxes.len()) as u64);
+                self.member.transfer_leader(1 + self.schedule.below(known.inboxes.len()) as u64);
             }
             _ => {}
         }
-        self.member.go_on(&mut self.replica).map_err(|error| error.to_string())
+        self.member.advance(&mut self.replica).map_err(|error| error.to_string())
     }
 
     /// What others hear of a step.
     fn tell(&mut self) -> Result<(), String> {
         let known = Arc::clone(&self.known);
         let mut known = known.lock().unwrap();
-        known.letters.extend(self.member.letters());
-        let committed = self.member.committed();
+        known.letters.extend(self.member.take_messages());
+        let committed = self.member.commit_index();
         for index in known.agreed.len() as u64 + 1..=committed {
-            let id = self.member.id_of(index).ok_or("an entry that is agreed upon is not there")?;
+            let id = self.member.log_id(index).ok_or("an entry that is agreed upon is not there")?;
             known.agreed.push(id);
         }
-        if committed > 0 && self.member.id_of(committed) != known.agreed.get(place(committed)).copied() {
+        if committed > 0 && self.member.log_id(committed) != known.agreed.get(place(committed)).copied() {
             return Err(format!("entry {committed} was agreed upon twice"));
         }
-        let next = self.member.next(&self.replica);
+        let next = self.member.next_log_id(&self.replica);
         if let Some(next) = next {
             let leader = *known.leaders.entry(next.term).or_insert(self.number);
             if leader != self.number {
@@ -409,7 +414,7 @@ impl Node {
             self.waiting.clear();
             self.readings.clear();
         }
-        let confirmed = self.member.confirmed();
+        let confirmed = self.member.confirmed_read();
         while let Some(reading) =
             self.readings.pop_front_if(|reading| reading.question <= confirmed && reading.last <= committed)
         {

@@ -174,8 +174,8 @@ impl Node {
             known.terms += 1;
             kept.checked_sub(1).map_or(LogId::default(), |place| known.left[place])
         };
-        self.replica.cut(last);
-        while !self.replica.is_back() {
+        self.replica.truncate(last);
+        while !self.replica.is_ready() {
             self.hear().await?;
         }
         let mut known = self.known.lock().unwrap();

@@ -5,17 +5,20 @@ use std::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;
-use crate::raft::{self, Charter, ConsensusError, LEVEL, Letter, Participant, Standing};
+use crate::raft::{
+    self, ClusterConfig, ClusterStatus, FEATURE_VERSION, Mailbox, NodeCommand, RaftError, RaftMessage,
+    RaftOptions, SyncState, Transport,
+};
 
-type Lines = Arc<Mutex<Vec<Option<mpsc::Sender<Letter>>>>>;
+type Lines = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
 
 /// A network that loses nothing but what the dead were sent.
 struct Network(Lines);
 
-impl Post for Network {
-    fn send(&self, letter: Letter) {
+impl Transport for Network {
+    fn send(&self, letter: RaftMessage) {
         let line = self.0.lock().unwrap()[usize::try_from(letter.to()).unwrap() - 1].clone();
-        let letter = Letter::decode(letter.encode().into()).expect("it is a letter");
+        let letter = RaftMessage::decode(letter.encode().into()).expect("it is a letter");
         if let Some(line) = line {
             _ = line.try_send(letter);
         }
@@ -24,7 +27,7 @@ impl Post for Network {
 
 struct Member {
     node: NodeHandle,
-    task: JoinHandle<Result<Parting, Stopped>>,
+    task: JoinHandle<Result<ExitRole, Stopped>>,
 }
 
 struct Cluster {
@@ -37,7 +40,7 @@ struct Cluster {
 }
 
 fn node(number: u64) -> raft::Node {
-    raft::Node { number, address: String::new() }
+    raft::Node { id: number, address: String::new() }
 }
 
 impl Cluster {
@@ -45,27 +48,31 @@ impl Cluster {
         let lines = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
         let directory = tempfile::tempdir().unwrap();
         let disks = (0..=size).map(|_| Watched::default()).collect();
-        let mut cluster = Self { lines, directory, members: Vec::new(), disks, level: LEVEL };
+        let mut cluster = Self { lines, directory, members: Vec::new(), disks, level: FEATURE_VERSION };
         for number in 1..=size {
             cluster.members.push(None);
-            cluster.start(number, Some(Charter::of(7, (1..=size).map(node).collect())));
+            cluster.start(number, Some(ClusterConfig::new(7, (1..=size).map(node).collect())));
         }
         cluster
     }
 
-    fn start(&mut self, number: u64, charter: Option<Charter>) {
+    fn start(&mut self, number: u64, charter: Option<ClusterConfig>) {
         self.try_start(number, charter).unwrap();
     }
 
-    fn try_start(&mut self, number: u64, charter: Option<Charter>) -> Result<(), NodeError> {
+    fn try_start(&mut self, number: u64, charter: Option<ClusterConfig>) -> Result<(), NodeError> {
         let place = usize::try_from(number).unwrap() - 1;
         let path = self.directory.path().join(number.to_string());
         let opened = Rig::store_on(&self.disks[place], &path, &StoreOptions::default());
         let (line, letters) = mpsc::channel(1000);
         self.lines.lock().unwrap()[place] = Some(line);
-        let mail = Mail { post: Arc::new(Network(Arc::clone(&self.lines))), letters };
-        let part =
-            charter.map(|charter| Participant { node: number, charter, luck: number, level: self.level });
+        let mail = Mailbox { transport: Arc::new(Network(Arc::clone(&self.lines))), inbound: letters };
+        let part = charter.map(|charter| RaftOptions {
+            id: number,
+            initial_config: charter,
+            seed: number,
+            feature_version: self.level,
+        });
         let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), part, mail)?;
         self.members[place] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
         Ok(())
@@ -76,7 +83,7 @@ impl Cluster {
         for _ in 0..3000 {
             for (place, member) in self.members.iter().enumerate() {
                 if let Some(member) = member
-                    && let Office::Here(handle) = &*member.node.office.borrow()
+                    && let Leadership::Local(handle) = &*member.node.leadership.borrow()
                 {
                     return (place as u64 + 1, handle.clone());
                 }
@@ -86,21 +93,27 @@ impl Cluster {
         panic!("nobody leads")
     }
 
-    fn charter(&self, number: u64) -> tokio::sync::watch::Receiver<Charter> {
-        self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap().node.charter.clone()
+    fn charter(&self, number: u64) -> tokio::sync::watch::Receiver<ClusterConfig> {
+        self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap().node.config.clone()
     }
 
-    async fn look(&self, number: u64) -> ClusterView {
+    async fn look(&self, number: u64) -> ClusterStatus {
         let (reply, look) = oneshot::channel();
         let member = self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap();
-        member.node.orders.send(NodeOrder::Look(reply)).ok().unwrap();
+        member.node.commands.send(NodeCommand::Status(reply)).ok().unwrap();
         look.await.unwrap()
     }
 
     /// Waits until each node that follows has all entries.
     async fn until_all_are_level(&self) {
         for member in self.members.iter().flatten() {
-            member.node.standing.clone().wait_for(|standing| *standing == Standing::Level).await.unwrap();
+            member
+                .node
+                .sync_state
+                .clone()
+                .wait_for(|standing| *standing == SyncState::CaughtUp)
+                .await
+                .unwrap();
         }
     }
 
@@ -115,7 +128,7 @@ impl Cluster {
 
     async fn stop(&mut self) {
         for member in self.members.iter_mut().filter_map(Option::take) {
-            member.node.orders.send(NodeOrder::Stop).ok().unwrap();
+            member.node.commands.send(NodeCommand::Stop).ok().unwrap();
             member.task.await.unwrap().unwrap();
         }
     }
@@ -146,7 +159,7 @@ async fn what_was_answered_outlives_the_leader() {
     all.sort();
     assert_eq!(all, [("a".to_owned(), 2), ("b".to_owned(), 1), ("c".to_owned(), 1)]);
 
-    cluster.start(first, Some(Charter::default()));
+    cluster.start(first, Some(ClusterConfig::default()));
     cluster.kill(second).await;
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(queue.clone()).await.unwrap().depth.messages(), 3, "it has caught up");
@@ -163,17 +176,29 @@ async fn a_single_node_becomes_a_cluster_while_it_serves() {
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     let mut stream = handle.subscribe(queue.clone(), terms(10)).await.unwrap();
-    let part = Participant { node: 1, charter: Charter::of(7, vec![node(1)]), luck: 1, level: LEVEL };
+    let part = RaftOptions {
+        id: 1,
+        initial_config: ClusterConfig::new(7, vec![node(1)]),
+        seed: 1,
+        feature_version: FEATURE_VERSION,
+    };
     let (reply, founded) = oneshot::channel();
-    cluster.members[0].as_ref().unwrap().node.orders.send(NodeOrder::Found(part, reply)).ok().unwrap();
+    cluster.members[0]
+        .as_ref()
+        .unwrap()
+        .node
+        .commands
+        .send(NodeCommand::Bootstrap(part, reply))
+        .ok()
+        .unwrap();
     founded.await.unwrap().unwrap();
     handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
     assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "streams stand");
-    let charter = cluster.members[0].as_ref().unwrap().node.charter.borrow().clone();
-    assert_eq!((charter.cluster, charter.voters), (7, vec![1]));
+    let charter = cluster.members[0].as_ref().unwrap().node.config.borrow().clone();
+    assert_eq!((charter.cluster_id, charter.voters), (7, vec![1]));
     cluster.stop().await;
     // It is still one after a restart: its charter says so.
-    cluster.start(1, Some(Charter::of(7, vec![node(1)])));
+    cluster.start(1, Some(ClusterConfig::new(7, vec![node(1)])));
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(queue).await.unwrap().depth.messages(), 1);
     cluster.stop().await;
@@ -183,22 +208,26 @@ async fn a_single_node_becomes_a_cluster_while_it_serves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_entries_wait_until_all_nodes_know_them() {
     let mut cluster = Cluster::new(3);
-    cluster.level = LEVEL + 1;
+    cluster.level = FEATURE_VERSION + 1;
     for number in [1, 2, 3] {
         let (leader, _) = cluster.leader().await;
-        assert_eq!(cluster.charter(leader).borrow().level, LEVEL, "node {number} is not updated yet");
+        assert_eq!(
+            cluster.charter(leader).borrow().feature_version,
+            FEATURE_VERSION,
+            "node {number} is not updated yet"
+        );
         cluster.kill(number).await;
-        cluster.start(number, Some(Charter::default()));
+        cluster.start(number, Some(ClusterConfig::default()));
         cluster.until_all_are_level().await;
     }
     let mut charter = cluster.charter(1);
-    charter.wait_for(|charter| charter.level == LEVEL + 1).await.unwrap();
+    charter.wait_for(|charter| charter.feature_version == FEATURE_VERSION + 1).await.unwrap();
 
     cluster.kill(1).await;
-    cluster.level = LEVEL;
-    let refused = cluster.try_start(1, Some(Charter::default())).unwrap_err();
+    cluster.level = FEATURE_VERSION;
+    let refused = cluster.try_start(1, Some(ClusterConfig::default())).unwrap_err();
     assert!(
-        matches!(refused, NodeError::Consensus(ConsensusError::Outdated { agreed, known: LEVEL }) if agreed == LEVEL + 1),
+        matches!(refused, NodeError::Raft(RaftError::UnsupportedVersion { agreed, known: FEATURE_VERSION }) if agreed == FEATURE_VERSION + 1),
         "{refused}"
     );
     cluster.stop().await;
@@ -216,8 +245,8 @@ async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
     publish(&handle).await.unwrap();
     let place = |number: u64| usize::try_from(number).unwrap() - 1;
     cluster.disks[place(first)].pretend_free(FREE / 2);
-    let mut office = cluster.members[place(first)].as_ref().unwrap().node.office.clone();
-    office.wait_for(|office| matches!(office, Office::Elsewhere(_))).await.unwrap();
+    let mut office = cluster.members[place(first)].as_ref().unwrap().node.leadership.clone();
+    office.wait_for(|office| matches!(office, Leadership::Remote(_))).await.unwrap();
 
     let (second, handle) = cluster.leader().await;
     assert_ne!(first, second);
@@ -227,7 +256,7 @@ async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
     }
     tokio::time::sleep(StdDuration::from_millis(500)).await;
     let look = cluster.look(second).await;
-    assert!(look.known(first).unwrap().entry < look.last, "{look:?}");
+    assert!(look.node(first).unwrap().match_index < look.last_index, "{look:?}");
     let third = 6 - first - second;
     cluster.disks[place(third)].pretend_free(FREE / 2);
     let mut refused = Ok(());
@@ -290,8 +319,8 @@ async fn a_node_whose_journal_was_damaged_lets_the_others_choose_a_leader() {
     cluster.kill(leader).await;
     cluster.kill(torn).await;
     damage(&cluster.directory.path().join(torn.to_string()).join("journal"));
-    cluster.start(torn, Some(Charter::default()));
-    cluster.start(away, Some(Charter::default()));
+    cluster.start(torn, Some(ClusterConfig::default()));
+    cluster.start(away, Some(ClusterConfig::default()));
     let elected = tokio::time::timeout(StdDuration::from_secs(3), cluster.leader()).await;
     assert!(elected.is_err(), "node {} leads without the message", elected.unwrap().0);
 }
@@ -320,7 +349,7 @@ async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
     let directory = cluster.directory.path().join(restored.to_string());
     let old = cluster.directory.path().join("old");
     copy_all(&directory, &old);
-    cluster.start(restored, Some(Charter::default()));
+    cluster.start(restored, Some(ClusterConfig::default()));
     cluster.until_all_are_level().await;
     cluster.kill(away).await;
     let publish = async |handle: &Handle, count: usize| {
@@ -336,11 +365,11 @@ async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
     std::fs::remove_dir_all(&directory).unwrap();
     copy_all(&old, &directory);
 
-    cluster.start(restored, Some(Charter::default()));
-    cluster.start(away, Some(Charter::default()));
+    cluster.start(restored, Some(ClusterConfig::default()));
+    cluster.start(away, Some(ClusterConfig::default()));
     let (_, handle) = cluster.leader().await;
     publish(&handle, 1).await;
-    cluster.start(leader, Some(Charter::default()));
+    cluster.start(leader, Some(ClusterConfig::default()));
     let contradicted = &mut cluster.members[usize::try_from(leader).unwrap() - 1];
     let ended = tokio::time::timeout(StdDuration::from_secs(60), contradicted.take().unwrap().task);
     let why = ended.await.expect("it ends").unwrap().unwrap_err().to_string();

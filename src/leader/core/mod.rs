@@ -37,8 +37,8 @@ use crate::leader::prefetch::read_ahead::{Loaded, ReadKind};
 use crate::limits::caller_shares::CallerShares;
 use crate::limits::quotas::NamespaceUse;
 use crate::limits::room::CallerName;
-use crate::raft::LEVEL;
 use crate::raft::replica::Replica;
+use crate::raft::{FEATURE_VERSION, PeerDiskSpace};
 
 pub(crate) struct Core {
     pub(crate) replica: Replica,
@@ -53,21 +53,9 @@ pub(crate) struct Core {
     pub(crate) quotas: NamespaceUse,
     pub(crate) census: Census,
     pub(crate) stats: Activities,
-    pub(crate) others: ClusterRoom,
+    pub(crate) others: PeerDiskSpace,
     /// The newest entries that all nodes of the cluster can carry out.
     pub(crate) level: u32,
-}
-
-/// Whether the other nodes of the cluster have room for more messages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ClusterRoom {
-    /// There are none.
-    #[default]
-    Alone,
-    /// One of them has, and can lead.
-    Somewhere,
-    /// Most have not.
-    Nowhere,
 }
 
 impl Core {
@@ -84,8 +72,8 @@ impl Core {
             shares: CallerShares::default(),
             census: Census::default(),
             stats: Activities::default(),
-            others: ClusterRoom::Alone,
-            level: LEVEL,
+            others: PeerDiskSpace::NoAlternative,
+            level: FEATURE_VERSION,
         }
     }
 
@@ -149,7 +137,7 @@ impl Core {
         if effects.dropped > 0 {
             metrics::counter!("bbq_messages_dropped_total").increment(effects.dropped);
         }
-        self.replica.keep(effects.changes);
+        self.replica.store_changes(effects.changes);
         outcome
     }
 
@@ -286,9 +274,9 @@ impl Core {
     /// Refuses what takes more room on a disk that has none to give.
     pub(crate) fn has_disk(&self) -> Result<(), BrokerError> {
         match self.replica.store.disk_room() {
-            _ if self.others == ClusterRoom::Nowhere => Err(BrokerError::ClusterFull),
+            _ if self.others == PeerDiskSpace::Exhausted => Err(BrokerError::ClusterFull),
             // It takes over in a moment.
-            DiskRoom::Low { .. } if self.others == ClusterRoom::Somewhere => Err(BrokerError::Behind),
+            DiskRoom::Low { .. } if self.others == PeerDiskSpace::Available => Err(BrokerError::Behind),
             DiskRoom::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
             // Calls that waited for the next disk check use the reserve.
             DiskRoom::Enough | DiskRoom::Unknown => Ok(()),

@@ -2,8 +2,8 @@
 
 use bbq_store::{DiskRoom, Store};
 
-use crate::leader::core::ClusterRoom;
 use crate::leader::gauges;
+use crate::raft::PeerDiskSpace;
 
 /// The state of the disk that was last reported.
 #[derive(Debug, Default)]
@@ -13,11 +13,11 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     /// Tells operators how it is.
-    pub(crate) fn note(&mut self, store: &Store, others: ClusterRoom) {
+    pub(crate) fn note(&mut self, store: &Store, others: PeerDiskSpace) {
         let room = store.disk_room();
         let is_low = matches!(room, DiskRoom::Low { .. });
         gauges::disk(store);
-        let is_refused = is_low || others == ClusterRoom::Nowhere;
+        let is_refused = is_low || others == PeerDiskSpace::Exhausted;
         metrics::gauge!("bbq_publishes_refused").set(f64::from(u8::from(is_refused)));
         match room {
             DiskRoom::Low { free, needed } if !self.is_low => tracing::warn!(

@@ -78,30 +78,30 @@ impl Replica {
         let mut replica = Self { engine, journal, store, hashes, time, checkpointed: 0, back: None };
         let mut followed = 0;
         for entry in replay {
-            replica.follow(entry?).map_err(failed)?;
+            replica.replay(entry?).map_err(failed)?;
             followed += 1;
         }
         Ok((replica, followed))
     }
 
     /// Carries out an entry that is in the journal.
-    fn follow(&mut self, entry: ReplayEntry) -> io::Result<()> {
+    fn replay(&mut self, entry: ReplayEntry) -> io::Result<()> {
         let id = entry.id;
-        self.carry_out(entry);
+        self.apply(entry);
         self.time = self.engine.record().now;
         self.note_hash(id)
     }
 
-    fn carry_out(&mut self, entry: ReplayEntry) {
+    fn apply(&mut self, entry: ReplayEntry) {
         for command in entry.commands {
             let mut effects = Effects::default();
             self.engine.apply(entry.now, command, &mut effects);
-            self.keep(effects.changes);
+            self.store_changes(effects.changes);
         }
     }
 
     /// Keeps what a command changed.
-    pub fn keep(&mut self, changes: impl IntoIterator<Item = Change>) {
+    pub fn store_changes(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.store.apply(changes);
         for remains in self.engine.take_remains() {
             dispose(remains);
@@ -123,12 +123,12 @@ impl Replica {
     ///
     /// # Errors
     /// If this program does not know what is in it.
-    pub fn take(&mut self, id: LogId, payload: &Bytes) -> io::Result<()> {
+    pub fn apply_and_append(&mut self, id: LogId, payload: &Bytes) -> io::Result<()> {
         let filled = if payload.is_empty() {
             EntryBuilder::new(self.engine.record().now)
         } else {
             let entry = ReplayEntry::decode(id, payload)?;
-            self.carry_out(entry);
+            self.apply(entry);
             EntryBuilder::of(payload)
         };
         self.append(id, filled, Awaited::Durable)
@@ -136,7 +136,7 @@ impl Replica {
 
     /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest checkpoint and the journal,
     /// as at a start. Nothing may be applied until [`Replica::is_back`].
-    pub fn cut(&mut self, last: LogId) {
+    pub fn truncate(&mut self, last: LogId) {
         self.back = None;
         self.journal.cut(last);
         self.store.go_back();
@@ -144,12 +144,12 @@ impl Replica {
 
     /// Whether the state is that of the last entry.
     #[must_use]
-    pub fn is_back(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.back.is_none() && !self.journal.is_cutting() && !self.store.is_going_back()
     }
 
     /// Carries out again what is left of the journal.
-    fn begin_anew(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
+    fn rebuild(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
         let applied = snapshot.applied.index;
         dispose(std::mem::replace(&mut self.engine, restored(snapshot)));
@@ -157,7 +157,7 @@ impl Replica {
         self.checkpointed = applied;
         for entry in self.journal.replay(applied + 1).map_err(RecoveryError::Journal)? {
             let path = PathBuf::new();
-            self.follow(entry?).map_err(|error| RecoveryError::Hashes { path, error })?;
+            self.replay(entry?).map_err(|error| RecoveryError::Hashes { path, error })?;
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl Replica {
             self.back = Some(Arc::clone(recovered));
         }
         match self.back.take_if(|_| !self.journal.is_cutting()) {
-            Some(recovered) => self.begin_anew(recovered),
+            Some(recovered) => self.rebuild(recovered),
             None => Ok(()),
         }
     }
@@ -202,7 +202,7 @@ impl Replica {
     /// Whether it did.
     pub fn begin_checkpoint(&mut self) -> bool {
         let unchanged = self.last().index == self.checkpointed && !self.store.backup_ordered();
-        if self.store.checkpoint_running() || unchanged || !self.is_back() {
+        if self.store.checkpoint_running() || unchanged || !self.is_ready() {
             return false;
         }
         debug_assert_eq!(self.engine.record().now, self.time, "a checkpoint has whole entries alone");
@@ -214,7 +214,7 @@ impl Replica {
 
     /// Whether a checkpoint has everything.
     #[must_use]
-    pub fn is_saved(&self) -> bool {
+    pub fn is_checkpointed(&self) -> bool {
         self.checkpointed == self.last().index && !self.store.checkpoint_running() && self.in_flight() == 0
     }
 }

@@ -13,14 +13,14 @@ use super::log::MEMBERS;
 /// The first byte of an entry with all tokens.
 const TOKENS: u8 = 3;
 /// The first byte of an entry with a new level.
-const LEVEL: u8 = 4;
+const VERSION: u8 = 4;
 
 /// The state that the nodes agree upon besides the queues.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Charter {
+pub struct ClusterConfig {
     /// Names the cluster.
     #[prost(uint64, tag = "1")]
-    pub cluster: u64,
+    pub cluster_id: u64,
     /// The entry that changed it last.
     #[prost(uint64, tag = "2")]
     pub index: u64,
@@ -29,13 +29,13 @@ pub struct Charter {
     pub nodes: Vec<Node>,
     /// The number of the next node that joins. None is given twice.
     #[prost(uint64, tag = "4")]
-    pub next: u64,
+    pub next_node_id: u64,
     /// The numbers of those that vote.
     #[prost(uint64, repeated, tag = "5")]
     pub voters: Vec<u64>,
     /// While voters change: who voted before. Both majorities have to agree.
     #[prost(uint64, repeated, tag = "6")]
-    pub voters_before: Vec<u64>,
+    pub voters_outgoing: Vec<u64>,
     /// Those that have everything and no vote.
     #[prost(uint64, repeated, tag = "7")]
     pub learners: Vec<u64>,
@@ -47,7 +47,7 @@ pub struct Charter {
     pub tokens: Bytes,
     /// Every member can carry out entries of this level, and leaders write no newer ones.
     #[prost(uint32, tag = "10")]
-    pub level: u32,
+    pub feature_version: u32,
 }
 
 /// A member.
@@ -55,7 +55,7 @@ pub struct Charter {
 pub struct Node {
     /// Its number.
     #[prost(uint64, tag = "1")]
-    pub number: u64,
+    pub id: u64,
     /// Where others reach it: a host and a port.
     #[prost(string, tag = "2")]
     pub address: String,
@@ -99,60 +99,67 @@ pub enum Role {
 
 /// A change of the charter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CharterChange {
+pub enum ConfChange {
     /// These nodes become voters or learners, or they leave. An empty list completes the last such change.
     Members(Vec<(Node, Option<Role>)>),
     /// These are all tokens from now on.
     Tokens(Bytes),
     /// Entries may have this level from now on.
-    Level(u32),
+    FeatureVersion(u32),
 }
 
-impl Charter {
+impl ClusterConfig {
     /// The charter of a cluster of nodes that all vote.
     #[must_use]
-    pub fn of(cluster: u64, nodes: Vec<Node>) -> Self {
-        let voters: Vec<u64> = nodes.iter().map(|node| node.number).collect();
+    pub fn new(cluster: u64, nodes: Vec<Node>) -> Self {
+        let voters: Vec<u64> = nodes.iter().map(|node| node.id).collect();
         let next = voters.iter().max().map_or(1, |last| last + 1);
-        Self { cluster, nodes, next, voters, level: super::LEVEL, ..Self::default() }
+        Self {
+            cluster_id: cluster,
+            nodes,
+            next_node_id: next,
+            voters,
+            feature_version: super::FEATURE_VERSION,
+            ..Self::default()
+        }
     }
 
     /// Whether voters are being changed.
     #[must_use]
-    pub fn is_changing(&self) -> bool {
-        !self.voters_before.is_empty()
+    pub fn is_joint(&self) -> bool {
+        !self.voters_outgoing.is_empty()
     }
 
     /// Where a member is reached.
     #[must_use]
     pub fn address(&self, number: u64) -> Option<&str> {
-        self.nodes.iter().find(|node| node.number == number).map(|node| node.address.as_str())
+        self.nodes.iter().find(|node| node.id == number).map(|node| node.address.as_str())
     }
 
     pub(super) fn votes(&self) -> ConfState {
         let mut votes = ConfState::from((self.voters.clone(), self.learners.clone()));
         (votes.voters_outgoing, votes.learners_next) =
-            (self.voters_before.clone(), self.learners_next.clone());
+            (self.voters_outgoing.clone(), self.learners_next.clone());
         votes
     }
 
     /// Members have changed.
     pub(super) fn decide_members(&mut self, votes: &ConfState, nodes: Option<Nodes>) {
         (self.voters, self.learners) = (votes.voters.clone(), votes.learners.clone());
-        (self.voters_before, self.learners_next) =
+        (self.voters_outgoing, self.learners_next) =
             (votes.voters_outgoing.clone(), votes.learners_next.clone());
         if let Some(Nodes { nodes, next }) = nodes {
-            (self.nodes, self.next) = (nodes, next);
+            (self.nodes, self.next_node_id) = (nodes, next);
         }
     }
 }
 
-impl CharterChange {
+impl ConfChange {
     /// The entry that makes it.
-    pub(super) fn payload(&self, charter: &Charter) -> Bytes {
+    pub(super) fn payload(&self, charter: &ClusterConfig) -> Bytes {
         let (kind, bytes) = match self {
             Self::Tokens(tokens) => (TOKENS, tokens.to_vec()),
-            Self::Level(level) => (LEVEL, level.to_be_bytes().to_vec()),
+            Self::FeatureVersion(level) => (VERSION, level.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS, Vec::new()),
             Self::Members(changes) => (MEMBERS, members(charter, changes)),
         };
@@ -160,24 +167,24 @@ impl CharterChange {
     }
 }
 
-fn members(charter: &Charter, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
-    let Charter { mut nodes, mut next, .. } = charter.clone();
+fn members(charter: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
+    let ClusterConfig { mut nodes, next_node_id: mut next, .. } = charter.clone();
     let mut votes = VoterChange::default();
     for (node, role) in changes {
-        nodes.retain(|known| known.number != node.number);
+        nodes.retain(|known| known.id != node.id);
         if role.is_some() {
             nodes.push(node.clone());
         }
-        next = next.max(node.number + 1);
+        next = next.max(node.id + 1);
         // In the order of the library: a voter, none, a learner.
         let kind = match role {
             Some(Role::Voter) => 0,
             None => 1,
             Some(Role::Learner) => 2,
         };
-        votes.changes.push(VoteChange { kind, node: node.number });
+        votes.changes.push(VoteChange { kind, node: node.id });
     }
-    nodes.sort_by_key(|node| node.number);
+    nodes.sort_by_key(|node| node.id);
     // Several at once need both majorities for a while, until the leader completes it.
     votes.transition = if changes.len() > 1 { ConfChangeTransition::Explicit as i32 } else { 0 };
     votes.context = Nodes { nodes, next }.encode_to_vec();
@@ -211,7 +218,7 @@ pub(super) fn read_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<Nod
 /// The level in an entry, if it has one.
 pub(super) fn read_level(payload: &Bytes) -> Option<u32> {
     match payload[..] {
-        [LEVEL, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
+        [VERSION, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
         _ => None,
     }
 }

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
-use super::agreed::{self, Agreed};
-use super::letter::{Letter, MemberReport};
+use super::config_store::{self, ConfigStore};
+use super::election::{ELECTION_TICKS, ElectionTimeout};
 use super::log::{self, Log};
-use super::others::{Others, SILENT_TICKS, Standing, VOTING_TICKS};
+use super::message::{NodeReport, RaftMessage};
 use super::outgoing::OutgoingLetters;
-use super::patience::{ELECTION_TICKS, Patience};
-use super::steps::Steps;
-use super::{ChangeRefused, Charter, CharterChange, ConsensusError, Node, Participant};
+use super::peers::{PeerTracker, SILENT_TICKS, SyncState, VOTING_TICKS};
+use super::steps::ApplyQueue;
+use super::{ClusterConfig, ConfChange, Node, ProposeError, RaftError, RaftOptions};
 use crate::raft::replica::Replica;
 
 /// A leader lets others hear of it at each tick.
@@ -25,32 +25,32 @@ const LETTERS_MAX: usize = 16;
 
 /// One of the nodes that agree.
 ///
-/// Its replica is not its own, but must always be the same: the leader changes it, see [`Member::next`], and all others follow.
-pub struct Member {
+/// Its replica is not its own, but must always be the same: the leader changes it, see [`RaftNode::next`], and all others follow.
+pub struct RaftNode {
     raft: RawNode<Log>,
     votes: Votes,
-    agreed: Agreed,
-    others: Others,
-    forgot: Option<ConsensusError>,
-    report: MemberReport,
-    patience: Patience,
-    steps: Steps,
+    agreed: ConfigStore,
+    others: PeerTracker,
+    forgot: Option<RaftError>,
+    report: NodeReport,
+    patience: ElectionTimeout,
+    steps: ApplyQueue,
     outgoing: OutgoingLetters,
     /// How many questions were asked, and answered.
     asked: u64,
     confirmed: u64,
 }
 
-impl Member {
+impl RaftNode {
     /// Lets a replica take part that has just been recovered. `checkpoint` is the last entry that the state files had.
     ///
     /// # Errors
     /// If its votes or its charter can't be read.
-    pub fn new(part: Participant, replica: &mut Replica, checkpoint: u64) -> Result<Self, ConsensusError> {
-        let Participant { node, charter, luck, level } = part;
+    pub fn new(part: RaftOptions, replica: &mut Replica, checkpoint: u64) -> Result<Self, RaftError> {
+        let RaftOptions { id: node, initial_config: charter, seed: luck, feature_version: level } = part;
         let reader = replica.journal.reader();
-        let votes = reader.votes().map_err(ConsensusError::Disk)?;
-        let agreed = Agreed::open(&reader, charter, level)?;
+        let votes = reader.votes().map_err(RaftError::Disk)?;
+        let agreed = ConfigStore::open(&reader, charter, level)?;
         // Nothing that was not agreed upon is in a checkpoint, or in the charter. With a copy of the leader's state comes a charter that may
         // be newer.
         let committed = checkpoint.max(agreed.charter.index.min(replica.last().index));
@@ -73,11 +73,11 @@ impl Member {
             raft: RawNode::new(&config, log, &silent)?,
             votes,
             agreed,
-            others: Others::new(replica.journal.torn()),
+            others: PeerTracker::new(replica.journal.torn()),
             forgot: None,
-            report: MemberReport { level, ..MemberReport::default() },
-            patience: Patience(luck),
-            steps: Steps::default(),
+            report: NodeReport { feature_version: level, ..NodeReport::default() },
+            patience: ElectionTimeout(luck),
+            steps: ApplyQueue::default(),
             outgoing: OutgoingLetters::default(),
             asked: 0,
             confirmed: 0,
@@ -100,16 +100,16 @@ impl Member {
     }
 
     /// A letter came.
-    pub fn read(&mut self, letter: Letter) {
+    pub fn step(&mut self, letter: RaftMessage) {
         let message = letter.message;
         let log = &self.raft.raft.raft_log;
-        if let Some(lost) = agreed::contradiction(&self.raft.raft, &message) {
+        if let Some(lost) = config_store::contradiction(&self.raft.raft, &message) {
             self.forgot = Some(lost);
             return;
         }
         let mut sent = None;
         match message.get_msg_type() {
-            MessageType::MsgUnreachable => return self.lose(message.from),
+            MessageType::MsgUnreachable => return self.on_disconnect(message.from),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
                 if self.others.must_abstain() =>
             {
@@ -136,7 +136,7 @@ impl Member {
     }
 
     /// A node closed its connection. If it led, the others need not wait until it has been silent for long; if it lives, it says so at once.
-    fn lose(&mut self, node: u64) {
+    fn on_disconnect(&mut self, node: u64) {
         self.others.lose(node);
         self.raft.report_unreachable(node);
         let raft = &mut self.raft.raft;
@@ -148,14 +148,14 @@ impl Member {
 
     /// How far this node is behind the leader.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        if self.leads().is_some() { Standing::Level } else { self.others.standing() }
+    pub fn sync_state(&self) -> SyncState {
+        if self.leader_term().is_some() { SyncState::CaughtUp } else { self.others.standing() }
     }
 
     /// The place of the next entry, if this node leads and may fill one. Whoever fills it carries its commands out on the replica, and
     /// then appends it; nothing may come between.
     #[must_use]
-    pub fn next(&self, replica: &Replica) -> Option<LogId> {
+    pub fn next_log_id(&self, replica: &Replica) -> Option<LogId> {
         let raft = &self.raft.raft;
         let index = raft.raft_log.last_index();
         let leads = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
@@ -167,25 +167,25 @@ impl Member {
     /// Whether the state is that of the last entry of the log.
     #[must_use]
     pub fn is_up_to_date(&self, replica: &Replica) -> bool {
-        replica.is_back()
+        replica.is_ready()
             && self.steps.are_done()
             && replica.last().index == self.raft.raft.raft_log.last_index()
     }
 
     /// This node's number.
     #[must_use]
-    pub fn node(&self) -> u64 {
+    pub fn id(&self) -> u64 {
         self.raft.raft.id
     }
 
     /// The election that this node won, while it leads.
     #[must_use]
-    pub fn leads(&self) -> Option<u64> {
+    pub fn leader_term(&self) -> Option<u64> {
         let raft = &self.raft.raft;
         (raft.state == StateRole::Leader).then_some(raft.term)
     }
 
-    /// Appends the entry whose place was [`Member::next`], and whose commands were carried out.
+    /// Appends the entry whose place was [`RaftNode::next`], and whose commands were carried out.
     ///
     /// # Errors
     /// If this node does not lead, or the file for state hashes could not be written.
@@ -195,81 +195,86 @@ impl Member {
         id: LogId,
         entry: EntryBuilder,
         awaited: Awaited,
-    ) -> Result<(), ConsensusError> {
+    ) -> Result<(), RaftError> {
         let data = Bytes::copy_from_slice(entry.payload());
-        self.fill(Entry { data, ..Entry::default() })?;
+        self.propose_entry(Entry { data, ..Entry::default() })?;
         self.steps.lead(id);
-        replica.append(id, entry, awaited).map_err(|error| ConsensusError::Entry { id, error })
+        replica.append(id, entry, awaited).map_err(|error| RaftError::Entry { id, error })
     }
 
     /// Proposes a change of what the members agree upon besides the queues. It is made once the entry that this returns is committed.
     ///
     /// # Errors
     /// If this node may not propose it now.
-    pub fn propose(&mut self, change: &CharterChange) -> Result<LogId, ChangeRefused> {
+    pub fn propose(&mut self, change: &ConfChange) -> Result<LogId, ProposeError> {
         let raft = &self.raft.raft;
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
-            return Err(ChangeRefused::NotLeading);
+            return Err(ProposeError::NotLeader);
         }
-        if raft.has_pending_conf() && matches!(change, CharterChange::Members { .. }) {
-            return Err(ChangeRefused::Pending);
+        if raft.has_pending_conf() && matches!(change, ConfChange::Members { .. }) {
+            return Err(ProposeError::Pending);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
-        self.fill(log::entry(id, &change.payload(&self.agreed.charter)))
-            .map_err(|_| ChangeRefused::Pending)?;
+        self.propose_entry(log::entry(id, &change.payload(&self.agreed.charter)))
+            .map_err(|_| ProposeError::Pending)?;
         Ok(id)
     }
 
     /// Gives the log its next entry.
-    fn fill(&mut self, entry: Entry) -> raft::Result<()> {
+    fn propose_entry(&mut self, entry: Entry) -> raft::Result<()> {
         let mut proposal = Message::default();
         proposal.set_msg_type(MessageType::MsgPropose);
-        proposal.from = self.node();
+        proposal.from = self.id();
         proposal.entries = vec![entry].into();
         self.raft.raft.step(proposal)
     }
 
     #[must_use]
-    pub fn charter(&self) -> &Charter {
+    pub fn config(&self) -> &ClusterConfig {
         &self.agreed.charter
     }
 
     /// Up to which entry another member has everything, if this node leads, and whether that is heard of.
     #[must_use]
     pub fn progress(&self, node: u64) -> Option<(u64, bool)> {
-        let progress = self.raft.raft.prs().get(node).filter(|_| self.leads().is_some())?;
-        Some((progress.matched, self.is_heard_of(node)))
+        let progress = self.raft.raft.prs().get(node).filter(|_| self.leader_term().is_some())?;
+        Some((progress.matched, self.is_reachable(node)))
     }
 
     /// Whether this node hears of another one. Only leaders hear of all the time; others do when there is nobody who leads.
     #[must_use]
-    pub fn is_heard_of(&self, node: u64) -> bool {
-        let silence = if self.leads().is_some() { SILENT_TICKS } else { VOTING_TICKS };
-        node == self.node() || self.others.is_heard_of(node, silence)
+    pub fn is_reachable(&self, node: u64) -> bool {
+        let silence = if self.leader_term().is_some() { SILENT_TICKS } else { VOTING_TICKS };
+        node == self.id() || self.others.is_heard_of(node, silence)
     }
 
     /// Says how this node's disk is. The others hear of it.
     pub fn report_disk(&mut self, room: DiskRoom, disk_free: u64) {
-        self.report =
-            MemberReport { is_full: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
+        self.report = NodeReport { disk_low: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
     }
 
     #[must_use]
-    pub fn report(&self, node: u64) -> Option<MemberReport> {
-        if node == self.node() { Some(self.report) } else { self.others.report(node) }
+    pub fn peer_report(&self, node: u64) -> Option<NodeReport> {
+        if node == self.id() { Some(self.report) } else { self.others.report(node) }
     }
 
     /// A higher level of entries, once all members know it.
     #[must_use]
-    pub fn next_level(&self) -> Option<u32> {
-        let known = |node: &Node| self.report(node.number).map_or(0, |report| report.level);
-        self.agreed.charter.nodes.iter().map(known).min().filter(|known| *known > self.agreed.charter.level)
+    pub fn next_feature_version(&self) -> Option<u32> {
+        let known = |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
+        self.agreed
+            .charter
+            .nodes
+            .iter()
+            .map(known)
+            .min()
+            .filter(|known| *known > self.agreed.charter.feature_version)
     }
 
     /// Asks the others whether this node still leads, and numbers the question. If somebody else does, what this node knows is old. So what
-    /// was read before may leave once [`Member::confirmed`] has come to that number, and what was read is committed. A question may get
+    /// was read before may leave once [`RaftNode::confirmed`] has come to that number, and what was read is committed. A question may get
     /// lost; a later one stands for it.
-    pub fn ask(&mut self) -> u64 {
+    pub fn read_index(&mut self) -> u64 {
         self.asked += 1;
         self.raft.read_index(self.asked.to_be_bytes().to_vec());
         self.asked
@@ -277,7 +282,7 @@ impl Member {
 
     /// The last question that was answered with yes.
     #[must_use]
-    pub fn confirmed(&self) -> u64 {
+    pub fn confirmed_read(&self) -> u64 {
         self.confirmed
     }
 
@@ -285,12 +290,12 @@ impl Member {
     ///
     /// # Errors
     /// As of the store. Then this node may not go on.
-    pub fn go_on(&mut self, replica: &mut Replica) -> Result<(), ConsensusError> {
+    pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         self.raft.store().check()?;
         self.forgot.take().map_or(Ok(()), Err)?;
         loop {
             while self.raft.has_ready() {
-                self.settle(replica)?;
+                self.handle_ready(replica)?;
             }
             self.steps.follow(replica)?;
             // A committed entry that is not on this disk yet may still change the charter, which has to be written first.
@@ -307,14 +312,14 @@ impl Member {
     }
 
     /// The log has changed, or there is something to say.
-    fn settle(&mut self, replica: &mut Replica) -> Result<(), ConsensusError> {
+    fn handle_ready(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         let mut ready = self.raft.ready();
         self.raft.store().check()?;
         let committed = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
             // Before anybody hears of it.
             let vote = Vote { term: state.term, node: state.vote };
-            self.votes.cast(vote).map_err(ConsensusError::Disk)?;
+            self.votes.cast(vote).map_err(RaftError::Disk)?;
         }
         let letters = ready.take_messages();
         let states = letters.iter().filter(|letter| letter.get_msg_type() == MessageType::MsgSnapshot);
@@ -332,7 +337,7 @@ impl Member {
             self.outgoing.take_back(first.index);
             if first.index <= replica.last().index {
                 // The log goes on with another's entry: whatever else this node has from there on never happened.
-                replica.cut(self.raft.store().id_of(first.index - 1)?);
+                replica.truncate(self.raft.store().id_of(first.index - 1)?);
             }
         }
         self.steps.replace(missing);
@@ -349,41 +354,44 @@ impl Member {
 
     /// Whether a member said that its disk is nearly full.
     #[must_use]
-    pub fn is_full(&self, node: u64) -> bool {
-        self.report(node).is_some_and(|report| report.is_full)
+    pub fn is_disk_low(&self, node: u64) -> bool {
+        self.peer_report(node).is_some_and(|report| report.disk_low)
     }
 
     /// Whether a majority is there and has room on its disks.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn quorum_has_disk_space(&self) -> bool {
         let voters = &self.agreed.charter.voters;
-        let has_room = |node: &&u64| self.is_heard_of(**node) && !self.is_full(**node);
+        let has_room = |node: &&u64| self.is_reachable(**node) && !self.is_disk_low(**node);
         voters.iter().filter(has_room).count() > voters.len() / 2
     }
 
     /// Letters to the others. A node whose disk is nearly full gets no entries as long as others can store them: it would end.
-    pub fn letters(&mut self) -> Vec<Letter> {
+    pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let report = self.report;
-        let mut letters: Vec<_> = self.outgoing.take().map(|message| Letter::new(message, report)).collect();
-        letters.retain(|letter| !(letter.has_entries() && self.is_full(letter.to()) && self.has_room()));
+        let mut letters: Vec<_> =
+            self.outgoing.take().map(|message| RaftMessage::new(message, report)).collect();
+        letters.retain(|letter| {
+            !(letter.has_entries() && self.is_disk_low(letter.to()) && self.quorum_has_disk_space())
+        });
         letters
     }
 
     /// The last entry that is agreed upon, as far as this node knows. What follows from later ones must not leave.
     #[must_use]
-    pub fn committed(&self) -> u64 {
+    pub fn commit_index(&self) -> u64 {
         self.raft.raft.raft_log.committed
     }
 
     /// `None` if the journal has no entry there, or it can't be read.
     #[must_use]
-    pub fn id_of(&self, index: u64) -> Option<LogId> {
+    pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.raft.store().id_of(index).ok()
     }
 
     /// The last entry of the log.
     #[must_use]
-    pub fn last(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.raft.raft.raft_log.last_index()
     }
 
@@ -393,7 +401,7 @@ impl Member {
     }
 
     /// Lets another one lead.
-    pub fn hand_over(&mut self, to: u64) {
+    pub fn transfer_leader(&mut self, to: u64) {
         self.raft.transfer_leader(to);
     }
 }

@@ -13,7 +13,7 @@ const PREFIX: &str = "bbq-join-";
 
 /// A ticket.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Ticket {
+pub struct JoinToken {
     /// Names the cluster.
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
@@ -33,9 +33,9 @@ pub struct Ticket {
 #[error(
     "this is no whole join token: it begins with {PREFIX} and has no spaces; `bbq cluster invite` prints a new one"
 )]
-pub struct NoTicket;
+pub struct InvalidJoinToken;
 
-impl Ticket {
+impl JoinToken {
     /// The authority's certificate as a ticket has it; none if the text holds none.
     #[must_use]
     pub fn authority(pem: &str) -> Option<Vec<u8>> {
@@ -51,7 +51,7 @@ impl Ticket {
     }
 }
 
-impl fmt::Display for Ticket {
+impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = self.encode_to_vec();
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
@@ -59,19 +59,19 @@ impl fmt::Display for Ticket {
     }
 }
 
-impl FromStr for Ticket {
-    type Err = NoTicket;
+impl FromStr for JoinToken {
+    type Err = InvalidJoinToken;
 
-    fn from_str(text: &str) -> Result<Self, NoTicket> {
-        let encoded = text.trim().strip_prefix(PREFIX).ok_or(NoTicket)?;
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| NoTicket)?;
-        let (bytes, crc) = bytes.split_last_chunk::<4>().ok_or(NoTicket)?;
+    fn from_str(text: &str) -> Result<Self, InvalidJoinToken> {
+        let encoded = text.trim().strip_prefix(PREFIX).ok_or(InvalidJoinToken)?;
+        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| InvalidJoinToken)?;
+        let (bytes, crc) = bytes.split_last_chunk::<4>().ok_or(InvalidJoinToken)?;
         if crc32fast::hash(bytes) != u32::from_be_bytes(*crc) {
-            return Err(NoTicket);
+            return Err(InvalidJoinToken);
         }
-        let ticket = Self::decode(bytes).map_err(|_| NoTicket)?;
+        let ticket = Self::decode(bytes).map_err(|_| InvalidJoinToken)?;
         let is_whole = !ticket.addresses.is_empty() && !ticket.ca.is_empty() && !ticket.token.is_empty();
-        is_whole.then_some(ticket).ok_or(NoTicket)
+        is_whole.then_some(ticket).ok_or(InvalidJoinToken)
     }
 }
 
@@ -82,13 +82,13 @@ mod tests {
     #[test]
     fn a_ticket_reads_back_and_a_torn_one_is_none() {
         let ticket =
-            Ticket { cluster: 7, addresses: vec!["a:1".into()], ca: vec![1; 100], token: "t".into() };
+            JoinToken { cluster: 7, addresses: vec!["a:1".into()], ca: vec![1; 100], token: "t".into() };
         let text = ticket.to_string();
         assert_eq!(text.parse(), Ok(ticket));
         for bad in
             ["", "bbq-join-", "bbq-join-%", &text[..text.len() - 9], &text[5..], &text.replace('A', "B")]
         {
-            assert_eq!(bad.parse::<Ticket>(), Err(NoTicket), "{bad}");
+            assert_eq!(bad.parse::<JoinToken>(), Err(InvalidJoinToken), "{bad}");
         }
     }
 }

@@ -9,20 +9,20 @@ use super::log;
 
 /// The status that each node reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberReport {
-    /// The newest entries that its program can carry out, see [`LEVEL`](super::LEVEL).
-    pub level: u32,
+pub struct NodeReport {
+    /// The newest entries that its program can carry out, see [`FEATURE_VERSION`](super::LEVEL).
+    pub feature_version: u32,
     /// Its disk is nearly full.
-    pub is_full: bool,
+    pub disk_low: bool,
     /// Free bytes on its disk.
     pub disk_free: u64,
 }
 
 /// Something that one member has to tell another. It may be lost, late, or come twice.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct RaftMessage {
     pub(super) message: Message,
-    pub(super) report: MemberReport,
+    pub(super) report: NodeReport,
     /// How late it is by the leader's clock; zero if another node writes.
     time: Timestamp,
 }
@@ -91,28 +91,28 @@ struct SentState {
     learners: Vec<u64>,
 }
 
-impl Letter {
-    pub(super) fn new(message: Message, report: MemberReport) -> Self {
+impl RaftMessage {
+    pub(super) fn new(message: Message, report: NodeReport) -> Self {
         Self { message, report, time: Timestamp::default() }
     }
 
     /// Tells a member that another one closed its connection: mostly its process has ended. It can't come from elsewhere.
     #[must_use]
-    pub fn gone(from: u64) -> Self {
+    pub fn disconnected(from: u64) -> Self {
         let mut message = Message { from, ..Message::default() };
         message.set_msg_type(MessageType::MsgUnreachable);
-        Self::new(message, MemberReport::default())
+        Self::new(message, NodeReport::default())
     }
 
     /// The same from a leader, whose clock shows this time.
     #[must_use]
-    pub fn at(self, time: Option<Timestamp>) -> Self {
+    pub fn with_leader_time(self, time: Option<Timestamp>) -> Self {
         Self { time: time.unwrap_or_default(), ..self }
     }
 
     /// How late it is by the clock of the leader that wrote it.
     #[must_use]
-    pub fn time(&self) -> Option<Timestamp> {
+    pub fn leader_time(&self) -> Option<Timestamp> {
         Some(self.time).filter(|time| *time != Timestamp::default())
     }
 
@@ -176,8 +176,8 @@ impl Letter {
             context: self.message.context.clone(),
             priority,
             time: self.time.0,
-            level: self.report.level,
-            is_full: self.report.is_full,
+            level: self.report.feature_version,
+            is_full: self.report.disk_low,
             disk_free: self.report.disk_free,
         };
         sent.encode_to_vec()
@@ -201,7 +201,8 @@ impl Letter {
             (metadata.term, metadata.index) = (term, index);
             metadata.set_conf_state(ConfState::from((voters, learners)));
         }
-        let report = MemberReport { level: sent.level, is_full: sent.is_full, disk_free: sent.disk_free };
+        let report =
+            NodeReport { feature_version: sent.level, disk_low: sent.is_full, disk_free: sent.disk_free };
         Some(Self { message, report, time: Timestamp(sent.time) })
     }
 }
@@ -242,8 +243,8 @@ mod tests {
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
-        let report = MemberReport { level: 3, is_full: true, disk_free: 9 };
-        let read = Letter::decode(Letter::new(message.clone(), report).encode().into()).unwrap();
+        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
+        let read = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((read.message, read.report), (message, report));
 
         let mut message = Message { to: 1, from: 2, reject: true, reject_hint: 4, ..Message::default() };
@@ -251,8 +252,8 @@ mod tests {
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
-        let report = MemberReport { level: 3, is_full: true, disk_free: 9 };
-        let read = Letter::decode(Letter::new(message.clone(), report).encode().into()).unwrap();
+        let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
+        let read = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((read.message, read.report), (message, report));
     }
 
@@ -262,10 +263,11 @@ mod tests {
             let mut message = Message::default();
             message.set_msg_type(kind);
             assert!(
-                Letter::decode(Letter::new(message, MemberReport::default()).encode().into()).is_none(),
+                RaftMessage::decode(RaftMessage::new(message, NodeReport::default()).encode().into())
+                    .is_none(),
                 "{kind:?}"
             );
         }
-        assert!(Letter::decode(Bytes::from_static(b"\xff\xff")).is_none());
+        assert!(RaftMessage::decode(Bytes::from_static(b"\xff\xff")).is_none());
     }
 }

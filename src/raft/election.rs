@@ -6,9 +6,9 @@ use raft::{Raft, Storage};
 pub(super) const ELECTION_TICKS: usize = 6;
 
 /// Draws the time. The library would take the thread's random numbers, and nothing could be done twice.
-pub(super) struct Patience(pub(super) u64);
+pub(super) struct ElectionTimeout(pub(super) u64);
 
-impl Patience {
+impl ElectionTimeout {
     /// The library may have drawn a time of its own.
     pub(super) fn draw<S: Storage>(&self, raft: &mut Raft<S>) {
         let drawn =

@@ -34,31 +34,31 @@ pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// Where calls are answered.
 #[derive(Clone)]
-pub enum CallRoute {
+pub enum Route {
     /// Nowhere, as far as this node knows.
-    Nowhere,
+    NoLeader,
     /// Not here any more, and this node does not know who leads now.
     Deposed,
     /// By the leader.
-    Leader(Arc<Forwarder>),
+    Forward(Arc<Forwarder>),
     /// By this node.
-    Here(Stack),
+    Local(Stack),
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Takes all calls of this node. Clones are the same front.
 #[derive(Clone)]
-pub struct Front {
-    place: watch::Receiver<CallRoute>,
+pub struct Router {
+    place: watch::Receiver<Route>,
     /// Where the nodes are, if there are several.
     nodes: watch::Receiver<Option<HeaderValue>>,
     cluster: Arc<Cluster>,
 }
 
-impl Front {
+impl Router {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { place: cluster.place(), nodes: cluster.nodes.subscribe(), cluster }
+        Self { place: cluster.route(), nodes: cluster.nodes.subscribe(), cluster }
     }
 
     async fn answer(mut self, request: Request<Body>) -> Response<Body> {
@@ -66,16 +66,16 @@ impl Front {
         let begun = Instant::now();
         loop {
             let place = self.place.borrow_and_update().clone();
-            let patience = if matches!(place, CallRoute::Deposed) { WAIT_DEPOSED } else { WAIT };
+            let patience = if matches!(place, Route::Deposed) { WAIT_DEPOSED } else { WAIT };
             match place {
-                CallRoute::Here(stack) => {
+                Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
                 // Passed on once already: whoever did it will hear of the new leader, too.
-                CallRoute::Leader(leader) if !is_of_node => {
+                Route::Forward(leader) if !is_of_node => {
                     return leader.send(&self.cluster.callers, request).await;
                 }
-                CallRoute::Leader(_) | CallRoute::Nowhere | CallRoute::Deposed => {}
+                Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(begun + patience, self.place.changed()).await, Ok(Ok(()))) {
                 return elsewhere(&no_leader(&self.cluster.leaderless().await));
@@ -95,7 +95,7 @@ fn is_of_node(request: &Request<Body>) -> bool {
     request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.transport == Transport::Node)
 }
 
-impl Service<Request<Body>> for Front {
+impl Service<Request<Body>> for Router {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = ResponseFuture;
@@ -107,8 +107,8 @@ impl Service<Request<Body>> for Front {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         origin::resolve(&mut request, &self.cluster.home.config.auth.proxies);
         let here = match &*self.place.borrow() {
-            CallRoute::Here(stack) if !is_of_node(&request) => Some(stack.clone()),
-            CallRoute::Here(_) | CallRoute::Leader(_) | CallRoute::Nowhere | CallRoute::Deposed => None,
+            Route::Local(stack) if !is_of_node(&request) => Some(stack.clone()),
+            Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed => None,
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();

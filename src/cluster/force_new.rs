@@ -10,18 +10,18 @@ use crate::raft;
 
 /// The node that goes on alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Alone {
+pub struct ForcedCluster {
     /// The node's number.
     pub node: u64,
     /// The last entry that it has.
-    pub last: u64,
+    pub last_index: u64,
 }
 
 /// Makes a stopped node the only one of a new cluster. Blocking.
 ///
 /// # Errors
 /// If it runs, is no node of a cluster, or its directory can't be opened.
-pub fn go_alone(directory: &Path, options: &StoreOptions) -> anyhow::Result<Alone> {
+pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Result<ForcedCluster> {
     let shown = directory.display();
     let Some(membership) = Membership::load(directory)? else {
         let problem =
@@ -37,8 +37,8 @@ pub fn go_alone(directory: &Path, options: &StoreOptions) -> anyhow::Result<Alon
     // The other nodes don't know this cluster: if one of them comes back, the two leave each other alone.
     let membership = membership.alone(cluster);
     membership.save(directory).with_context(|| format!("{shown} can't be written"))?;
-    let known = raft::Node { number: node, address: membership.address };
-    raft::go_alone(&opened.journal, cluster, known)
+    let known = raft::Node { id: node, address: membership.address };
+    raft::force_new_cluster(&opened.journal, cluster, known)
         .with_context(|| format!("the journal in {shown} can't be changed"))?;
-    Ok(Alone { node, last })
+    Ok(ForcedCluster { node, last_index: last })
 }

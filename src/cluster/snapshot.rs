@@ -15,11 +15,11 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::links::{Links, REMOVED};
 use super::membership::Membership;
-use super::opening::{self, Home, Started};
-use super::{Cluster, NodeOrder, Office};
-use crate::raft::{Charter, Standing};
+use super::opening::{self, NodeContext, Started};
+use super::peers::{PeerConnections, REMOVED};
+use super::{Cluster, Leadership, NodeCommand};
+use crate::raft::{ClusterConfig, SyncState};
 use crate::service;
 use crate::transport::nodes::Frames;
 
@@ -60,7 +60,7 @@ impl From<anyhow::Error> for NoCopy {
 pub(super) async fn give(cluster: &Cluster, mut frames: Frames) -> anyhow::Result<()> {
     let journal = Arc::new(());
     let (reply, copied) = oneshot::channel();
-    cluster.order(NodeOrder::Copy(BackupOrder {
+    cluster.send_command(NodeCommand::Snapshot(BackupOrder {
         hold: Arc::new(()),
         journal: Some(Arc::clone(&journal)),
         made_at: super::wall_clock(),
@@ -70,7 +70,7 @@ pub(super) async fn give(cluster: &Cluster, mut frames: Frames) -> anyhow::Resul
     let Ok(copied) = copied.await else { return Ok(()) };
     let mut pieces = Box::pin(service::pieces(copied?, || ()));
     // Later than the copy, it has all changes of the members that the copy has.
-    let charter = cluster.look().await?.charter;
+    let charter = cluster.status().await?.config;
     frames.send(Bytes::from(prost::Message::encode_to_vec(&charter))).await?;
     while let Some(piece) = pieces.next().await {
         frames.send(piece?).await?;
@@ -82,7 +82,11 @@ pub(super) async fn give(cluster: &Cluster, mut frames: Frames) -> anyhow::Resul
 }
 
 /// Gets a copy from a node, if that leads. Otherwise the log says why not, and how long to wait before the next try.
-async fn try_fetch(home: &Home, links: &Links, (node, address): (u64, &str)) -> Result<Copy, Duration> {
+async fn try_fetch(
+    home: &NodeContext,
+    links: &PeerConnections,
+    (node, address): (u64, &str),
+) -> Result<Copy, Duration> {
     let path = home.config.data_dir.join(FILE);
     let fetched = fetch(home, links, (node, address), &path).await;
     if fetched.is_err() {
@@ -103,18 +107,18 @@ async fn try_fetch(home: &Home, links: &Links, (node, address): (u64, &str)) -> 
 }
 
 async fn fetch(
-    home: &Home,
-    links: &Links,
+    home: &NodeContext,
+    links: &PeerConnections,
     (node, address): (u64, &str),
     path: &Path,
 ) -> Result<Copy, NoCopy> {
     let not_given = |why: &'static str| NoCopy::NotGiven(anyhow!(why));
-    let asked = links.ask_for_copy(node, address).await;
+    let asked = links.request_snapshot(node, address).await;
     let mut source = asked.map_err(|error| NoCopy::NotGiven(error.into()))?;
     let charter =
         source.next().await.and_then(Result::ok).ok_or_else(|| not_given("it does not lead"))?.freeze();
     if charter == REMOVED {
-        links.leave();
+        links.mark_removed();
         return Err(anyhow!("this node is no member any more").into());
     }
     let mut file = std::fs::File::create(path).context("this node's disk")?;
@@ -142,7 +146,7 @@ async fn fetch(
 }
 
 /// Gets a copy for a node that has nothing, however long it takes until somebody leads.
-pub(super) async fn first(home: &Home, links: &Links, membership: &Membership) -> Copy {
+pub(super) async fn first(home: &NodeContext, links: &PeerConnections, membership: &Membership) -> Copy {
     let mut told = Instant::now();
     loop {
         let mut pause = PAUSE;
@@ -166,19 +170,19 @@ pub(super) async fn first(home: &Home, links: &Links, membership: &Membership) -
 
 /// Waits until the running node needs a copy, and gets it from whoever leads then.
 pub(super) async fn once_behind(
-    home: &Home,
-    links: &Links,
+    home: &NodeContext,
+    links: &PeerConnections,
     (mut standing, office, charter): (
-        watch::Receiver<Standing>,
-        watch::Receiver<Office>,
-        watch::Receiver<Charter>,
+        watch::Receiver<SyncState>,
+        watch::Receiver<Leadership>,
+        watch::Receiver<ClusterConfig>,
     ),
 ) -> Copy {
     loop {
-        if standing.wait_for(|standing| *standing == Standing::Behind).await.is_err() {
+        if standing.wait_for(|standing| *standing == SyncState::NeedsSnapshot).await.is_err() {
             return std::future::pending().await;
         }
-        let leader = if let Office::Elsewhere(leader) = *office.borrow() { leader } else { 0 };
+        let leader = if let Leadership::Remote(leader) = *office.borrow() { leader } else { 0 };
         let address = charter.borrow().address(leader).map(str::to_owned);
         let mut pause = PAUSE;
         if let Some(address) = address {
@@ -196,8 +200,8 @@ pub(super) async fn once_behind(
 
 /// Begins a node with a copy, unless the last one had as much: then it must not lose what it confirmed since.
 pub(super) async fn begin(
-    home: &Home,
-    links: &Arc<Links>,
+    home: &NodeContext,
+    links: &Arc<PeerConnections>,
     (copy, last): (Copy, Option<u64>),
 ) -> anyhow::Result<Started> {
     let Copy { charter, applied, source } = copy;
@@ -209,10 +213,10 @@ pub(super) async fn begin(
         taken.await??;
     }
     let started = opening::open(home, links, Membership::load(&home.config.data_dir)?).await?;
-    let mut standing = started.1.standing.clone();
+    let mut standing = started.1.sync_state.clone();
     tokio::spawn(async move {
         // If the node ends before, it needs another copy.
-        _ = standing.wait_for(|standing| *standing == Standing::Level).await;
+        _ = standing.wait_for(|standing| *standing == SyncState::CaughtUp).await;
         drop(source);
     });
     Ok(started)

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{CHANGE_MAX, CallRoute, Cluster, FIRST, Membership, Ticket, opening, wall};
-use crate::broker::{ClusterView, NodeOrder, wall_clock};
+use super::{CHANGE_MAX, Cluster, FIRST_NODE_ID, JoinToken, Membership, Route, opening, wall};
+use crate::broker::wall_clock;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
-use crate::raft::{self, Charter, CharterChange, Role};
+use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, Role};
 use crate::service::{self, ClusterError, ClusterReply, proto};
 use crate::transport::tls;
 
@@ -38,8 +38,8 @@ impl Administration {
     async fn found(&self) -> Result<(), ClusterError> {
         let cluster = &self.0;
         let _one = cluster.joins.one.lock().await;
-        let charter = cluster.charter();
-        if charter.cluster != 0 {
+        let charter = cluster.config();
+        if charter.cluster_id != 0 {
             return self.move_to(&charter).await;
         }
         let not_now = |error: &dyn std::fmt::Display| ClusterError::NotNow(error.to_string());
@@ -53,15 +53,15 @@ impl Administration {
         }
         let address = cluster.home.address().map_err(|error| not_now(&error))?;
         let id = super::new_id();
-        let membership = Membership::new(id, FIRST, address, cluster.home.listen, Vec::new());
+        let membership = Membership::new(id, FIRST_NODE_ID, address, cluster.home.listen, Vec::new());
         let directory = cluster.data_dir();
         let saved = membership.clone();
         let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
         saved.map_err(|error| not_now(&error))?.map_err(|error| not_now(&error))?;
         let tokens = cluster.callers.table.contents().map_err(|error| not_now(&error))?;
-        cluster.links.belong(id, FIRST);
+        cluster.links.set_identity(id, FIRST_NODE_ID);
         let (reply, founded) = oneshot::channel();
-        cluster.order(NodeOrder::Found(opening::part(&membership, tokens), reply));
+        cluster.send_command(NodeCommand::Bootstrap(opening::part(&membership, tokens), reply));
         match founded.await {
             Ok(Ok(())) => {
                 let directory = cluster.data_dir();
@@ -74,13 +74,13 @@ impl Administration {
     }
 
     /// As long as it is the only node, it may have moved since the cluster began.
-    async fn move_to(&self, charter: &Charter) -> Result<(), ClusterError> {
+    async fn move_to(&self, charter: &ClusterConfig) -> Result<(), ClusterError> {
         let cluster = &self.0;
         let address = cluster.home.address().map_err(|error| ClusterError::NotNow(error.to_string()))?;
         match &charter.nodes[..] {
             [node] if node.address != address => {
-                let node = raft::Node { number: node.number, address };
-                cluster.change(&CharterChange::Members(vec![(node, Some(Role::Voter))])).await
+                let node = raft::Node { id: node.id, address };
+                cluster.propose(&ConfChange::Members(vec![(node, Some(Role::Voter))])).await
             }
             _ => Ok(()),
         }
@@ -95,16 +95,17 @@ impl Administration {
         let made =
             tokio::task::spawn_blocking(move || tokens.create("invited node", vec![all], Some(TICKET), now));
         let (_, secret) = made.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-        let charter = cluster.charter();
+        let charter = cluster.config();
         let ca =
             std::fs::read_to_string(cluster.data_dir().join("ca.pem")).map_err(|error| failed(&error))?;
-        let ca = Ticket::authority(&ca).ok_or_else(|| failed(&"ca.pem holds no certificate"))?;
+        let ca = JoinToken::authority(&ca).ok_or_else(|| failed(&"ca.pem holds no certificate"))?;
         let addresses = charter.nodes.iter().map(|node| node.address.clone()).collect();
-        let ticket = Ticket { cluster: charter.cluster, addresses, ca, token: secret.expose().to_owned() };
+        let ticket =
+            JoinToken { cluster: charter.cluster_id, addresses, ca, token: secret.expose().to_owned() };
         let ends = wall() + TICKET;
         let expires_at =
             prost_types::Timestamp { seconds: i64::try_from(ends.as_secs()).unwrap_or(i64::MAX), nanos: 0 };
-        let node = cluster.joins.invited.load(Ordering::Relaxed).saturating_add(1).max(charter.next);
+        let node = cluster.joins.invited.load(Ordering::Relaxed).saturating_add(1).max(charter.next_node_id);
         cluster.joins.invited.store(node, Ordering::Relaxed);
         Ok(proto::InviteNodeResponse { join_token: ticket.to_string(), expires_at: Some(expires_at), node })
     }
@@ -126,14 +127,14 @@ impl Administration {
             return Err(invalid("address", format!("{address:?} is no host and port")));
         };
         let _one = cluster.joins.one.lock().await;
-        let charter = cluster.charter();
-        if charter.cluster == 0 {
+        let charter = cluster.config();
+        if charter.cluster_id == 0 {
             return Err(ClusterError::NotNow(
                 "this server is in no cluster; `bbq cluster invite` begins one".into(),
             ));
         }
         if let Some(known) = charter.nodes.iter().find(|node| node.address == address) {
-            let number = known.number;
+            let number = known.id;
             return Err(ClusterError::NotNow(format!(
                 "node {number} of the cluster is at {address}: if it is gone for good, take it out first (`bbq cluster remove {number}`)"
             )));
@@ -141,11 +142,11 @@ impl Administration {
         let names: Vec<_> = [host.trim_matches(['[', ']']).to_owned()].into_iter().chain(names).collect();
         let made = tls::issue(&cluster.data_dir(), &names)
             .map_err(|error| ClusterError::NotNow(error.to_string()))?;
-        let number = charter.next;
-        let node = raft::Node { number, address };
-        cluster.change(&CharterChange::Members(vec![(node, Some(Role::Learner))])).await?;
+        let number = charter.next_node_id;
+        let node = raft::Node { id: number, address };
+        cluster.propose(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
         Ok(proto::JoinClusterResponse {
-            cluster: charter.cluster,
+            cluster: charter.cluster_id,
             node: number,
             addresses: charter.nodes.into_iter().map(|node| node.address).collect(),
             ca: made.ca,
@@ -157,7 +158,7 @@ impl Administration {
 
     async fn hand_over(&self, to: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let ClusterView { charter, leader, .. } = cluster.look().await?;
+        let ClusterStatus { config: charter, leader, .. } = cluster.status().await?;
         if to != 0 && charter.address(to).is_none() {
             return Err(ClusterError::NoNode(to));
         }
@@ -169,11 +170,11 @@ impl Administration {
         if leader == Some(to) {
             return Ok(());
         }
-        let mut place = cluster.place();
+        let mut place = cluster.route();
         // A node ignores the offer while it doesn't know yet that it votes. Each offer pauses publishing, so there are only two.
         for _ in 0..2 {
-            cluster.order(NodeOrder::HandOver(Some(to).filter(|&to| to != 0)));
-            if timeout(CHANGE_MAX / 2, place.wait_for(|place| !matches!(place, CallRoute::Here(_))))
+            cluster.send_command(NodeCommand::TransferLeader(Some(to).filter(|&to| to != 0)));
+            if timeout(CHANGE_MAX / 2, place.wait_for(|place| !matches!(place, Route::Local(_))))
                 .await
                 .is_ok()
             {
@@ -190,9 +191,9 @@ impl Administration {
         let cluster = &self.0;
         // A node that has just died still seems to live.
         sleep(SETTLED).await;
-        let look = cluster.look().await?;
-        let ClusterView { charter, leader, .. } = &look;
-        let Some(node) = charter.nodes.iter().find(|node| node.number == number).cloned() else {
+        let look = cluster.status().await?;
+        let ClusterStatus { config: charter, leader, .. } = &look;
+        let Some(node) = charter.nodes.iter().find(|node| node.id == number).cloned() else {
             return Err(ClusterError::NoNode(number));
         };
         if *leader == Some(number) {
@@ -200,7 +201,7 @@ impl Administration {
                 format!("node {number} leads; let another one lead first (`bbq cluster transfer-leader`)");
             return Err(ClusterError::NotNow(why));
         }
-        let lives = |node: u64| look.known(node).is_some_and(|node| node.is_heard_of);
+        let lives = |node: u64| look.node(node).is_some_and(|node| node.is_reachable);
         let left: Vec<u64> = charter.voters.iter().copied().filter(|&voter| voter != number).collect();
         let alive = left.iter().filter(|node| *leader == Some(**node) || lives(**node)).count();
         if alive * 2 <= left.len() {
@@ -210,34 +211,38 @@ impl Administration {
                 left.len()
             )));
         }
-        cluster.change(&CharterChange::Members(vec![(node, None)])).await
+        cluster.propose(&ConfChange::Members(vec![(node, None)])).await
     }
 }
 
 impl service::ClusterControl for Administration {
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse> {
         Box::pin(async {
-            let look = self.0.look().await?;
+            let look = self.0.status().await?;
             let node = |node: &raft::Node| {
-                let leads = look.leader == Some(node.number);
-                let known = look.known(node.number);
-                let role = match (leads, look.charter.voters.contains(&node.number)) {
+                let leads = look.leader == Some(node.id);
+                let known = look.node(node.id);
+                let role = match (leads, look.config.voters.contains(&node.id)) {
                     (true, _) => proto::NodeRole::Leader,
                     (false, true) => proto::NodeRole::Follower,
                     (false, false) => proto::NodeRole::Learner,
                 };
                 proto::ClusterNode {
-                    id: node.number,
+                    id: node.id,
                     address: node.address.clone(),
                     role: role.into(),
-                    reachable: leads || known.is_some_and(|node| node.is_heard_of),
-                    match_index: if leads { look.last } else { known.map_or(0, |node| node.entry) },
+                    reachable: leads || known.is_some_and(|node| node.is_reachable),
+                    match_index: if leads {
+                        look.last_index
+                    } else {
+                        known.map_or(0, |node| node.match_index)
+                    },
                     disk_free_bytes: known.map_or(0, |node| node.report.disk_free),
-                    disk_low: known.is_some_and(|node| node.report.is_full),
+                    disk_low: known.is_some_and(|node| node.report.disk_low),
                 }
             };
-            let nodes = look.charter.nodes.iter().map(node).collect();
-            Ok(proto::GetClusterResponse { nodes, commit_index: look.committed })
+            let nodes = look.config.nodes.iter().map(node).collect();
+            Ok(proto::GetClusterResponse { nodes, commit_index: look.commit_index })
         })
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bbq_store::TornTail;
 
-use super::letter::MemberReport;
+use super::message::NodeReport;
 
 /// How many ticks a node does not vote whose journal had a torn tail. Mostly nobody was told of what was there. But a disk may have damaged
 /// entries that this node had confirmed, and then those that still have them must choose the leader.
@@ -21,35 +21,35 @@ const QUIET_MIN: u32 = 5;
 
 /// How far a node is behind the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum SyncState {
     /// It has all entries, or nearly.
-    Level,
+    CaughtUp,
     /// It gets those that it lacks.
     CatchingUp,
     /// The leader does not have them any more, so this node needs a copy of the leader's state.
-    Behind,
+    NeedsSnapshot,
 }
 
-pub(super) struct Others {
+pub(super) struct PeerTracker {
     /// How often time has passed, and when each of them was heard of last.
     ticks: u64,
     heard: BTreeMap<u64, u64>,
-    reports: BTreeMap<u64, MemberReport>,
-    standing: Standing,
+    reports: BTreeMap<u64, NodeReport>,
+    standing: SyncState,
     /// How often the leader was heard of since it sent entries last.
     quiet: u32,
     /// Until this tick the member does not vote, unless a leader has brought it up to date.
     abstains_until: u64,
 }
 
-impl Others {
+impl PeerTracker {
     /// Nobody was heard of yet.
     pub(super) fn new(torn: Option<&TornTail>) -> Self {
         Self {
             ticks: 0,
             heard: BTreeMap::new(),
             reports: BTreeMap::new(),
-            standing: Standing::CatchingUp,
+            standing: SyncState::CatchingUp,
             quiet: 0,
             abstains_until: if torn.is_some() { TORN_TICKS } else { 0 },
         }
@@ -59,7 +59,7 @@ impl Others {
         self.ticks += 1;
     }
 
-    pub(super) fn hear(&mut self, node: u64, report: MemberReport) {
+    pub(super) fn hear(&mut self, node: u64, report: NodeReport) {
         self.heard.insert(node, self.ticks);
         self.reports.insert(node, report);
     }
@@ -73,29 +73,29 @@ impl Others {
     pub(super) fn heartbeat(&mut self) {
         self.quiet += 1;
         // It would have sent what the member lacks.
-        if self.quiet > QUIET_MIN && self.standing == Standing::CatchingUp {
-            self.standing = Standing::Level;
+        if self.quiet > QUIET_MIN && self.standing == SyncState::CatchingUp {
+            self.standing = SyncState::CaughtUp;
         }
     }
 
     /// The leader sent entries, and the member lacks so many more.
     pub(super) fn catch_up(&mut self, lacks: u64) {
         self.quiet = 0;
-        self.standing = if lacks <= LACKS_MAX { Standing::Level } else { Standing::CatchingUp };
+        self.standing = if lacks <= LACKS_MAX { SyncState::CaughtUp } else { SyncState::CatchingUp };
     }
 
     /// The leader can't send what the member lacks.
     pub(super) fn fall_behind(&mut self) {
-        self.standing = Standing::Behind;
+        self.standing = SyncState::NeedsSnapshot;
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> SyncState {
         self.standing
     }
 
     /// Whether the member must take no part in elections.
     pub(super) fn must_abstain(&self) -> bool {
-        self.ticks < self.abstains_until && self.standing != Standing::Level
+        self.ticks < self.abstains_until && self.standing != SyncState::CaughtUp
     }
 
     /// Whether a node was heard of in the last `silence` ticks.
@@ -103,7 +103,7 @@ impl Others {
         self.heard.get(&node).is_some_and(|heard| heard + silence > self.ticks)
     }
 
-    pub(super) fn report(&self, node: u64) -> Option<MemberReport> {
+    pub(super) fn report(&self, node: u64) -> Option<NodeReport> {
         self.reports.get(&node).copied()
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::Post;
-use crate::raft::{Charter, Letter};
+use crate::raft::Transport;
+use crate::raft::{ClusterConfig, RaftMessage};
 use crate::transport::nodes::{Dialer, Frames};
 
 /// Letters that may wait for a link.
@@ -48,25 +48,25 @@ struct Hello {
 type LinkKey = (u64, bool);
 
 /// All links of this node.
-pub struct Links {
+pub struct PeerConnections {
     dialer: OnceLock<Dialer>,
     /// The cluster id and the number of this node, once it has joined.
     own: watch::Sender<(u64, u64)>,
-    charter: watch::Sender<Charter>,
-    lanes: Mutex<HashMap<LinkKey, mpsc::Sender<Letter>>>,
+    charter: watch::Sender<ClusterConfig>,
+    lanes: Mutex<HashMap<LinkKey, mpsc::Sender<RaftMessage>>>,
     /// When somebody was turned away last, and that was told.
     warned: Mutex<Option<Instant>>,
     /// Others say that this node is no member any more.
     removed: CancellationToken,
     /// The node that takes letters now.
-    inbox: Mutex<Option<mpsc::Sender<Letter>>>,
+    inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Links {
+impl PeerConnections {
     /// None yet.
     #[must_use]
     pub fn new() -> Arc<Self> {
@@ -82,7 +82,7 @@ impl Links {
     }
 
     /// How others are reached. Without it, none are.
-    pub fn dial_by(&self, dialer: Dialer) {
+    pub fn set_dialer(&self, dialer: Dialer) {
         _ = self.dialer.set(dialer);
     }
 
@@ -91,17 +91,17 @@ impl Links {
     }
 
     /// From now on, this node is that member of that cluster.
-    pub(super) fn belong(&self, cluster: u64, node: u64) {
+    pub(super) fn set_identity(&self, cluster: u64, node: u64) {
         self.own.send_replace((cluster, node));
     }
 
     /// Where the others are.
-    pub(super) fn know(&self, charter: Charter) {
+    pub(super) fn set_config(&self, charter: ClusterConfig) {
         self.charter.send_replace(charter);
     }
 
     /// Others say that this node is no member any more.
-    pub(super) fn leave(&self) {
+    pub(super) fn mark_removed(&self) {
         self.removed.cancel();
     }
 
@@ -111,7 +111,7 @@ impl Links {
     }
 
     /// A new node takes the letters from now on.
-    pub(super) fn inbox(&self) -> mpsc::Receiver<Letter> {
+    pub(super) fn inbox(&self) -> mpsc::Receiver<RaftMessage> {
         let (inbox, letters) = mpsc::channel(WAITING_MAX);
         *lock(&self.inbox) = Some(inbox);
         letters
@@ -150,11 +150,11 @@ impl Links {
             }
             let Some(Ok(frame)) = frames.next().await else {
                 // A network that is broken says nothing, so the process has ended, or the node has.
-                self.take(Letter::gone(from)).await;
+                self.take(RaftMessage::disconnected(from)).await;
                 return None;
             };
-            let letter =
-                Letter::decode(frame.freeze()).filter(|letter| (letter.from(), letter.to()) == (from, to));
+            let letter = RaftMessage::decode(frame.freeze())
+                .filter(|letter| (letter.from(), letter.to()) == (from, to));
             let Some(letter) = letter else {
                 tracing::warn!(from, "a node sent something that is no letter: is it of another version?");
                 return None;
@@ -166,10 +166,10 @@ impl Links {
     /// Whether a node was a member. Numbers are never given again.
     fn is_removed(&self, node: u64) -> bool {
         let charter = self.charter.borrow();
-        charter.address(node).is_none() && node < charter.next
+        charter.address(node).is_none() && node < charter.next_node_id
     }
 
-    async fn take(&self, letter: Letter) {
+    async fn take(&self, letter: RaftMessage) {
         let inbox = lock(&self.inbox).clone();
         if let Some(inbox) = inbox {
             // The task that took letters may be gone; the next one begins without them.
@@ -177,7 +177,7 @@ impl Links {
         }
     }
 
-    fn lane(self: &Arc<Self>, lane: LinkKey) -> mpsc::Sender<Letter> {
+    fn lane(self: &Arc<Self>, lane: LinkKey) -> mpsc::Sender<RaftMessage> {
         let open = || {
             let (sender, letters) = mpsc::channel(WAITING_MAX);
             tokio::spawn(Arc::clone(self).send_all(lane.0, letters));
@@ -187,7 +187,7 @@ impl Links {
     }
 
     /// Sends what comes, over one connection after the other.
-    async fn send_all(self: Arc<Self>, to: u64, mut letters: mpsc::Receiver<Letter>) {
+    async fn send_all(self: Arc<Self>, to: u64, mut letters: mpsc::Receiver<RaftMessage>) {
         while let Some(first) = letters.recv().await {
             if let Err(error) = self.send(to, first, &mut letters).await {
                 tracing::debug!(to, %error, "a link to another node broke");
@@ -209,27 +209,27 @@ impl Links {
 
     /// Asks the other nodes whether this one still belongs to the cluster.
     /// A node that was removed while it was down hears from nobody, and may have nothing to write.
-    pub(super) async fn ask_for_membership(&self) {
+    pub(super) async fn check_membership(&self) {
         let own = self.own.borrow().1;
         let nodes = self.charter.borrow().nodes.clone();
-        for node in nodes.iter().filter(|node| node.number != own) {
-            let Ok(mut frames) = self.greet((node.number, &node.address), false).await else { continue };
+        for node in nodes.iter().filter(|node| node.id != own) {
+            let Ok(mut frames) = self.greet((node.id, &node.address), false).await else { continue };
             if matches!(timeout(HELLO_MAX, frames.next()).await, Ok(Some(Ok(said))) if said == REMOVED) {
-                return self.leave();
+                return self.mark_removed();
             }
         }
     }
 
     /// Asks a node for a copy of its state. Its number is 0 if it is not known.
-    pub(super) async fn ask_for_copy(&self, node: u64, address: &str) -> std::io::Result<Frames> {
+    pub(super) async fn request_snapshot(&self, node: u64, address: &str) -> std::io::Result<Frames> {
         self.greet((node, address), true).await
     }
 
     async fn send(
         &self,
         to: u64,
-        first: Letter,
-        letters: &mut mpsc::Receiver<Letter>,
+        first: RaftMessage,
+        letters: &mut mpsc::Receiver<RaftMessage>,
     ) -> std::io::Result<()> {
         let gone = || std::io::Error::other("it is no member any more");
         let address = self.charter.borrow().address(to).map(str::to_owned).ok_or_else(gone)?;
@@ -245,7 +245,7 @@ impl Links {
                         letter = letters.recv() => letter,
                         said = frames.next() => {
                             if said.is_some_and(|said| said.is_ok_and(|said| said == REMOVED)) {
-                                self.leave();
+                                self.mark_removed();
                             }
                             return Err(std::io::ErrorKind::ConnectionReset.into());
                         }
@@ -258,10 +258,10 @@ impl Links {
 }
 
 /// Sends this node's letters over its links.
-pub(super) struct Sender(pub(super) Arc<Links>);
+pub(super) struct Sender(pub(super) Arc<PeerConnections>);
 
-impl Post for Sender {
-    fn send(&self, letter: Letter) {
+impl Transport for Sender {
+    fn send(&self, letter: RaftMessage) {
         _ = self.0.lane((letter.to(), letter.has_entries())).try_send(letter);
     }
 }
