@@ -9,12 +9,12 @@
   <name>bbq-client</name>
   <description>The Java client of BBQ, a durable message queue.</description>
   <licenses>
-    <!-- Either, as the user chooses; the texts are in the jar. -->
+    <!-- Dual-licensed, at the user's choice. Both texts are in the jar. -->
     <license><name>MIT</name><url>https://opensource.org/license/mit</url></license>
     <license><name>Apache-2.0</name><url>https://www.apache.org/licenses/LICENSE-2.0</url></license>
   </licenses>
 
-  <!-- Every version is named here; checksums.sha256 has the hash of every jar that the client and its tests run with. -->
+  <!-- All versions are pinned here. checksums.sha256 has the hash of every jar on the runtime and test class paths. -->
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
@@ -24,7 +24,7 @@
     <opentelemetry.version>1.69.0</opentelemetry.version>
     <junit.version>5.14.4</junit.version>
     <bbq.directory>${project.basedir}/target</bbq.directory>
-    <!-- Which protoc: conformance/prepare says. -->
+    <!-- The platform whose protoc and gRPC plugin conformance/prepare verifies; that script sets it. -->
     <bbq.platform>linux-x86_64</bbq.platform>
   </properties>
 
@@ -37,7 +37,7 @@
     <dependency>
       <groupId>com.fasterxml.jackson.dataformat</groupId><artifactId>jackson-dataformat-toml</artifactId><version>${jackson.version}</version>
     </dependency>
-    <!-- Spans, for applications that have it. -->
+    <!-- Tracing; used only if the application has OpenTelemetry on its class path. -->
     <dependency>
       <groupId>io.opentelemetry</groupId><artifactId>opentelemetry-api</artifactId><version>${opentelemetry.version}</version>
       <optional>true</optional>
@@ -68,14 +68,22 @@
         <configuration><compilerArgs><arg>-Xlint:all,-processing,-try</arg></compilerArgs></configuration>
       </plugin>
       <plugin>
-        <groupId>org.codehaus.mojo</groupId><artifactId>build-helper-maven-plugin</artifactId><version>3.6.1</version>
-        <executions>
-          <execution>
-            <id>generated</id><phase>generate-sources</phase>
-            <goals><goal>add-source</goal></goals>
-            <configuration><sources><source>src/generated/java</source></sources></configuration>
-          </execution>
-        </executions>
+        <!-- Generates the package bbq.v1 from proto/. Maven downloads protoc and the gRPC plugin for this platform. -->
+        <groupId>io.github.ascopes</groupId><artifactId>protobuf-maven-plugin</artifactId><version>3.10.3</version>
+        <executions><execution><goals><goal>generate</goal></goals></execution></executions>
+        <configuration>
+          <protocVersion>${protobuf.version}</protocVersion>
+          <sourceDirectories><sourceDirectory>${project.basedir}/../../proto</sourceDirectory></sourceDirectories>
+          <binaryMavenPlugins>
+            <binaryMavenPlugin>
+              <groupId>io.grpc</groupId><artifactId>protoc-gen-grpc-java</artifactId><version>${grpc.version}</version>
+              <options>@generated=omit</options>
+            </binaryMavenPlugin>
+          </binaryMavenPlugins>
+          <!-- Regenerate everything, so that a message removed from proto/ leaves no class behind. -->
+          <incrementalCompilation>false</incrementalCompilation>
+          <cleanOutputDirectories>true</cleanOutputDirectories>
+        </configuration>
       </plugin>
       <plugin><artifactId>maven-resources-plugin</artifactId><version>3.4.0</version></plugin>
       <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.5.4</version></plugin>
@@ -97,13 +105,14 @@
       <plugin><artifactId>maven-install-plugin</artifactId><version>3.1.4</version></plugin>
       <plugin><artifactId>maven-clean-plugin</artifactId><version>3.5.0</version></plugin>
       <plugin><artifactId>maven-deploy-plugin</artifactId><version>3.1.4</version></plugin>
-      <!-- Nothing here calls it; what Maven would take for it differs from one Maven to the next. -->
+      <!-- Unused, but pinned because its default version differs between Maven releases. -->
       <plugin><artifactId>maven-site-plugin</artifactId><version>3.21.0</version></plugin>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId><version>3.9.0</version>
         <executions>
+          <!-- Not bound to a phase: conformance/prepare runs it to check the two generators against checksums.sha256. -->
           <execution>
-            <id>plugins</id>
+            <id>plugins</id><phase>none</phase>
             <goals><goal>copy</goal></goals>
             <configuration>
               <outputDirectory>${bbq.directory}/plugins</outputDirectory>

@@ -73,8 +73,8 @@ fn the_clients_have_the_licences_with_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_code_is_what_the_proto_files_say() {
     for language in super::chosen() {
-        // Cargo generates the Rust client's code with every build.
-        if language.name == "rust" || language.prepare().await.is_err() {
+        // Cargo and Maven generate the code of these clients during the build.
+        if matches!(language.name, "rust" | "java") || language.prepare().await.is_err() {
             continue;
         }
         let again = tempfile::tempdir().unwrap();
