@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bbq_store::{Awaited, EntryBuilder, Journal, Opened, Store, StoreEvent, StoreOptions, open};
 use bbq_types::{
-    Attempt, Change, Command, Content, EngineRecord, Epoch, Lane, Lanes, LogId, Priority, Publication,
-    QueueId, QueueRecord, QueueSettings, Sequence, Timestamp, Track, TrackState,
+    Attempt, Change, Command, Content, DeliveryState, DeliveryStatus, EngineRecord, Epoch, LogId, Priority,
+    Publication, QueueId, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueues, Timestamp,
 };
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -76,7 +76,7 @@ struct Run {
     journal: Journal,
     store: Store,
     events: UnboundedReceiver<StoreEvent>,
-    frontier: Sequence,
+    cursor: Sequence,
     next: Sequence,
     last: LogId,
     checkpoints: Vec<Duration>,
@@ -85,17 +85,17 @@ struct Run {
 impl Run {
     fn checkpoint_if(&mut self, wanted: bool) {
         if wanted && !self.store.checkpoint_running() {
-            let mut lanes = Lanes::default();
-            lanes.of_mut(Priority::default()).frontier = self.frontier;
+            let mut sub_queues = SubQueues::default();
+            sub_queues.get_mut(Priority::default()).cursor = self.cursor;
             let record = QueueRecord {
                 id: QUEUE,
                 name: "q".parse().expect("a name"),
                 settings: QueueSettings::default(),
                 created_at: Timestamp(1),
-                lanes,
+                sub_queues,
                 next_sequence: self.next,
-                remembered_from: Sequence(1),
-                expiring_before: Sequence(0),
+                deduplication_start: Sequence(1),
+                message_ttl_end: Sequence(0),
             };
             self.store.begin_checkpoint(self.last, EngineRecord::default(), [record].into_iter().collect());
         }
@@ -151,7 +151,7 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     let next = snapshot.queues.first().map_or(Sequence(1), |queue| queue.next_sequence);
     let (begin, end) = (next, next.plus(messages));
     let mut run =
-        Run { journal, store, events, frontier: next, next, last: snapshot.applied, checkpoints: Vec::new() };
+        Run { journal, store, events, cursor: next, next, last: snapshot.applied, checkpoints: Vec::new() };
     let contents = vec![Content(Bytes::from(vec![7; size])); usize::try_from(BATCH).expect("a small number")];
     let started = Instant::now();
     while run.next < end {
@@ -162,7 +162,7 @@ fn backlog(path: &Path, messages: u64, size: usize) {
             first,
             published_at: Timestamp(1),
             messages: contents.clone(),
-            lanes: Vec::new(),
+            sub_queues: Vec::new(),
         };
         run.entry(&Command::Publish(Publication::to(QUEUE, contents.clone())), vec![stored]);
     }
@@ -174,15 +174,8 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     let Opened { journal, store, events, snapshot, replay } = open(path, &options).expect("it opens again");
     println!("open with {messages} messages: {:?}, {} entries to replay", started.elapsed(), replay.count());
     let next = snapshot.queues[0].next_sequence;
-    let mut run = Run {
-        journal,
-        store,
-        events,
-        frontier: begin,
-        next,
-        last: snapshot.applied,
-        checkpoints: Vec::new(),
-    };
+    let mut run =
+        Run { journal, store, events, cursor: begin, next, last: snapshot.applied, checkpoints: Vec::new() };
 
     let started = Instant::now();
     let reader = run.store.reader();
@@ -194,26 +187,27 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     report("read cold", messages, started.elapsed(), &[]);
 
     let started = Instant::now();
-    while run.frontier < next {
-        let from = run.frontier;
-        run.frontier = from.plus(BATCH);
-        let sequences = (from.0..run.frontier.0).map(Sequence);
-        let track = Track {
+    while run.cursor < next {
+        let from = run.cursor;
+        run.cursor = from.plus(BATCH);
+        let sequences = (from.0..run.cursor.0).map(Sequence);
+        let delivery_state = DeliveryState {
             attempt: Attempt(1),
             uncounted: 0,
             suspect: false,
             epoch: Epoch(1),
             size: 256,
-            lane: Lane::default(),
+            sub_queue: SubQueue::default(),
             key: None,
-            state: TrackState::Ready,
+            status: DeliveryStatus::Ready,
         };
-        let leased = |sequence| Change::Tracked { queue: QUEUE, sequence, track: track.clone() };
+        let leased =
+            |sequence| Change::Tracked { queue: QUEUE, sequence, delivery_state: delivery_state.clone() };
         run.entry(
             &Command::StartEpoch { limit: 9, grace: bbq_types::Duration::default() },
             sequences.clone().map(leased).collect(),
         );
-        let settled = |sequence| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence };
+        let settled = |sequence| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence };
         run.entry(
             &Command::StartEpoch { limit: 9, grace: bbq_types::Duration::default() },
             sequences.map(settled).collect(),

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bbq_engine::{Effects, Engine, Outcome};
 use bbq_store::{EntryBuilder, Lookup, Store, StoreOptions, open};
 use bbq_types::{
-    Attempt, Claim, Command, Consumer, Content, Duration, Holder, HolderId, Offer, Pick, Priority,
-    Publication, QueueId, QueueSettings, Sequence, Timestamp,
+    Attempt, Command, Consumer, Content, Duration, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef,
+    LeaseTerms, Priority, Publication, QueueId, QueueSettings, Sequence, Timestamp,
 };
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -65,24 +65,34 @@ impl Inside {
 
     /// Leases messages that were just published, as a broker does: each is looked up first.
     pub fn lease(&mut self, first: Sequence, count: usize) {
-        let mut picks = Vec::with_capacity(count);
+        let mut candidates = Vec::with_capacity(count);
         for place in 0..count as u64 {
             let sequence = first.plus(place);
             let Lookup::Hot(message) = self.store.lookup(self.queue, sequence) else { panic!("{sequence}") };
             let size = message.content.size();
-            picks.push(Pick { sequence, priority: Priority::default(), size, offer: Some(0), key: None });
+            candidates.push(LeaseCandidate {
+                sequence,
+                priority: Priority::default(),
+                size,
+                terms_index: Some(0),
+                key: None,
+            });
         }
         let consumer = Arc::clone(&self.consumer);
-        let offer = Offer { holder: Holder::Stream(HolderId(1)), duration: Duration::seconds(30), consumer };
-        self.act(Command::Grant { queue: self.queue, offers: vec![offer], picks });
+        let offer = LeaseTerms {
+            lease_owner: LeaseOwner::Stream(LeaseOwnerId(1)),
+            duration: Duration::seconds(30),
+            consumer,
+        };
+        self.act(Command::Lease { queue: self.queue, terms: vec![offer], candidates });
     }
 
     /// Acks messages that were just leased for the first time.
     pub fn ack(&mut self, first: Sequence, count: usize) {
         let epoch = self.engine.record().epoch;
-        let claim = |place| Claim { sequence: first.plus(place), attempt: Attempt(1), epoch };
-        let claims = (0..count as u64).map(claim).collect();
-        self.act(Command::Ack { queue: self.queue, claims });
+        let lease_ref = |place| LeaseRef { sequence: first.plus(place), attempt: Attempt(1), epoch };
+        let lease_refs = (0..count as u64).map(lease_ref).collect();
+        self.act(Command::Ack { queue: self.queue, lease_refs });
         self.now = self.now.after(Duration(1));
     }
 

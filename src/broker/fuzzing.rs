@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 
 use bbq_engine::Depth;
 use bbq_types::{
-    Attributes, CallId, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, Lanes,
-    QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry,
-    RetryBackoff, RoutingKey, RoutingPattern, Sequence, Timestamp, TopicName,
+    Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, IdempotencyKey, LEASE_MAX,
+    LEASE_MIN, QueueId, QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure,
+    Retry, RetryBackoff, RoutingKey, RoutingPattern, Sequence, SubQueues, Timestamp, TopicName,
 };
 use tokio::sync::mpsc;
 
@@ -111,7 +111,7 @@ impl Listener {
         assert!((1..=self.bounds.items).contains(&items));
         assert_eq!(messages.is_empty(), addresses.is_empty());
         messages.iter().for_each(|content| self.message(content));
-        if let Some(CallId::Transaction(id)) = id {
+        if let Some(IdempotencyKey::Transaction(id)) = id {
             assert!((1..=256).contains(&id.name.id.len()));
             assert_eq!(id.name.namespace, namespaces[0]);
         }
@@ -273,10 +273,10 @@ fn empty(name: QueueName) -> QueueView {
         name,
         settings: QueueSettings::default(),
         created_at: Timestamp(0),
-        lanes: Lanes::default(),
+        sub_queues: SubQueues::default(),
         next_sequence: Sequence(1),
-        remembered_from: Sequence(1),
-        expiring_before: Sequence(1),
+        deduplication_start: Sequence(1),
+        message_ttl_end: Sequence(1),
     };
     QueueView { record, depth: Depth::default(), consumers: 0 }
 }

@@ -183,7 +183,7 @@ pub(super) fn show(core: &Core, sender: &QueueMetricsSender) {
     let engine = &core.replica.engine;
     let rows = engine.queues_from("").take(core.settings.queues_in_metrics).map(|queue| QueueRow {
         stats: core.stats_of(queue),
-        takes_dead_letters: engine.takes_dead_letters(&queue.record().name),
+        takes_dead_letters: engine.is_dead_letter_queue(&queue.record().name),
         used: used(queue),
         head: head(queue),
     });
@@ -199,12 +199,16 @@ pub(super) fn clear(sender: &QueueMetricsSender) {
 fn head(queue: &Queue) -> Option<Head> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
     let due = crate::leader::peek::first_due(queue).map(|(sequence, _)| sequence);
-    let mut lanes = queue.record().lanes.waiting().peekable();
-    if lanes.peek().is_none() && blocked.is_none() && due.is_none() {
+    let mut sub_queues = queue.record().sub_queues.non_empty().peekable();
+    if sub_queues.peek().is_none() && blocked.is_none() && due.is_none() {
         return None;
     }
     // Each only grows, so the sum changes when one does.
-    Some(Head { frontiers: lanes.map(|(_, lane)| lane.frontier.0).fold(0, u64::wrapping_add), blocked, due })
+    Some(Head {
+        frontiers: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
+        blocked,
+        due,
+    })
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a part of a limit is an estimate")]

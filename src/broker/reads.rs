@@ -3,7 +3,7 @@
 //! Each read ends in one notice, also if it fails: the leader waits for it.
 
 use bbq_store::{ReadError, Reader, Store};
-use bbq_types::{LaneId, QueueId, StoredMessage};
+use bbq_types::{QueueId, StoredMessage, SubQueueId};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::leader::batch::Batch;
@@ -29,16 +29,16 @@ impl Reads {
         for read in batch.reads.drain(..) {
             match read {
                 DiskRead::Messages { queue, wanted, notice } => {
-                    let (lane, first, kind) = wanted.start();
+                    let (sub_queue, first, kind) = wanted.start();
                     let read = move |reader: &Reader| messages(reader, queue, wanted);
                     self.spawn(store, read, move |messages| {
-                        notice(Loaded { queue, lane, first, kind, messages })
+                        notice(Loaded { queue, sub_queue, first, kind, messages })
                     });
                 }
-                DiskRead::Sizes { lane, from, count } => {
-                    let until = store.cold_until(lane);
-                    let read = move |reader: &Reader| reader.sizes(lane, (from, until), count);
-                    self.spawn(store, read, move |sizes| Notice::Sized(SizesRead { lane, from, sizes }));
+                DiskRead::Sizes { sub_queue, from, count } => {
+                    let until = store.cold_until(sub_queue);
+                    let read = move |reader: &Reader| reader.sizes(sub_queue, (from, until), count);
+                    self.spawn(store, read, move |sizes| Notice::Sized(SizesRead { sub_queue, from, sizes }));
                 }
             }
         }
@@ -61,11 +61,13 @@ impl Reads {
 
 fn messages(reader: &Reader, queue: QueueId, wanted: Wanted) -> Result<Vec<StoredMessage>, ReadError> {
     match wanted {
-        Wanted::Returned { lane, sequences } => {
-            Ok(reader.messages(LaneId::new(queue, lane), &sequences)?.into_iter().flatten().collect())
-        }
-        Wanted::Untracked { lane, from, until, messages, bytes } => {
-            reader.untracked(LaneId::new(queue, lane), (from, until), messages, bytes)
+        Wanted::Returned { sub_queue, sequences } => Ok(reader
+            .messages(SubQueueId::new(queue, sub_queue), &sequences)?
+            .into_iter()
+            .flatten()
+            .collect()),
+        Wanted::Untracked { sub_queue, from, until, messages, bytes } => {
+            reader.untracked(SubQueueId::new(queue, sub_queue), (from, until), messages, bytes)
         }
     }
 }

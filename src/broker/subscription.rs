@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bbq_types::HolderId;
+use bbq_types::LeaseOwnerId;
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
@@ -14,7 +14,7 @@ use crate::leader::calls::request::{Feed, SubscriptionEvent};
 
 /// A consumer's messages. A drop requeues them, unless they are kept.
 pub struct Handout {
-    pub(super) holder: HolderId,
+    pub(super) lease_owner: LeaseOwnerId,
     notices: mpsc::UnboundedSender<Notice>,
     /// The answer to a Receive call.
     pub(super) leaving: Option<UnsentAnswer>,
@@ -22,8 +22,8 @@ pub struct Handout {
 }
 
 impl Handout {
-    pub(super) fn new(holder: HolderId, notices: mpsc::UnboundedSender<Notice>) -> Self {
-        Self { holder, notices, leaving: None, kept: false }
+    pub(super) fn new(lease_owner: LeaseOwnerId, notices: mpsc::UnboundedSender<Notice>) -> Self {
+        Self { lease_owner, notices, leaving: None, kept: false }
     }
 
     /// The messages are with the consumer: their leases end by their deadlines alone.
@@ -37,7 +37,7 @@ impl Drop for Handout {
     fn drop(&mut self) {
         if !self.kept {
             // If the broker is gone, the next start gives everything back.
-            let _ = self.notices.send(Notice::Left(self.holder));
+            let _ = self.notices.send(Notice::Left(self.lease_owner));
         }
     }
 }
@@ -58,7 +58,7 @@ impl Subscription {
     fn sent(&self, load: Load) {
         if load.ends() {
             // If the broker is gone, nothing more comes.
-            let _ = self.handout.notices.send(Notice::Taken(self.handout.holder));
+            let _ = self.handout.notices.send(Notice::Taken(self.handout.lease_owner));
         }
     }
 
@@ -66,7 +66,7 @@ impl Subscription {
     pub fn end_for_now(&mut self) {
         if !std::mem::replace(&mut self.handout.kept, true) {
             // If the broker is gone, the next start waits for them.
-            let _ = self.handout.notices.send(Notice::Ended(self.handout.holder));
+            let _ = self.handout.notices.send(Notice::Ended(self.handout.lease_owner));
         }
     }
 

@@ -302,7 +302,7 @@ impl Broker {
     fn commit(&mut self, mut batch: Batch) -> Result<(), Stopped> {
         debug_assert!(batch.is_bounded(), "one step does too much");
         debug_assert!(
-            self.core.shares.are_within(&self.core.replica.engine),
+            self.core.shares.is_consistent_with(&self.core.replica.engine),
             "callers have more than there is"
         );
         self.reads.start(&mut batch, &self.core.replica.store);
@@ -336,7 +336,7 @@ impl Broker {
 
     fn checkpoint(&mut self) {
         if self.core.replica.begin_checkpoint() {
-            self.admission.unsaved.checkpoint_begins();
+            self.admission.unsaved.begin_checkpoint();
         }
     }
 
@@ -373,7 +373,7 @@ impl Broker {
         gauges::note(&event);
         self.core.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
         if let StoreEvent::Checkpointed { .. } = event {
-            self.admission.unsaved.checkpoint_ended();
+            self.admission.unsaved.end_checkpoint();
             self.core.to_dispatch.checkpoint_ended();
         }
         self.disk.note(&self.core.replica.store, self.core.others);

@@ -28,7 +28,7 @@ pub(super) struct LeaderPool(Mutex<HashMap<ForwardedCaller, (Way, Instant)>>);
 pub(super) async fn caller(callers: &Authenticator, head: &Parts) -> ForwardedCaller {
     let peer = head.extensions.get::<PeerInfo>()?;
     let caller = callers.caller(&head.headers, peer.certificate.as_ref()).ok()?;
-    Some(callers.check(caller, &Owner::at(peer.address)).await.ok()?.owner.clone())
+    Some(callers.check(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
 }
 
 impl LeaderPool {

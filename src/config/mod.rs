@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use bbq_store::StoreOptions;
-use bbq_types::{NamespaceQuota, OTHERS, QueueName, TokenQuota};
+use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueName, TokenQuota};
 pub use load::{ConfigError, Override, load, read_toml};
 use serde::{Deserialize, Serialize};
 
@@ -249,8 +249,9 @@ impl Config {
 
 impl Quotas {
     fn check(&self) -> Result<(), Fault> {
-        let is_namespace =
-            |name: &str| ["", OTHERS].contains(&name) || format!("{name}/a").parse::<QueueName>().is_ok();
+        let is_namespace = |name: &str| {
+            ["", DEFAULT_QUOTA_KEY].contains(&name) || format!("{name}/a").parse::<QueueName>().is_ok()
+        };
         let Some(name) = self.namespaces.keys().find(|name| !is_namespace(name)) else { return Ok(()) };
         let reason =
             format!("has {name:?}; give the part of a queue's name before the `/`, or `*` for all others");

@@ -114,11 +114,11 @@ fn comes_in_parts(command: &Command) -> bool {
     matches!(
         command,
         Command::StartEpoch { .. }
-            | Command::EndStreams { .. }
+            | Command::ReleaseOldStreams { .. }
             | Command::Release { .. }
-            | Command::EndTimers { .. }
-            | Command::PurgeWaiting { .. }
-            | Command::Grant { .. }
+            | Command::FireTimers { .. }
+            | Command::PurgeTracked { .. }
+            | Command::Lease { .. }
             | Command::Expire { .. }
             | Command::Drop { .. }
     )
@@ -131,7 +131,7 @@ fn weight(change: &Change) -> usize {
         Change::Tracked { .. }
         | Change::Settled { .. }
         | Change::Purged { .. }
-        | Change::Remembered { .. }
+        | Change::DeduplicationIdAdded { .. }
         | Change::Deleted { .. } => 1,
     }
 }

@@ -24,9 +24,9 @@ pub(crate) fn set(
         engine.queue_count(),
         engine.topic_entries(),
         engine.deduplication_ids(),
-        engine.postponed(),
-        usize::try_from(engine.blocked()).unwrap_or(usize::MAX),
-        engine.tracked(),
+        engine.scheduled_count(),
+        usize::try_from(engine.blocked_count()).unwrap_or(usize::MAX),
+        engine.tracked_count(),
     ];
     limits(used.map(|used| used as u64), settings);
 }

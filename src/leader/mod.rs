@@ -40,7 +40,7 @@ use upkeep::expiry::Expiry;
 use upkeep::purges::Purges;
 
 use self::core::Core;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// The most deduplication ids that one entry forgets for their age.
 const FORGET_LIMIT: u32 = 10_000;
@@ -76,7 +76,7 @@ impl Leader {
         for queue in core.replica.engine.queues() {
             let record = queue.record();
             core.census.note(record.id);
-            core.quotas.enter(&core.replica.engine, record.id, &record.name);
+            core.quotas.delivery_state(&core.replica.engine, record.id, &record.name);
         }
         note_all_dead(core);
         let may_expire = core.replica.engine.queues().filter(|queue| queue.may_expire());
@@ -118,8 +118,8 @@ impl Leader {
 
     /// Forgets deduplication ids for their age.
     pub(crate) fn forget(&mut self, core: &mut Core, batch: &mut Batch) {
-        if core.replica.engine.is_forgetful(batch.now) {
-            core.act(batch, Command::Forget { limit: FORGET_LIMIT });
+        if core.replica.engine.needs_pruning(batch.now) {
+            core.act(batch, Command::Prune { limit: FORGET_LIMIT });
         }
     }
 
@@ -140,17 +140,17 @@ impl Leader {
             // The caller has left, and its notice of that may have come first.
             Request::Subscribe { reply, .. } if reply.is_closed() => return,
             Request::Receive { reply, .. } if reply.is_closed() => return,
-            Request::Subscribe { queue, holder, terms, reply } => {
-                Outgoing::answer(reply, self.streams.open(core, batch, &queue, caller, holder, terms))
+            Request::Subscribe { queue, lease_owner, terms, reply } => {
+                Outgoing::answer(reply, self.streams.open(core, batch, &queue, caller, lease_owner, terms))
             }
-            Request::Receive { queue, holder, terms, reply } => {
-                match self.streams.wait(core, &queue, caller, holder, terms, reply) {
+            Request::Receive { queue, lease_owner, terms, reply } => {
+                match self.streams.wait(core, &queue, caller, lease_owner, terms, reply) {
                     Some(refusal) => refusal,
                     None => return,
                 }
             }
             Request::Topic(request) => on_topic_request(core, batch, caller, request),
-            Request::LastCall(holder) => return self.granting.last_call(core, holder),
+            Request::LastCall(lease_owner) => return self.granting.last_call(core, lease_owner),
             Request::Settle { queue, receipts, what, reply } => {
                 Outgoing::answer(reply, settle(core, batch, &queue, &receipts, what))
             }
@@ -164,8 +164,8 @@ impl Leader {
                 Outgoing::answer(reply, relocate(core, batch, &queue, messages))
             }
             Request::Delete { queue, reply } => Outgoing::answer(reply, delete(core, batch, queue)),
-            Request::DeleteMessages { queue, picks, reply } => {
-                Outgoing::answer(reply, delete_messages(core, batch, &queue, picks))
+            Request::DeleteMessages { queue, candidates, reply } => {
+                Outgoing::answer(reply, delete_messages(core, batch, &queue, candidates))
             }
             Request::BringForward { queue, sequences, reply } => {
                 Outgoing::answer(reply, bring_forward(core, batch, &queue, sequences))
@@ -223,9 +223,9 @@ impl Leader {
         notice: Notice,
     ) -> Result<bool, Stopped> {
         match notice {
-            Notice::Left(holder) => self.streams.left(core, batch, holder),
-            Notice::Ended(holder) => self.streams.ended(core, batch, holder),
-            Notice::Taken(holder) => core.is_taken(holder),
+            Notice::Left(lease_owner) => self.streams.left(core, batch, lease_owner),
+            Notice::Ended(lease_owner) => self.streams.ended(core, batch, lease_owner),
+            Notice::Taken(lease_owner) => core.is_taken(lease_owner),
             Notice::Loaded(loaded) => on_loaded(core, loaded)?,
             Notice::FrontRead(loaded) => self.expiry.on_front_read(core, batch, &loaded)?,
             Notice::DeadRead(loaded) => self.dead_letters.on_dead_read(core, batch, loaded)?,
@@ -247,7 +247,7 @@ impl Leader {
                 continue;
             }
             if core.replica.engine.has_old_streams() {
-                core.act(batch, Command::EndStreams { limit: PART, sessions: false });
+                core.act(batch, Command::ReleaseOldStreams { limit: PART, sessions: false });
             } else {
                 self.streams.all_left(batch);
             }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bbq_store::Reader;
-use bbq_types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track};
+use bbq_types::{DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::leader::calls::error::BrokerError;
@@ -57,7 +57,7 @@ pub(crate) struct PeekJob {
     /// The matches found so far, by sequence. There may be more than the page needs.
     pub(crate) found: Vec<PeekHit>,
     /// Untracked messages of lanes, from where to where, that are on disk.
-    pub(crate) cold: Vec<(LaneId, Sequence, Sequence)>,
+    pub(crate) cold: Vec<(SubQueueId, Sequence, Sequence)>,
     /// Those among them that were deleted.
     pub(crate) deleted: BTreeSet<Sequence>,
     /// How many are wanted.
@@ -72,9 +72,9 @@ pub(crate) struct PeekJob {
 /// A message that a peek is to show.
 pub(crate) struct PeekHit {
     pub(crate) sequence: Sequence,
-    pub(crate) lane: Lane,
+    pub(crate) sub_queue: SubQueue,
     pub(crate) state: MessageState,
-    pub(crate) track: Option<Track>,
+    pub(crate) delivery_state: Option<DeliveryState>,
     pub(crate) message: Option<StoredMessage>,
 }
 

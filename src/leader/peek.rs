@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bbq_engine::Queue;
 use bbq_store::{Lookup, ReadError, Reader, Store};
-use bbq_types::{Lane, LaneId, QueueId, Sequence, StoredMessage, Track, TrackState};
+use bbq_types::{DeliveryState, DeliveryStatus, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 
 use super::outbox::{PeekHit, PeekJob};
 use crate::leader::calls::error::BrokerError;
@@ -17,13 +17,13 @@ const END: Sequence = Sequence(u64::MAX);
 
 impl MessageState {
     /// Where a tracked message stands. Untracked ones are ready.
-    fn of(track: &Track) -> Self {
-        match &track.state {
-            TrackState::Ready => Self::Ready,
-            TrackState::Delayed { .. } => Self::Delayed,
-            TrackState::Leased(_) => Self::Leased,
-            TrackState::Blocked | TrackState::Deleted => Self::Blocked,
-            TrackState::Dead { .. } => Self::Dead,
+    fn of(delivery_state: &DeliveryState) -> Self {
+        match &delivery_state.status {
+            DeliveryStatus::Ready => Self::Ready,
+            DeliveryStatus::Delayed { .. } => Self::Delayed,
+            DeliveryStatus::Leased(_) => Self::Leased,
+            DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
+            DeliveryStatus::Dead { .. } => Self::Dead,
         }
     }
 }
@@ -37,13 +37,19 @@ pub(crate) fn peek(
     reply: Reply<Page<Peeked, Sequence>>,
 ) -> PeekJob {
     let id = queue.record().id;
-    let Page { items: found, next } = tracked(queue, window, |sequence, track| {
-        let behind = track.is_ready() && queue.is_behind(sequence);
-        let its = if behind { MessageState::Blocked } else { MessageState::of(track) };
+    let Page { items: found, next } = tracked(queue, window, |sequence, delivery_state| {
+        let behind = delivery_state.is_ready() && queue.waits_for_key(sequence);
+        let its = if behind { MessageState::Blocked } else { MessageState::of(delivery_state) };
         let wanted = state.is_none_or(|state| state == its);
         wanted.then(|| {
-            let message = in_memory(store, LaneId::new(id, track.lane), sequence);
-            PeekHit { sequence, lane: track.lane, state: its, track: Some(track.clone()), message }
+            let message = in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
+            PeekHit {
+                sequence,
+                sub_queue: delivery_state.sub_queue,
+                state: its,
+                delivery_state: Some(delivery_state.clone()),
+                message,
+            }
         })
     });
     let horizon = next.unwrap_or(END);
@@ -55,8 +61,8 @@ pub(crate) fn peek(
     job
 }
 
-fn in_memory(store: &Store, lane: LaneId, sequence: Sequence) -> Option<StoredMessage> {
-    match store.lookup(lane, sequence) {
+fn in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
+    match store.lookup(sub_queue, sequence) {
         Lookup::Hot(message) => Some(message),
         Lookup::Cold | Lookup::Gone => None,
     }
@@ -64,7 +70,7 @@ fn in_memory(store: &Store, lane: LaneId, sequence: Sequence) -> Option<StoredMe
 
 /// Adds what was stepped over in a BY_KEY queue, as many as may be shown.
 fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<MessageState>, job: &mut PeekJob) {
-    let lane = Lane::default();
+    let sub_queue = SubQueue::default();
     let mut shown = 0;
     for (looked, (sequence, _, open)) in queue.blocked_from(from).enumerate() {
         if looked == LOOK_MAX || shown > job.count {
@@ -76,8 +82,8 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
             continue;
         }
         shown += 1;
-        let message = in_memory(store, LaneId::new(job.queue, lane), sequence);
-        job.found.push(PeekHit { sequence, lane, state: its, track: None, message });
+        let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
+        job.found.push(PeekHit { sequence, sub_queue, state: its, delivery_state: None, message });
     }
 }
 
@@ -86,26 +92,35 @@ pub(crate) fn oldest(store: &Store, queue: &Queue, reply: Reply<Page<Peeked, Seq
     let mut job = PeekJob::new(reply, queue.record().id, 1, 1);
     add_untracked(store, queue, Sequence(0), &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
-    if let Some((sequence, lane)) = first_due(queue) {
-        let message = in_memory(store, LaneId::new(job.queue, lane), sequence);
-        job.found.push(PeekHit { sequence, lane, state: MessageState::Ready, track: None, message });
+    if let Some((sequence, sub_queue)) = first_due(queue) {
+        let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
+        job.found.push(PeekHit {
+            sequence,
+            sub_queue,
+            state: MessageState::Ready,
+            delivery_state: None,
+            message,
+        });
     }
     job
 }
 
 /// The next message whose delay is over and that was never leased, unless many that came back go before it.
-pub(crate) fn first_due(queue: &Queue) -> Option<(Sequence, Lane)> {
+pub(crate) fn first_due(queue: &Queue) -> Option<(Sequence, SubQueue)> {
     const LOOKS: usize = 16;
-    let mut next =
-        queue.returned().take(LOOKS).filter_map(|(_, sequence)| Some((sequence, queue.track(sequence)?)));
-    next.find(|(_, track)| track.attempt.0 == 0).map(|(sequence, track)| (sequence, track.lane))
+    let mut next = queue
+        .requeued()
+        .take(LOOKS)
+        .filter_map(|(_, sequence)| Some((sequence, queue.delivery_state(sequence)?)));
+    next.find(|(_, delivery_state)| delivery_state.attempt.0 == 0)
+        .map(|(sequence, delivery_state)| (sequence, delivery_state.sub_queue))
 }
 
 /// Adds as many messages of each lane that are in memory as may be shown, and says what to read of it.
 fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob) {
-    for (priority, record) in queue.record().lanes.waiting() {
-        let lane = Lane::of(priority);
-        let (id, from) = (LaneId::new(job.queue, lane), record.frontier.max(from));
+    for (priority, record) in queue.record().sub_queues.non_empty() {
+        let sub_queue = SubQueue::of(priority);
+        let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(from));
         let until = store.cold_until(id);
         if from < until {
             job.cold.push((id, from, until));
@@ -121,7 +136,7 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
         {
             job.horizon = job.horizon.min(next.sequence);
         }
-        job.found.extend(shown.into_iter().map(|message| PeekHit::untracked(lane, message)));
+        job.found.extend(shown.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
     }
 }
 
@@ -136,21 +151,34 @@ pub(crate) fn find(
     let id = queue.record().id;
     let mut job = PeekJob::new(reply, id, sequences.len(), bytes);
     for &sequence in sequences {
-        if let Some(track) = queue.track(sequence) {
-            let (lane, state) = (track.lane, MessageState::of(track));
-            job.found.push(PeekHit { sequence, lane, state, track: Some(track.clone()), message: None });
+        if let Some(delivery_state) = queue.delivery_state(sequence) {
+            let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(delivery_state));
+            job.found.push(PeekHit {
+                sequence,
+                sub_queue,
+                state,
+                delivery_state: Some(delivery_state.clone()),
+                message: None,
+            });
         } else if queue.is_blocked(sequence) {
-            let (lane, state) = (Lane::default(), MessageState::Blocked);
-            job.found.push(PeekHit { sequence, lane, state, track: None, message: None });
+            let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
+            job.found.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
         } else {
             // It is in one of them at most. Only the store knows in which.
-            let lanes = queue.record().lanes.waiting().map(|(priority, _)| Lane::of(priority));
-            let lanes = lanes.filter(|&lane| queue.is_untracked(lane, sequence));
+            let sub_queues =
+                queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
+            let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
             let state = MessageState::Ready;
-            job.found.extend(lanes.map(|lane| PeekHit { sequence, lane, state, track: None, message: None }));
+            job.found.extend(sub_queues.map(|sub_queue| PeekHit {
+                sequence,
+                sub_queue,
+                state,
+                delivery_state: None,
+                message: None,
+            }));
         }
     }
-    job.found.retain_mut(|found| match store.lookup(LaneId::new(id, found.lane), found.sequence) {
+    job.found.retain_mut(|found| match store.lookup(SubQueueId::new(id, found.sub_queue), found.sequence) {
         Lookup::Hot(message) => {
             found.message = Some(message);
             true
@@ -163,17 +191,17 @@ pub(crate) fn find(
 }
 
 impl PeekHit {
-    fn untracked(lane: Lane, message: StoredMessage) -> Self {
+    fn untracked(sub_queue: SubQueue, message: StoredMessage) -> Self {
         let (sequence, state) = (message.sequence, MessageState::Ready);
-        Self { sequence, lane, state, track: None, message: Some(message) }
+        Self { sequence, sub_queue, state, delivery_state: None, message: Some(message) }
     }
 }
 
 /// A page of the leases of a queue.
 pub(crate) fn leases(queue: &Queue, window: &Window<Sequence>) -> Page<LeaseView, Sequence> {
-    tracked(queue, window, |sequence, track| {
-        let lease = track.lease()?.clone();
-        Some(LeaseView { sequence, attempt: track.counted(), lease })
+    tracked(queue, window, |sequence, delivery_state| {
+        let lease = delivery_state.lease()?.clone();
+        Some(LeaseView { sequence, attempt: delivery_state.counted_attempts(), lease })
     })
 }
 
@@ -181,14 +209,14 @@ pub(crate) fn leases(queue: &Queue, window: &Window<Sequence>) -> Page<LeaseView
 fn tracked<T>(
     queue: &Queue,
     window: &Window<Sequence>,
-    mut show: impl FnMut(Sequence, &Track) -> Option<T>,
+    mut show: impl FnMut(Sequence, &DeliveryState) -> Option<T>,
 ) -> Page<T, Sequence> {
     let mut items = Vec::new();
-    for (looked, (&sequence, track)) in queue.tracked_from(window.from).enumerate() {
+    for (looked, (&sequence, delivery_state)) in queue.tracked_from(window.from).enumerate() {
         if items.len() == window.count || looked == LOOK_MAX {
             return Page { items, next: Some(sequence) };
         }
-        items.extend(show(sequence, track));
+        items.extend(show(sequence, delivery_state));
     }
     Page { items, next: None }
 }
@@ -215,14 +243,15 @@ impl PeekJob {
     /// Adds what is on disk of the lanes; says where the next page begins, if there is one. What lies at or past the horizon was not
     /// looked at in full.
     fn gather(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
-        for (lane, from, until) in std::mem::take(&mut self.cold) {
-            let messages = reader.untracked(lane, (from, until), self.count.saturating_add(1), self.bytes)?;
+        for (sub_queue, from, until) in std::mem::take(&mut self.cold) {
+            let messages =
+                reader.untracked(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
             if last.next() < until {
                 self.horizon = self.horizon.min(last.next());
             }
             let messages = messages.into_iter().filter(|message| !self.deleted.contains(&message.sequence));
-            self.found.extend(messages.map(|message| PeekHit::untracked(lane.lane, message)));
+            self.found.extend(messages.map(|message| PeekHit::untracked(sub_queue.sub_queue, message)));
         }
         self.found.sort_by_key(|found| found.sequence);
         let end = self.found.partition_point(|found| found.sequence < self.horizon).min(self.count);
@@ -239,17 +268,22 @@ fn page(
     next: Option<Sequence>,
 ) -> Result<Page<Peeked, Sequence>, ReadError> {
     let (mut items, mut bytes) = (Vec::new(), 0);
-    for PeekHit { sequence, lane, state, track, message } in &mut job.found {
+    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.found {
         let message = match message.take() {
             Some(message) => Some(message),
-            None => reader.messages(LaneId::new(job.queue, *lane), &[*sequence])?.pop().flatten(),
+            None => reader.messages(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
         };
         let Some(message) = message else { continue };
         bytes += message.content.0.len();
         if bytes > job.bytes && !items.is_empty() {
             return Ok(Page { items, next: Some(*sequence) });
         }
-        items.push(Peeked { lane: *lane, message, state: *state, track: track.take() });
+        items.push(Peeked {
+            sub_queue: *sub_queue,
+            message,
+            state: *state,
+            delivery_state: delivery_state.take(),
+        });
     }
     Ok(Page { items, next })
 }

@@ -6,41 +6,43 @@ use bbq_engine::{Engine, Queue};
 use bbq_store::dispose;
 use bbq_types::{Change, QueueId, TopicName};
 
-use super::name_shares::NameShares;
-use super::publisher_shares::PublisherShares;
-use super::room::CallerName;
+use super::CallerName;
+use super::name_shares::ResourceUsage;
+use super::publisher_shares::PublisherUsage;
 
 #[derive(Debug, Default)]
-pub(crate) struct CallerShares {
+pub(crate) struct CallerUsage {
     /// Messages that are known one by one, but for those that were published with a delay.
-    pub(crate) tracked: NameShares<QueueId>,
+    pub(crate) tracked: ResourceUsage<QueueId>,
     /// Messages that wait behind others of their key.
-    pub(crate) blocked: NameShares<QueueId>,
+    pub(crate) blocked: ResourceUsage<QueueId>,
     /// Messages that were published with a delay.
-    pub(crate) delays: PublisherShares,
+    pub(crate) scheduled: PublisherUsage,
     /// Deduplication ids.
-    pub(crate) ids: PublisherShares,
-    pub(crate) queues: NameShares<QueueId>,
+    pub(crate) deduplication_ids: PublisherUsage,
+    pub(crate) queues: ResourceUsage<QueueId>,
     /// Topics, each with its bindings.
-    pub(crate) topics: NameShares<TopicName>,
+    pub(crate) topics: ResourceUsage<TopicName>,
 }
 
-impl CallerShares {
+impl CallerUsage {
     /// Notes what a change does to what publishers have. What it stores counts for `publisher`.
-    pub(crate) fn note(&mut self, change: &Change, publisher: &CallerName) {
+    pub(crate) fn record_change(&mut self, change: &Change, publisher: &CallerName) {
         match change {
-            Change::Stored { queue, first, lanes, .. } => {
-                let delayed = lanes.iter().filter(|(_, lane)| lane.is_delayed()).count();
+            Change::Stored { queue, first, sub_queues, .. } => {
+                let delayed = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed()).count();
                 if delayed > 0 {
-                    self.delays.add(*queue, publisher, *first, delayed as u64);
+                    self.scheduled.add(*queue, publisher, *first, delayed as u64);
                 }
             }
-            Change::Remembered { queue, sequence, .. } => self.ids.add(*queue, publisher, *sequence, 1),
-            Change::Settled { queue, lane, sequence } if lane.is_delayed() => {
-                self.delays.remove(*queue, *sequence);
+            Change::DeduplicationIdAdded { queue, sequence, .. } => {
+                self.deduplication_ids.add(*queue, publisher, *sequence, 1)
+            }
+            Change::Settled { queue, sub_queue, sequence } if sub_queue.is_delayed() => {
+                self.scheduled.remove(*queue, *sequence);
             }
             Change::Deleted { queue } => {
-                dispose((self.delays.delete(*queue), self.ids.delete(*queue)));
+                dispose((self.scheduled.delete(*queue), self.deduplication_ids.delete(*queue)));
                 self.queues.set(*queue, 0, CallerName::default);
             }
             Change::Settled { .. } | Change::Tracked { .. } | Change::Purged { .. } => {}
@@ -48,23 +50,23 @@ impl CallerShares {
     }
 
     /// A queue has forgotten ids.
-    pub(crate) fn forgot(&mut self, engine: &Engine, queue: QueueId) {
+    pub(crate) fn record_pruning(&mut self, engine: &Engine, queue: QueueId) {
         let left = engine.queue(queue).map_or(0, Queue::deduplication_ids);
-        self.ids.keep_last(queue, left as u64);
+        self.deduplication_ids.keep_last(queue, left as u64);
     }
 
     /// Whether callers have no more than there is. What was there before the start may count for nobody.
-    pub(crate) fn are_within(&self, engine: &Engine) -> bool {
-        self.tracked.held() + engine.postponed() as u64 <= engine.tracked() as u64
-            && self.blocked.held() <= engine.blocked()
-            && self.delays.held() <= engine.postponed() as u64
-            && self.ids.held() <= engine.deduplication_ids() as u64
+    pub(crate) fn is_consistent_with(&self, engine: &Engine) -> bool {
+        self.tracked.held() + engine.scheduled_count() as u64 <= engine.tracked_count() as u64
+            && self.blocked.held() <= engine.blocked_count()
+            && self.scheduled.held() <= engine.scheduled_count() as u64
+            && self.deduplication_ids.held() <= engine.deduplication_ids() as u64
             && self.queues.held() <= engine.queue_count() as u64
             && self.topics.held() <= engine.topic_entries() as u64
     }
 }
 
 /// How many messages of a queue are known one by one, but for those that were published with a delay.
-pub(crate) fn tracked(queue: &Queue) -> u64 {
-    (queue.tracked_count() - queue.postponed()) as u64
+pub(crate) fn tracked_unscheduled(queue: &Queue) -> u64 {
+    (queue.tracked_count() - queue.scheduled_count()) as u64
 }

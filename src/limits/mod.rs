@@ -1,13 +1,25 @@
-//! The shares of limited resources that callers, token names and namespaces hold.
+//! Limits on resources that several callers share.
+//!
+//! All of them except quotas follow the rule of [`bbq_types::FairShare`]: an owner may hold at most as much
+//! as it leaves free. `semaphore` applies it to requests and bytes in flight, and `slots` to connections
+//! and unauthenticated calls, which can be evicted. `usage` counts what each caller keeps in the broker's
+//! memory. `quotas` enforces the fixed limits that an operator sets for a namespace.
 
-pub(crate) mod caller_shares;
-pub(crate) mod name_shares;
-mod places;
-mod pool;
-pub(crate) mod publisher_shares;
-pub(crate) mod quotas;
-pub(crate) mod room;
-pub(crate) mod unsaved;
+mod caller_shares;
+mod name_shares;
+mod publisher_shares;
+mod quotas;
+mod semaphore;
+mod slots;
+mod unsaved;
 
-pub use places::{Place, Places};
-pub use pool::{NoRoom, Pool, Share};
+pub(crate) use caller_shares::{CallerUsage, tracked_unscheduled};
+pub(crate) use name_shares::ResourceUsage;
+pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
+pub(crate) use semaphore::Closed;
+pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
+pub use slots::{Slot, Slots};
+pub(crate) use unsaved::MemtableUsage;
+
+/// The name of a caller's token. Tokens with the same name share their limits.
+pub(crate) type CallerName = std::sync::Arc<str>;

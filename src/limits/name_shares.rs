@@ -8,26 +8,26 @@ use std::collections::hash_map::Entry;
 use std::hash::Hash;
 use std::sync::Arc;
 
-use bbq_types::Shares;
+use bbq_types::FairShare;
 
-use super::room::CallerName;
+use super::CallerName;
 
 /// The amount that each `K` holds, and the name that it counts for.
 #[derive(Debug)]
-pub(crate) struct NameShares<K> {
+pub(crate) struct ResourceUsage<K> {
     /// Without a limit: the engine knows how much there is in all, also of what was there before the start.
-    names: Shares<CallerName>,
+    names: FairShare<CallerName>,
     /// Only things that hold something.
     things: HashMap<K, (CallerName, u64)>,
 }
 
-impl<K> Default for NameShares<K> {
+impl<K> Default for ResourceUsage<K> {
     fn default() -> Self {
-        Self { names: Shares::default(), things: HashMap::new() }
+        Self { names: FairShare::default(), things: HashMap::new() }
     }
 }
 
-impl<K: Eq + Hash> NameShares<K> {
+impl<K: Eq + Hash> ResourceUsage<K> {
     /// Notes how much a thing holds now. If it held nothing, it counts for `name` from now on.
     pub(crate) fn set(&mut self, thing: K, held: u64, name: impl FnOnce() -> CallerName) {
         match self.things.entry(thing) {
@@ -42,7 +42,7 @@ impl<K: Eq + Hash> NameShares<K> {
                 if held > *before {
                     self.names.add(Arc::clone(name), held - *before);
                 } else {
-                    self.names.give_back(name, *before - held);
+                    self.names.release(name, *before - held);
                 }
                 *before = held;
                 if held == 0 {
@@ -63,7 +63,7 @@ impl<K: Eq + Hash> NameShares<K> {
     }
 
     /// The name that a thing counts for, if it holds something.
-    pub(crate) fn name_of(&self, thing: &K) -> Option<&CallerName> {
+    pub(crate) fn caller_of(&self, thing: &K) -> Option<&CallerName> {
         self.things.get(thing).map(|(name, _)| name)
     }
 }
@@ -74,13 +74,13 @@ mod tests {
 
     #[test]
     fn a_thing_counts_for_one_name_until_it_holds_nothing() {
-        let (mut shares, [a, b]) = (NameShares::default(), ["a", "b"].map(CallerName::from));
+        let (mut shares, [a, b]) = (ResourceUsage::default(), ["a", "b"].map(CallerName::from));
         shares.set(1, 5, || Arc::clone(&a));
         shares.set(1, 3, || Arc::clone(&b));
         shares.set(2, 4, || Arc::clone(&a));
         assert_eq!((shares.held_by(&a), shares.held_by(&b)), (7, 0));
         shares.set(1, 0, || Arc::clone(&b));
-        assert_eq!(shares.name_of(&1), None);
+        assert_eq!(shares.caller_of(&1), None);
         shares.set(1, 2, || Arc::clone(&b));
         assert_eq!((shares.held_by(&a), shares.held_by(&b)), (4, 2));
         shares.set(1, 0, || Arc::clone(&a));

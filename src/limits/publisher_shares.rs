@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use bbq_types::{QueueId, Sequence, Shares};
+use bbq_types::{FairShare, QueueId, Sequence};
 
-use super::room::CallerName;
+use super::CallerName;
 
 /// The counts of one kind of data, by publisher.
 #[derive(Debug, Default)]
-pub(crate) struct PublisherShares {
-    names: Shares<CallerName>,
+pub(crate) struct PublisherUsage {
+    names: FairShare<CallerName>,
     /// Only queues that have some.
     queues: HashMap<QueueId, PublishedToQueue>,
 }
@@ -23,10 +23,10 @@ pub(crate) struct PublisherShares {
 pub(crate) struct PublishedToQueue {
     /// The publisher of each run of messages, and how many of them are left. A run lasts from its key to the next key.
     runs: BTreeMap<Sequence, (CallerName, u64)>,
-    names: Shares<CallerName>,
+    names: FairShare<CallerName>,
 }
 
-impl PublisherShares {
+impl PublisherUsage {
     /// How many all of them have.
     pub(crate) fn held(&self) -> u64 {
         self.names.held()
@@ -76,7 +76,7 @@ impl PublisherShares {
     /// A queue is gone. What is left of it may be much, so drop it where nobody waits.
     pub(crate) fn delete(&mut self, queue: QueueId) -> Option<PublishedToQueue> {
         let gone = self.queues.remove(&queue)?;
-        gone.names.owners().for_each(|(name, held)| self.names.give_back(name, held));
+        gone.names.owners().for_each(|(name, held)| self.names.release(name, held));
         Some(gone)
     }
 
@@ -84,8 +84,8 @@ impl PublisherShares {
     fn take(&mut self, queue: QueueId, first: Sequence, gone: u64) {
         let Some(PublishedToQueue { runs, names }) = self.queues.get_mut(&queue) else { return };
         let Some((name, held)) = runs.get_mut(&first) else { return };
-        names.give_back(name, gone);
-        self.names.give_back(name, gone);
+        names.release(name, gone);
+        self.names.release(name, gone);
         *held -= gone;
         if *held == 0 {
             runs.remove(&first);
@@ -103,8 +103,8 @@ mod tests {
     const QUEUE: QueueId = QueueId(1);
 
     /// Two names publish in turn, three messages each time, from message 10 on.
-    fn published() -> (PublisherShares, [CallerName; 2]) {
-        let (mut shares, names) = (PublisherShares::default(), ["a", "b"].map(CallerName::from));
+    fn published() -> (PublisherUsage, [CallerName; 2]) {
+        let (mut shares, names) = (PublisherUsage::default(), ["a", "b"].map(CallerName::from));
         for (turn, name) in names.iter().cycle().take(4).enumerate() {
             shares.add(QUEUE, name, Sequence(10 + 3 * turn as u64), 3);
         }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bbq_engine::{Engine, Queue};
-use bbq_types::{NamespaceQuota, OTHERS, QueueId, QueueName};
+use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueId, QueueName};
 
 /// Queues, messages and bytes. A change may be negative.
 type Amounts = [i128; 3];
@@ -30,11 +30,11 @@ pub struct QuotaExceeded {
 #[derive(Default)]
 pub(crate) struct NamespaceChange<'a> {
     namespace: &'a str,
-    come: Amounts,
-    go: Amounts,
+    added: Amounts,
+    removed: Amounts,
 }
 
-pub(crate) struct NamespaceUse {
+pub(crate) struct NamespaceUsage {
     quotas: BTreeMap<String, NamespaceQuota>,
     /// Only namespaces with a quota and a queue.
     used: HashMap<String, Amounts>,
@@ -47,20 +47,20 @@ fn add(to: &mut Amounts, more: Amounts) {
 
 impl<'a> NamespaceChange<'a> {
     pub(crate) fn new_queue(name: &'a QueueName) -> Self {
-        Self { namespace: name.namespace(), come: [1, 0, 0], go: [0; 3] }
+        Self { namespace: name.namespace(), added: [1, 0, 0], removed: [0; 3] }
     }
 
-    pub(crate) fn come(&mut self, queue: &'a Queue, messages: u64, bytes: u64) {
+    pub(crate) fn add(&mut self, queue: &'a Queue, messages: u64, bytes: u64) {
         self.namespace = queue.record().name.namespace();
-        add(&mut self.come, [0, messages.into(), bytes.into()]);
+        add(&mut self.added, [0, messages.into(), bytes.into()]);
     }
 
-    pub(crate) fn go(&mut self, messages: u64, bytes: u64) {
-        add(&mut self.go, [0, messages.into(), bytes.into()]);
+    pub(crate) fn remove(&mut self, messages: u64, bytes: u64) {
+        add(&mut self.removed, [0, messages.into(), bytes.into()]);
     }
 }
 
-impl NamespaceUse {
+impl NamespaceUsage {
     pub(crate) fn new(quotas: BTreeMap<String, NamespaceQuota>) -> Self {
         Self { quotas, used: HashMap::new(), counted: HashMap::new() }
     }
@@ -71,16 +71,16 @@ impl NamespaceUse {
     }
 
     /// Begins to count a queue that is new, or new to this leader.
-    pub(crate) fn enter(&mut self, engine: &Engine, id: QueueId, name: &QueueName) {
+    pub(crate) fn delivery_state(&mut self, engine: &Engine, id: QueueId, name: &QueueName) {
         if self.quota(name.namespace()).is_some() {
             self.used.entry(name.namespace().to_owned()).or_default();
             self.counted.entry(id).or_insert_with(|| (name.clone(), Amounts::default()));
-            self.count(engine, id);
+            self.refresh(engine, id);
         }
     }
 
     /// A queue has changed, or is gone.
-    pub(crate) fn count(&mut self, engine: &Engine, id: QueueId) {
+    pub(crate) fn refresh(&mut self, engine: &Engine, id: QueueId) {
         let Some((name, counted)) = self.counted.get_mut(&id) else { return };
         let Some(used) = self.used.get_mut(name.namespace()) else { return };
         let depth = engine.queue(id).map(Queue::depth);
@@ -95,8 +95,8 @@ impl NamespaceUse {
         }
     }
 
-    pub(crate) fn allows(&self, change: &NamespaceChange<'_>) -> Result<(), QuotaExceeded> {
-        let &NamespaceChange { namespace, come, go } = change;
+    pub(crate) fn check(&self, change: &NamespaceChange<'_>) -> Result<(), QuotaExceeded> {
+        let &NamespaceChange { namespace, added: come, removed: go } = change;
         let Some(quota) = self.quota(namespace) else { return Ok(()) };
         let used = self.used.get(namespace).copied().unwrap_or_default();
         for (at, limit) in [quota.queues, quota.messages, quota.bytes].into_iter().enumerate() {
@@ -116,6 +116,6 @@ impl NamespaceUse {
     }
 
     fn quota(&self, namespace: &str) -> Option<&NamespaceQuota> {
-        self.quotas.get(namespace).or_else(|| self.quotas.get(OTHERS))
+        self.quotas.get(namespace).or_else(|| self.quotas.get(DEFAULT_QUOTA_KEY))
     }
 }

@@ -4,18 +4,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::room::CallerName;
+use super::CallerName;
 
 /// Bytes by caller.
 #[derive(Debug, Default)]
-pub(crate) struct Unsaved {
+pub(crate) struct MemtableUsage {
     /// Published since the latest checkpoint began.
     active: HashMap<CallerName, u64>,
     /// Published before that. Forgotten when it ends.
     frozen: HashMap<CallerName, u64>,
 }
 
-impl Unsaved {
+impl MemtableUsage {
     pub(crate) fn add(&mut self, caller: &CallerName, bytes: u64) {
         if let Some(known) = self.active.get_mut(caller) {
             *known += bytes;
@@ -24,15 +24,15 @@ impl Unsaved {
         }
     }
 
-    pub(crate) fn of(&self, caller: &CallerName) -> u64 {
+    pub(crate) fn held_by(&self, caller: &CallerName) -> u64 {
         [&self.active, &self.frozen].into_iter().filter_map(|bytes| bytes.get(caller)).sum()
     }
 
-    pub(crate) fn checkpoint_begins(&mut self) {
+    pub(crate) fn begin_checkpoint(&mut self) {
         self.frozen = std::mem::take(&mut self.active);
     }
 
-    pub(crate) fn checkpoint_ended(&mut self) {
+    pub(crate) fn end_checkpoint(&mut self) {
         self.frozen.clear();
     }
 }

@@ -81,7 +81,7 @@ where
             }
             Ok(unchecked @ Recognised::NewJwt(_)) => {
                 let Self { inner, layer } = self.clone();
-                let from = peer.map_or(Owner::at(None), |peer| peer.owner.clone());
+                let from = peer.map_or(Owner::from_address(None), |peer| peer.owner.clone());
                 Either::Right(Box::pin(async move {
                     match layer.authenticator.check(unchecked, &from).await {
                         Ok(identity) => inner.oneshot(identified(request, Some(identity))).await,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_types::{OTHERS, Owner, Shares, TokenQuota};
+use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, TokenQuota};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -14,7 +14,7 @@ use tower::{Layer, Service};
 use super::held::Held;
 use super::identity::Identity;
 use super::refusal::{Refusable, Refusal};
-use crate::limits::{Pool, Share};
+use crate::limits::{FairSemaphore, Permit};
 
 /// Refuses calls beyond their caller's quota.
 #[derive(Clone, Debug)]
@@ -24,8 +24,8 @@ pub struct QuotaLayer(Arc<Counts>);
 struct Counts {
     quotas: BTreeMap<String, TokenQuota>,
     lasting: &'static [&'static str],
-    calls: Pool<Owner>,
-    streams: Pool<Owner>,
+    calls: FairSemaphore<Owner>,
+    streams: FairSemaphore<Owner>,
 }
 
 #[derive(Clone, Debug)]
@@ -37,22 +37,22 @@ pub struct WithQuota<S> {
 /// Calls to the paths in `lasting` are streams. Goes beneath authentication.
 #[must_use]
 pub fn layer(quotas: BTreeMap<String, TokenQuota>, lasting: &'static [&'static str]) -> QuotaLayer {
-    let pool = || Pool::new(Shares::default());
+    let pool = || FairSemaphore::new(FairShare::default());
     QuotaLayer(Arc::new(Counts { quotas, lasting, calls: pool(), streams: pool() }))
 }
 
 impl Counts {
     /// None if no quota holds for the call.
-    fn take(&self, request: &Request<Body>) -> Option<Result<Share<Owner>, Refusal>> {
+    fn take(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Refusal>> {
         let identity = request.extensions().get::<Arc<Identity>>().filter(|identity| !identity.is_admin())?;
-        let quota = self.quotas.get(&identity.name).or_else(|| self.quotas.get(OTHERS))?;
+        let quota = self.quotas.get(&identity.name).or_else(|| self.quotas.get(DEFAULT_QUOTA_KEY))?;
         let (things, pool, limit) = if self.lasting.contains(&request.uri().path()) {
             ("streams", &self.streams, quota.streams?)
         } else {
             ("calls", &self.calls, quota.calls?)
         };
         let refusal = || Refusal::OverQuota { name: identity.name.clone(), things, limit };
-        Some(pool.take_one_of(&identity.owner, limit).ok_or_else(refusal))
+        Some(pool.try_acquire_capped(&identity.owner, limit).ok_or_else(refusal))
     }
 }
 
@@ -70,7 +70,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<S::Future, Share<Owner>>>;
+    type Future = Refusable<Held<S::Future, Permit<Owner>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_name_has_its_own_quota_of_calls_and_of_streams() {
-        let quotas = [("shop", Some(3), None), (OTHERS, Some(2), Some(1))];
+        let quotas = [("shop", Some(3), None), (DEFAULT_QUOTA_KEY, Some(2), Some(1))];
         let quotas = quotas.map(|(name, calls, streams)| (name.to_owned(), TokenQuota { calls, streams }));
         let service = layer(quotas.into(), &["/a/Stream"]).layer(answering(|_| endless()));
         // The second time, the calls of the first have ended.

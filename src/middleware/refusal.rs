@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::limits::NoRoom;
+use crate::limits::ShareExhausted;
 
 /// The domain of every reason.
 pub const DOMAIN: &str = "bbq.v1";
@@ -41,7 +41,7 @@ pub enum Refusal {
         of: SharedLimit,
         owner: Owner,
         /// How much it has, and all may have together.
-        room: NoRoom,
+        room: ShareExhausted,
     },
     /// A call without a token has ended for a newer one.
     Displaced {
@@ -184,7 +184,7 @@ impl Refusal {
             Self::NoShare {
                 of: SharedLimit { things, setting, advice, .. },
                 owner,
-                room: NoRoom { held, limit },
+                room: ShareExhausted { held, limit },
             } => {
                 format!(
                     "{owner} has as many {things} as it may, {held}: all callers together may have {limit} ({setting}), and \
@@ -358,7 +358,8 @@ mod tests {
     #[test]
     fn a_refusal_carries_its_details() {
         let owner = Owner::Token("shop".into());
-        let refusal = Refusal::NoShare { of: SharedLimit::CALLS, owner, room: NoRoom { held: 3, limit: 6 } };
+        let refusal =
+            Refusal::NoShare { of: SharedLimit::CALLS, owner, room: ShareExhausted { held: 3, limit: 6 } };
         let response = refusal.response();
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted);

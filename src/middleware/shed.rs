@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_types::{Owner, Shares};
+use bbq_types::{FairShare, Owner};
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -17,14 +17,14 @@ use tower::{Layer, Service};
 use super::held::Held;
 use super::identity::Identity;
 use super::refusal::{Refusable, Refusal, SharedLimit};
-use crate::limits::{Pool, Share};
+use crate::limits::{FairSemaphore, Permit};
 
 /// Bounds the calls in flight over all services and connections made through it.
 #[derive(Clone, Debug)]
 pub struct ShedLayer {
-    calls: Pool<Owner>,
+    calls: FairSemaphore<Owner>,
     /// Calls with which an admin helps the others, by the beginning of their path.
-    admin: Option<(&'static str, Pool<Owner>)>,
+    admin: Option<(&'static str, FairSemaphore<Owner>)>,
 }
 
 #[derive(Clone, Debug)]
@@ -40,8 +40,8 @@ pub fn layer(limit: usize, least: u64) -> ShedLayer {
     ShedLayer { calls: pool(limit, least), admin: None }
 }
 
-fn pool(limit: usize, least: u64) -> Pool<Owner> {
-    Pool::new(Shares::new(u64::try_from(limit).unwrap_or(u64::MAX)).with_least(least))
+fn pool(limit: usize, least: u64) -> FairSemaphore<Owner> {
+    FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX)).with_minimum(least))
 }
 
 impl ShedLayer {
@@ -53,17 +53,17 @@ impl ShedLayer {
     }
 
     /// A share for the call; none if it has no token.
-    fn share(&self, request: &Request<Body>) -> Result<Option<Share<Owner>>, Refusal> {
+    fn share(&self, request: &Request<Body>) -> Result<Option<Permit<Owner>>, Refusal> {
         let Some(identity) = request.extensions().get::<Arc<Identity>>() else { return Ok(None) };
         let owner = &identity.owner;
-        let room = match self.calls.take(owner, 1) {
+        let room = match self.calls.try_acquire(owner, 1) {
             Ok(share) => return Ok(Some(share)),
             Err(room) => room,
         };
         if let Some((prefix, lane)) = &self.admin
             && request.uri().path().starts_with(prefix)
             && identity.is_admin()
-            && let Ok(share) = lane.take(owner, 1)
+            && let Ok(share) = lane.try_acquire(owner, 1)
         {
             return Ok(Some(share));
         }
@@ -85,7 +85,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<S::Future, Share<Owner>>>;
+    type Future = Refusable<Held<S::Future, Permit<Owner>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)

@@ -23,7 +23,12 @@ pub(super) fn call(path: &str) -> http::request::Builder {
 
 /// A caller at this address.
 pub(super) fn peer_at(address: &str, transport: &'static str) -> Peer {
-    Peer { address: address.to_owned(), transport, owner: Owner::at(address.parse().ok()), certificate: None }
+    Peer {
+        address: address.to_owned(),
+        transport,
+        owner: Owner::from_address(address.parse().ok()),
+        certificate: None,
+    }
 }
 
 /// The bearer of a token of this name.

@@ -16,12 +16,12 @@ use super::held::Held;
 use super::identity::Identity;
 use super::peer::Peer;
 use super::refusal::{Refusable, Refusal, SharedLimit};
-use crate::limits::{Place, Places};
+use crate::limits::{Slot, Slots};
 
 /// Bounds the calls that nobody has authenticated for.
 #[derive(Clone, Debug)]
 pub struct OpenCallsLayer {
-    places: Places<Owner, Guest>,
+    places: Slots<Owner, Guest>,
 }
 
 #[derive(Clone, Debug)]
@@ -40,16 +40,16 @@ pub struct Guest {
 /// At most `limit` calls without a token at once. Goes beneath authentication.
 #[must_use]
 pub fn layer(limit: usize) -> OpenCallsLayer {
-    OpenCallsLayer { places: Places::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
+    OpenCallsLayer { places: Slots::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
 }
 
 impl OpenCallsLayer {
     /// A place, and the notice that it is gone.
-    fn enter(&self, request: &Request<Body>) -> Result<(Place<Owner, Guest>, EndNotice), Refusal> {
+    fn enter(&self, request: &Request<Body>) -> Result<(Slot<Owner, Guest>, EndNotice), Refusal> {
         let owner = request.extensions().get::<Peer>().map_or(Owner::UnixSocket, |peer| peer.owner.clone());
         let notice = EndNotice::default();
         let guest = Guest { owner: owner.clone(), notice: notice.clone() };
-        match self.places.enter(&owner, guest) {
+        match self.places.admit(&owner, guest) {
             Ok((place, loser)) => {
                 if let Some(Guest { owner, notice }) = loser {
                     notice.give(Refusal::Displaced { owner });
@@ -75,7 +75,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<Ending<S::Future>, Place<Owner, Guest>>>;
+    type Future = Refusable<Held<Ending<S::Future>, Slot<Owner, Guest>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -105,7 +105,7 @@ mod tests {
 
     fn is_full(layer: &OpenCallsLayer) -> bool {
         let guest = Guest { owner: Owner::UnixSocket, notice: EndNotice::default() };
-        layer.places.enter(&Owner::UnixSocket, guest).unwrap().1.is_some()
+        layer.places.admit(&Owner::UnixSocket, guest).unwrap().1.is_some()
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bbq_types::{Owner, Shares};
+use bbq_types::{FairShare, Owner};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
@@ -21,12 +21,12 @@ use super::identity::Identity;
 use super::peer::Peer;
 use super::refusal::{Refusal, SharedLimit};
 use crate::body;
-use crate::limits::{NoRoom, Pool, Share};
+use crate::limits::{FairSemaphore, Permit, ShareExhausted};
 
 /// Bounds the bytes of requests over all services and connections made through it.
 #[derive(Clone, Debug)]
 pub struct UploadLayer {
-    bytes: Pool<Owner>,
+    bytes: FairSemaphore<Owner>,
     idle: Duration,
 }
 
@@ -39,7 +39,7 @@ pub struct Upload<S> {
 /// At most `limit` bytes of requests, of which each caller may have a share; one of which nothing comes for `idle` is refused.
 #[must_use]
 pub fn layer(limit: usize, idle: Duration) -> UploadLayer {
-    UploadLayer { bytes: Pool::new(Shares::new(u64::try_from(limit).unwrap_or(u64::MAX))), idle }
+    UploadLayer { bytes: FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX))), idle }
 }
 
 impl<S> Layer<S> for UploadLayer {
@@ -100,17 +100,17 @@ fn owner(request: &Request<Body>) -> Owner {
 
 /// Counts the bytes received of a request. Clones share the count.
 #[derive(Clone, Debug)]
-pub struct Received(Arc<Mutex<Share<Owner>>>);
+pub struct Received(Arc<Mutex<Permit<Owner>>>);
 
 impl Received {
-    fn new(bytes: &Pool<Owner>, owner: Owner) -> Self {
-        Self(Arc::new(Mutex::new(bytes.share(owner))))
+    fn new(bytes: &FairSemaphore<Owner>, owner: Owner) -> Self {
+        Self(Arc::new(Mutex::new(bytes.empty_permit(owner))))
     }
 
     fn count(&self, bytes: usize) -> Result<(), Refusal> {
         let mut share = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let grown = share.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
-        grown.map_err(|room: NoRoom| Refusal::NoShare {
+        grown.map_err(|room: ShareExhausted| Refusal::NoShare {
             of: SharedLimit::UPLOADS,
             owner: share.owner().clone(),
             room,

@@ -283,7 +283,7 @@ mod tests {
         for index in 1..=ENTRIES {
             let mut entry = EntryBuilder::new(Timestamp(0));
             for limit in 0..4000 {
-                entry.push(&Command::EndTimers { limit });
+                entry.push(&Command::FireTimers { limit });
             }
             opened.journal.append(LogId { term: 1, index }, entry, Awaited::Durable);
             while opened.journal.durable() < index {

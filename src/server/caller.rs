@@ -21,7 +21,7 @@ pub(super) fn peer(request: &Request<Body>) -> Option<Peer> {
     Some(Peer {
         address,
         transport: info.transport.as_str(),
-        owner: Owner::at(info.address),
+        owner: Owner::from_address(info.address),
         certificate: info.certificate.clone(),
     })
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration as StdDuration;
 
 use bbq_types::{
-    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, Few, LEASE_MAX, LEASE_MIN,
-    OrderingKey, Priority, QueueName, Receipt, ReceiptFailure, Sequence,
+    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, LEASE_MAX, LEASE_MIN, OrderingKey,
+    Priority, QueueName, Receipt, ReceiptFailure, Sequence, SmallList,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -81,7 +81,7 @@ pub(super) fn messages(
         };
         let (together, after) = rest.split_at(1 + others.iter().take_while(has_room).count());
         let mut shared = Vec::with_capacity(together.iter().map(Bytes::len).sum());
-        let mut sizes = Few::<usize>::new();
+        let mut sizes = SmallList::<usize>::new();
         for encoded in together {
             let place = contents.len() + sizes.len();
             let mut checked = message(place, encoded, limits)?;
@@ -89,7 +89,7 @@ pub(super) fn messages(
                 digest(hasher, encoded, &mut checked);
             }
             let start = shared.len();
-            envelope(place, &checked)?.put(&mut shared);
+            envelope(place, &checked)?.encode(&mut shared);
             shared.extend_from_slice(encoded);
             sizes.push(shared.len() - start);
             attributes.push(checked.attributes);

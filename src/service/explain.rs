@@ -1,6 +1,6 @@
 //! Why a message is not delivered, in a sentence for people.
 
-use bbq_types::{Duration, Holder, Lease, QueueName, Sequence, Timestamp};
+use bbq_types::{Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
 use super::{Services, proto};
@@ -24,7 +24,7 @@ impl Services {
             self.find(&queue, vec![sequence], |peeked| found = Some(peeked)).await?;
             let Some(found) = found else { return Ok(self.gone(&queue, sequence).await?.into()) };
             let key = found.message.content.envelope().and_then(|envelope| envelope.key);
-            asked = Some(Asked { sequence: Sequence(sequence), priority: found.lane.priority(), key });
+            asked = Some(Asked { sequence: Sequence(sequence), priority: found.sub_queue.priority(), key });
         }
         let obstacle = self.broker.explain(queue.clone(), asked).await?;
         let about =
@@ -120,12 +120,12 @@ impl Subject<'_> {
             }
             Obstacle::Leased { lease, attempt } => (
                 proto::BlockedReason::Leased,
-                format!("{it} is with {}, as attempt {attempt}. {}", self.holder(lease), self.rest(lease)),
-                match lease.holder {
-                    Holder::Stream(_) => {
+                format!("{it} is with {}, as attempt {attempt}. {}", self.lease_owner(lease), self.rest(lease)),
+                match lease.lease_owner {
+                    LeaseOwner::Stream(_) => {
                         "If the consumer hangs, kill it: its messages are redelivered when its connection is gone."
                     }
-                    Holder::Receive(_) => {
+                    LeaseOwner::Receive(_) => {
                         "If nobody settles it, it is redelivered when the lease has run out."
                     }
                 }
@@ -187,9 +187,9 @@ impl Subject<'_> {
         Said { obstacle, explanation, advice }
     }
 
-    fn holder(&self, lease: &Lease) -> String {
+    fn lease_owner(&self, lease: &Lease) -> String {
         let name = if lease.consumer.name.is_empty() { "a consumer" } else { &lease.consumer.name };
-        let had = self.clock.since(lease.since);
+        let had = self.clock.since(lease.granted_at);
         format!("{name} ({}), which has had it for {}", lease.consumer.peer, rounded(had))
     }
 

@@ -11,10 +11,10 @@ use tonic::body::Body;
 
 use crate::body;
 use crate::broker::Handout;
-use crate::limits::Share;
+use crate::limits::Permit;
 
 /// Room for a large answer, until all of it has left.
-pub(super) type AnswerShare = Arc<Share<Arc<str>>>;
+pub(super) type AnswerShare = Arc<Permit<Arc<str>>>;
 
 /// A grant on its way out. Clones are the same one.
 #[derive(Clone)]

@@ -42,7 +42,7 @@ use std::sync::Arc;
 
 pub use access::{About, Caller};
 pub use backup::pieces;
-use bbq_types::Shares;
+use bbq_types::FairShare;
 pub use cluster::{ClusterControl, ClusterError, ClusterReply};
 pub use cluster_server::ClusterServer;
 pub use handover::hand_over;
@@ -54,7 +54,7 @@ use tonic::{Request, Response, Status};
 
 use self::handover::AnswerShare;
 use crate::broker::Handle;
-use crate::limits::Pool;
+use crate::limits::FairSemaphore;
 
 /// Large answers under way at once, for all callers: of some 16 MiB each while they are made.
 const READS_MAX: u64 = 32;
@@ -65,14 +65,19 @@ pub struct Services {
     pub(crate) broker: Handle,
     pub(crate) limits: Arc<RequestLimits>,
     pub(crate) tokens: Arc<dyn Tokens>,
-    reads: Pool<Arc<str>>,
+    reads: FairSemaphore<Arc<str>>,
 }
 
 impl Services {
     /// Services that ask `broker`, within `limits`, and keep tokens in `tokens`.
     #[must_use]
     pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn Tokens>) -> Self {
-        Self { broker, limits: Arc::new(limits), tokens, reads: Pool::new(Shares::new(READS_MAX)) }
+        Self {
+            broker,
+            limits: Arc::new(limits),
+            tokens,
+            reads: FairSemaphore::new(FairShare::new(READS_MAX)),
+        }
     }
 
     /// Returns the caller, and services that use the broker in the caller's name.
@@ -89,7 +94,7 @@ impl Services {
         answer: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         let name: Arc<str> = caller.authority.name().into();
-        let room = self.reads.take(&name, 1).map_err(|_| status::too_many_reads(&name))?;
+        let room = self.reads.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
         let mut response = Response::new(answer.await?);
         response.extensions_mut().insert::<AnswerShare>(Arc::new(room));
         Ok(response)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{OPEN_CALLS_MAX, ProducerCall, ProducerName};
+use bbq_types::{ProducerName, ProducerRequest, UNCONFIRMED_REQUESTS_MAX};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::access::Caller;
@@ -13,7 +13,7 @@ use super::status::Invalid;
 const PRODUCER_ID_MAX: usize = 64;
 
 /// The producer and call number of a publish. `None` if it has no producer. The request is hashed later, once its messages are read.
-pub(super) fn call(caller: &Caller, request: &PublishRequest) -> Result<Option<ProducerCall>, Invalid> {
+pub(super) fn call(caller: &Caller, request: &PublishRequest) -> Result<Option<ProducerRequest>, Invalid> {
     let &PublishRequest { request_sequence: number, first_unconfirmed_sequence: first_open, .. } = request;
     let id = request.producer_id.as_str();
     if id.is_empty() {
@@ -36,9 +36,9 @@ pub(super) fn call(caller: &Caller, request: &PublishRequest) -> Result<Option<P
         let problem = format!("it is {first_open}, and call {number} itself is still open");
         return Err(Invalid::new("first_unconfirmed_sequence", problem));
     }
-    if number - first_open.max(1) >= OPEN_CALLS_MAX {
+    if number - first_open.max(1) >= UNCONFIRMED_REQUESTS_MAX {
         let problem = format!(
-            "it is {number}, and the first open call is {}: at most {OPEN_CALLS_MAX} may be open; wait for answers, and say so in \
+            "it is {number}, and the first open call is {}: at most {UNCONFIRMED_REQUESTS_MAX} may be open; wait for answers, and say so in \
              first_unconfirmed_sequence",
             first_open.max(1)
         );
@@ -46,7 +46,12 @@ pub(super) fn call(caller: &Caller, request: &PublishRequest) -> Result<Option<P
     }
     let owner = Arc::from(caller.authority.name());
     let producer = ProducerName { owner, id: xxh3_128(id.as_bytes()).into() };
-    Ok(Some(ProducerCall { producer, number, first_open, request: 0 }))
+    Ok(Some(ProducerRequest {
+        producer,
+        request_sequence: number,
+        first_unconfirmed_sequence: first_open,
+        request_hash: 0,
+    }))
 }
 
 /// Refuses the number of a call where it would count for nothing.

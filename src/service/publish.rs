@@ -1,6 +1,6 @@
 //! Publish: checks the call, and reads each message once.
 
-use bbq_types::{CallId, ProducerCall};
+use bbq_types::{IdempotencyKey, ProducerRequest};
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -23,9 +23,9 @@ impl Services {
         let mut hasher = call.is_some().then(|| hasher(&request));
         let part = part(target, &request, &self.limits, hasher.as_mut())?;
         let count = part.messages.len();
-        let id = call
-            .zip(hasher)
-            .map(|(call, hasher)| CallId::Producer(ProducerCall { request: hasher.digest(), ..call }));
+        let id = call.zip(hasher).map(|(call, hasher)| {
+            IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..call })
+        });
         let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
         let results = self.broker.submit(submission).await.map_err(|error| caller.told(error))?;
         Ok(results.into_iter().map(|result| response(caller, result, count)).next().unwrap_or_default())

@@ -167,7 +167,7 @@ impl RedriveRun {
     /// Where a message goes, if it does not stay.
     async fn relocation(
         &mut self,
-        Peeked { message, lane, .. }: Peeked,
+        Peeked { message, sub_queue, .. }: Peeked,
     ) -> Result<Option<Relocation>, Status> {
         let came_from = came_from(&message.content);
         if self.source.is_some() && self.source != came_from {
@@ -179,7 +179,7 @@ impl RedriveRun {
             return Ok(None);
         }
         let (sequence, size) = (message.sequence, message.content.size());
-        Ok(Some(Relocation { sequence, size, lane, to: (target, message.content) }))
+        Ok(Some(Relocation { sequence, size, sub_queue, to: (target, message.content) }))
     }
 
     async fn is_there(&mut self, name: &QueueName) -> Result<bool, Status> {

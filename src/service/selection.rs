@@ -92,9 +92,9 @@ impl Services {
             return Ok((page.items.iter().map(pick).collect(), wire::token_of(page.next)));
         }
         check::count("sequences", sequences.len(), self.limits.batch_items)?;
-        let mut picks = Vec::new();
-        self.find(queue, sequences, |peeked| picks.push(pick(&peeked))).await?;
-        Ok((picks, String::new()))
+        let mut candidates = Vec::new();
+        self.find(queue, sequences, |peeked| candidates.push(pick(&peeked))).await?;
+        Ok((candidates, String::new()))
     }
 
     pub(super) async fn delete_some(
@@ -102,8 +102,9 @@ impl Services {
         queue: QueueName,
         selection: Selection,
     ) -> Result<proto::DeleteMessagesResponse, Status> {
-        let (picks, next_page_token) = self.select(&queue, selection).await?;
-        let deleted = if picks.is_empty() { 0 } else { self.broker.delete_messages(queue, picks).await? };
+        let (candidates, next_page_token) = self.select(&queue, selection).await?;
+        let deleted =
+            if candidates.is_empty() { 0 } else { self.broker.delete_messages(queue, candidates).await? };
         Ok(proto::DeleteMessagesResponse { deleted, next_page_token })
     }
 
@@ -112,8 +113,8 @@ impl Services {
         queue: QueueName,
         selection: Selection,
     ) -> Result<proto::PromoteMessagesResponse, Status> {
-        let (picks, next_page_token) = self.select(&queue, selection).await?;
-        let sequences: Vec<_> = picks.into_iter().map(|pick| pick.sequence).collect();
+        let (candidates, next_page_token) = self.select(&queue, selection).await?;
+        let sequences: Vec<_> = candidates.into_iter().map(|pick| pick.sequence).collect();
         let promoted =
             if sequences.is_empty() { 0 } else { self.broker.bring_forward(queue, sequences).await? };
         Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
@@ -139,6 +140,6 @@ impl Services {
 }
 
 fn pick(peeked: &Peeked) -> Chosen {
-    let Peeked { message, lane, .. } = peeked;
-    Chosen { sequence: message.sequence, size: message.content.size(), lane: *lane }
+    let Peeked { message, sub_queue, .. } = peeked;
+    Chosen { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{CallId, Few, TransactionId, TransactionName};
+use bbq_types::{IdempotencyKey, SmallList, TransactionId, TransactionName};
 use prost::Message as _;
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
@@ -31,7 +31,7 @@ impl Services {
             hasher.update(&ack.encode_to_vec());
             checked.push(self.checked_ack(caller, place, ack, &mut namespace)?);
         }
-        let mut parts = Few::with_capacity(publishes.len());
+        let mut parts = SmallList::with_capacity(publishes.len());
         for (place, publish) in publishes.iter().enumerate() {
             parts.push(self.checked_publish(caller, place, publish, &mut namespace, &mut hasher)?);
         }
@@ -41,7 +41,10 @@ impl Services {
                 owner: caller.authority.name().to_owned(),
                 id: transaction_id,
             };
-            CallId::Transaction(TransactionId { name: Arc::new(name), request: halves(hasher.digest128()) })
+            IdempotencyKey::Transaction(TransactionId {
+                name: Arc::new(name),
+                request_hash: halves(hasher.digest128()),
+            })
         });
         let results = self.broker.submit(Submission { id, acks: checked, parts }).await;
         let results = results.map_err(|error| named(caller, error, &acks))?;

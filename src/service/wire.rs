@@ -1,6 +1,6 @@
 //! The broker's words as protobuf messages.
 
-use bbq_types::{Holder, Receipt, ReceiptFailure, Sequence};
+use bbq_types::{LeaseOwner, Receipt, ReceiptFailure, Sequence};
 
 use super::access::Permission;
 use super::time::{duration, timestamp};
@@ -103,7 +103,7 @@ pub(super) fn stats(depth: Depth, consumers: u64) -> proto::QueueStats {
 }
 
 pub(super) fn peeked(peeked: Peeked, clock: &ClockView) -> proto::PeekedMessage {
-    let Peeked { message, state, track, lane: _ } = peeked;
+    let Peeked { message, state, delivery_state, sub_queue: _ } = peeked;
     let state = match state {
         MessageState::Ready => proto::MessageState::Ready,
         MessageState::Delayed => proto::MessageState::Delayed,
@@ -114,7 +114,7 @@ pub(super) fn peeked(peeked: Peeked, clock: &ClockView) -> proto::PeekedMessage 
     proto::PeekedMessage {
         sequence: message.sequence.0,
         state: state.into(),
-        attempt: track.map_or(0, |track| track.counted()),
+        attempt: delivery_state.map_or(0, |delivery_state| delivery_state.counted_attempts()),
         published_at: Some(timestamp(clock.wall(message.published_at))),
         message: message.content.message(),
     }
@@ -128,9 +128,9 @@ pub(super) fn lease(view: LeaseView, clock: &ClockView) -> proto::Lease {
         consumer_name: lease.consumer.name.clone(),
         peer: lease.consumer.peer.clone(),
         transport: lease.consumer.transport.clone(),
-        leased_at: Some(timestamp(clock.wall(lease.since))),
+        leased_at: Some(timestamp(clock.wall(lease.granted_at))),
         expires_at: Some(timestamp(clock.wall(lease.deadline))),
-        via_receive: matches!(lease.holder, Holder::Receive(_)),
+        via_receive: matches!(lease.lease_owner, LeaseOwner::Receive(_)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Places of connections: how many may stand, whose they are, and which goes when there is none left.
 //!
 //! A connection counts for its address until its first call with a token, and for that token's name from then on. One without such
-//! a call ends when a newcomer needs its place: see [`Places`](bbq_types::Places).
+//! a call ends when a newcomer needs its place: see [`Slots`](bbq_types::Places).
 //!
 //! Always true: at most `taken_max` are taken. A newcomer waits until the one that ends for it is gone, which takes no longer than
 //! a close.
@@ -14,7 +14,7 @@ use bbq_types::Owner;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::{NoRoom, Place, Places};
+use crate::limits::{ShareExhausted, Slot, Slots};
 
 /// Connections that each token name may have however many others there are. One would do: calls share it.
 const LEAST: u64 = 4;
@@ -22,14 +22,14 @@ const LEAST: u64 = 4;
 /// All places of a listener, or of its handshakes.
 #[derive(Clone)]
 pub(super) struct ConnectionPlaces {
-    places: Places<Owner, CancellationToken>,
+    places: Slots<Owner, CancellationToken>,
     free: Arc<Semaphore>,
     setting: &'static str,
 }
 
 /// A connection's place; free again when dropped.
 pub struct ConnectionPlace {
-    place: Place<Owner, CancellationToken>,
+    place: Slot<Owner, CancellationToken>,
     ended: CancellationToken,
     setting: &'static str,
     keeping: Keeping,
@@ -49,17 +49,17 @@ impl ConnectionPlaces {
     /// So many places, all free; `setting` is the configuration key that says so.
     pub(super) fn new(taken_max: usize, setting: &'static str) -> Self {
         let free = taken_max.clamp(1, Semaphore::MAX_PERMITS);
-        let places = Places::new(u64::try_from(free).unwrap_or(u64::MAX), LEAST);
+        let places = Slots::new(u64::try_from(free).unwrap_or(u64::MAX), LEAST);
         Self { places, free: Arc::new(Semaphore::new(free)), setting }
     }
 
     /// Takes one for a connection from this address. If it has to end another, it waits for that. None if all are kept. Cancel
     /// safe, but the other ends.
     pub(super) async fn take(&self, address: Option<SocketAddr>) -> Option<ConnectionPlace> {
-        let (owner, ended) = (Owner::at(address), CancellationToken::new());
-        let (place, loser) = match self.places.enter(&owner, ended.clone()) {
+        let (owner, ended) = (Owner::from_address(address), CancellationToken::new());
+        let (place, loser) = match self.places.admit(&owner, ended.clone()) {
             Ok(entered) => entered,
-            Err(NoRoom { limit, .. }) => {
+            Err(ShareExhausted { limit, .. }) => {
                 tracing::debug!(%owner, "no connection: all {limit} are in use ({})", self.setting);
                 return None;
             }
@@ -86,7 +86,7 @@ impl ConnectionPlace {
                 () = self.ended.cancelled() => return,
                 () = self.keeping.over() => {
                     self.keeping.is_kept.store(false, Ordering::Relaxed);
-                    self.place.loosen();
+                    self.place.unpin();
                 }
             }
         }
@@ -113,11 +113,11 @@ impl ConnectionPlace {
     ///
     /// # Errors
     /// If as many as may be are kept for that name; the connection goes on without the right to stay.
-    pub fn keep(&self, owner: &Owner, until: CancellationToken) -> Result<(), NoRoom> {
+    pub fn keep(&self, owner: &Owner, until: CancellationToken) -> Result<(), ShareExhausted> {
         if self.is_kept() {
             return Ok(());
         }
-        if let Some(loser) = self.place.keep(owner)? {
+        if let Some(loser) = self.place.pin(owner)? {
             loser.cancel();
         }
         *self.keeping.until.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);

@@ -2,8 +2,8 @@
 
 use bbq_engine::Engine;
 use bbq_types::{
-    DeliveryMode, Durability, Duration, Holder, Lane, Ordering, Overflow, Priority, QueueSettings,
-    RetryBackoff, Sequence, TrackState,
+    DeliveryMode, DeliveryStatus, Durability, Duration, LeaseOwner, Ordering, Overflow, Priority,
+    QueueSettings, RetryBackoff, Sequence, SubQueue,
 };
 
 use super::model::{Kind, Lease, Model, Settings, State};
@@ -19,7 +19,8 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
     assert_eq!(engine.next_deadline().map(|at| at.0), first, "the first deadline");
     super::topics::compare(model, engine);
     for (id, expected) in alive {
-        let queue = engine.named(&expected.name.parse().expect("a name")).expect("the queue is there");
+        let queue =
+            engine.queue_by_name(&expected.name.parse().expect("a name")).expect("the queue is there");
         assert_eq!(queue.record().id.0 as usize, id, "ids");
         assert_eq!(queue.record().settings, settings(&expected.settings), "settings");
         assert_eq!(
@@ -29,43 +30,50 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
         );
         let last = expected.messages.iter().rposition(|message| message.life.is_some());
         let before = last.map_or(0, |at| at as u64 + 2);
-        assert_eq!(queue.record().expiring_before.0, before, "messages with a time to live of their own");
+        assert_eq!(queue.record().message_ttl_end.0, before, "messages with a time to live of their own");
         for (at, message) in expected.messages.iter().enumerate() {
             let sequence = Sequence(at as u64 + 1);
             let label = &message.label;
-            let track = queue.track(sequence);
+            let delivery_state = queue.delivery_state(sequence);
             let priority = Priority::new(message.priority).expect("0 to 9");
-            let track_of = track.map(|track| track.lane);
-            let lane = if message.postponed { Lane::delayed(priority) } else { Lane::of(priority) };
-            let untracked = track.is_none() && queue.is_untracked(lane, sequence);
-            assert!(track_of.is_none_or(|tracked| tracked == lane), "the lane of {label}");
+            let track_of = delivery_state.map(|delivery_state| delivery_state.sub_queue);
+            let sub_queue =
+                if message.postponed { SubQueue::delayed(priority) } else { SubQueue::of(priority) };
+            let untracked = delivery_state.is_none() && queue.is_untracked(sub_queue, sequence);
+            assert!(track_of.is_none_or(|tracked| tracked == sub_queue), "the lane of {label}");
             assert_eq!(untracked, message.state == State::Untracked, "{label} is untracked");
             assert_eq!(queue.is_blocked(sequence), message.state == State::Blocked, "{label} is blocked");
             let tracked = !matches!(message.state, State::Untracked | State::Blocked | State::Gone);
-            assert_eq!(track.is_some(), tracked, "{label} is tracked");
-            let Some(track) = track else { continue };
-            assert_eq!(track.attempt.0 as usize, message.attempts.len(), "attempts of {label}");
-            assert_eq!(track.epoch.0, message.attempts.last().copied().unwrap_or(0), "the epoch of {label}");
-            assert_eq!(track.uncounted, message.uncounted, "attempts of {label} that do not count");
-            assert_eq!(u64::from(track.size), message.size, "the size of {label}");
-            let other = match &track.state {
-                TrackState::Ready => State::Returned,
-                TrackState::Delayed { until } => State::Delayed(until.0 - start),
-                TrackState::Dead { reason } => {
+            assert_eq!(delivery_state.is_some(), tracked, "{label} is tracked");
+            let Some(delivery_state) = delivery_state else { continue };
+            assert_eq!(delivery_state.attempt.0 as usize, message.attempts.len(), "attempts of {label}");
+            assert_eq!(
+                delivery_state.epoch.0,
+                message.attempts.last().copied().unwrap_or(0),
+                "the epoch of {label}"
+            );
+            assert_eq!(delivery_state.uncounted, message.uncounted, "attempts of {label} that do not count");
+            assert_eq!(u64::from(delivery_state.size), message.size, "the size of {label}");
+            let other = match &delivery_state.status {
+                DeliveryStatus::Ready => State::Returned,
+                DeliveryStatus::Delayed { until } => State::Delayed(until.0 - start),
+                DeliveryStatus::Dead { reason } => {
                     let known =
                         ["nack", "max_attempts", "time_to_live"].into_iter().find(|it| *it == &**reason);
                     State::Dead(known.expect("a reason"))
                 }
-                TrackState::Leased(_) | TrackState::Blocked | TrackState::Deleted => message.state.clone(),
+                DeliveryStatus::Leased(_) | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {
+                    message.state.clone()
+                }
             };
             assert_eq!(other, message.state, "the state of {label}");
-            let lease = track.lease().map(|lease| Lease {
+            let lease = delivery_state.lease().map(|lease| Lease {
                 by: lease.consumer.name.clone(),
-                kind: match lease.holder {
-                    Holder::Stream(_) => Kind::Stream,
-                    Holder::Receive(_) => Kind::Receive,
+                kind: match lease.lease_owner {
+                    LeaseOwner::Stream(_) => Kind::Stream,
+                    LeaseOwner::Receive(_) => Kind::Receive,
                 },
-                since: lease.since.0 - start,
+                since: lease.granted_at.0 - start,
                 deadline: lease.deadline.0 - start,
                 duration: lease.duration.0,
             });

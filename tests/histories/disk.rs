@@ -16,7 +16,8 @@ use bbq_store::{
     self, Awaited, EntryBuilder, Journal, Lookup, Opened, Snapshot, Store, StoreEvent, StoreOptions,
 };
 use bbq_types::{
-    Change, Command, Dirty, EngineRecord, Lane, LaneId, LaneRecord, Sequence, StoredMessage, Timestamp,
+    Change, Command, DirtyRecords, EngineRecord, Sequence, StoredMessage, SubQueue, SubQueueId,
+    SubQueueRecord, Timestamp,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -62,7 +63,7 @@ pub struct Disk {
     shadow: Shadow,
     pending: Option<Pending>,
     /// What changed besides messages since the latest checkpoint began.
-    dirty: Dirty,
+    dirty: DirtyRecords,
     /// The engine's digest after each entry.
     digests: BTreeMap<u64, u64>,
 }
@@ -104,7 +105,7 @@ impl Disk {
             open: None,
             shadow: Shadow::default(),
             pending: None,
-            dirty: Dirty::default(),
+            dirty: DirtyRecords::default(),
             digests: BTreeMap::from([(0, digest(&Engine::default()))]),
         };
         disk.reopen();
@@ -135,7 +136,7 @@ impl Disk {
             .with_transactions(transactions)
             .with_producers(producers);
         for (queue, sequence, id, at) in remembered {
-            engine.remember(queue, sequence, at, id);
+            engine.restore_deduplication_id(queue, sequence, at, id);
         }
         engine.verify();
         assert_eq!(
@@ -239,7 +240,7 @@ impl Disk {
             let record = found.snapshot.queues.iter().find(|record| record.id == id);
             let record = record.unwrap_or_else(|| panic!("{id:?} is gone, but has {chunks:?}"));
             let tracked = found.snapshot.tracked.iter().filter(|(queue, ..)| *queue == id).count();
-            let empty = record.lanes.messages() == 0 && tracked == 0;
+            let empty = record.sub_queues.messages() == 0 && tracked == 0;
             assert!(!empty, "{id:?} is empty, but has {chunks:?}");
             assert!(
                 chunks.records == 0 || tracked > 0,
@@ -250,9 +251,9 @@ impl Disk {
     }
 
     /// Reads a message as the broker would.
-    fn read(&mut self, lane: LaneId, sequence: Sequence) -> Option<StoredMessage> {
+    fn read(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
         let store = self.store();
-        match store.lookup(lane, sequence) {
+        match store.lookup(sub_queue, sequence) {
             Lookup::Hot(message) => {
                 TALLY.hot.fetch_add(1, Ordering::Relaxed);
                 Some(message)
@@ -260,21 +261,22 @@ impl Disk {
             Lookup::Gone => None,
             Lookup::Cold => {
                 TALLY.cold.fetch_add(1, Ordering::Relaxed);
-                let found = store.reader().messages(lane, &[sequence]).expect("it can be read");
+                let found = store.reader().messages(sub_queue, &[sequence]).expect("it can be read");
                 found.into_iter().next().expect("an answer for each")
             }
         }
     }
 
     /// Walks through what is untracked of a lane, as the broker would: what is on disk, then what is in memory.
-    fn walk(&mut self, lane: LaneId, record: LaneRecord) {
+    fn walk(&mut self, sub_queue: SubQueueId, record: SubQueueRecord) {
         let bytes = self.rng.random_range(1..50_000);
         let count = self.rng.random_range(1..10);
         let store = self.store();
-        let (mut found, mut from, until) = (Vec::new(), record.frontier, store.cold_until(lane));
+        let (mut found, mut from, until) = (Vec::new(), record.cursor, store.cold_until(sub_queue));
         while record.messages > 0 && from < until {
-            let read = store.reader().untracked(lane, (from, until), count, bytes).expect("it can be read");
-            let sizes = store.reader().sizes(lane, (from, until), count).expect("they can be read");
+            let read =
+                store.reader().untracked(sub_queue, (from, until), count, bytes).expect("it can be read");
+            let sizes = store.reader().sizes(sub_queue, (from, until), count).expect("they can be read");
             assert!((1..=count).contains(&read.len()), "{} were read of {count} from {from}", read.len());
             let same = read.iter().zip(&sizes).all(|(message, &(sequence, size))| {
                 message.sequence == sequence && message.content.size() == size
@@ -284,14 +286,14 @@ impl Disk {
             found.extend(read);
         }
         if record.messages > 0 {
-            found.extend(store.hot_from(lane, from));
+            found.extend(store.hot_from(sub_queue, from));
         }
-        assert_eq!(found.len() as u64, record.messages, "untracked messages of {lane:?}");
+        assert_eq!(found.len() as u64, record.messages, "untracked messages of {sub_queue:?}");
         let sorted = found.is_sorted_by(|a, b| a.sequence < b.sequence);
-        assert!(sorted, "messages of {lane:?} come in their order");
+        assert!(sorted, "messages of {sub_queue:?} come in their order");
         for message in found {
             let sequence = message.sequence;
-            assert_eq!(Some(message), self.shadow.content(lane, sequence), "{sequence} reads as it was");
+            assert_eq!(Some(message), self.shadow.content(sub_queue, sequence), "{sequence} reads as it was");
         }
     }
 }
@@ -300,7 +302,7 @@ impl Keep for Disk {
     fn entry(&mut self, engine: &mut Engine, now: Timestamp, commands: &[Command], effects: &Effects) {
         let dirty = engine.take_dirty();
         self.shadow.keep(engine.record(), dirty.clone(), &effects.changes);
-        self.dirty.absorb(dirty);
+        self.dirty.merge(dirty);
         self.dirty.queues.retain(|&id, _| engine.queue(id).is_some());
         if self.pending.as_ref().is_some_and(|pending| pending.now != now) {
             self.append();
@@ -337,18 +339,18 @@ impl Keep for Disk {
         self.reopen()
     }
 
-    fn content(&mut self, lane: LaneId, sequence: Sequence) -> Option<StoredMessage> {
+    fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
         self.append();
-        let there = self.shadow.content(lane, sequence).is_some();
+        let there = self.shadow.content(sub_queue, sequence).is_some();
         if !there {
             // A reader may still find it, but no overlay may.
             assert!(
-                !matches!(self.store().lookup(lane, sequence), Lookup::Hot(_)),
+                !matches!(self.store().lookup(sub_queue, sequence), Lookup::Hot(_)),
                 "{sequence} is gone, but hot"
             );
             return None;
         }
-        self.read(lane, sequence)
+        self.read(sub_queue, sequence)
     }
 
     fn verify(&mut self, engine: &Engine) {
@@ -358,18 +360,21 @@ impl Keep for Disk {
         }
         for queue in engine.queues() {
             let id = queue.record().id;
-            let tracked: Vec<_> = queue.tracked().map(|(&sequence, track)| (track.lane, sequence)).collect();
+            let tracked: Vec<_> = queue
+                .tracked()
+                .map(|(&sequence, delivery_state)| (delivery_state.sub_queue, sequence))
+                .collect();
             if !tracked.is_empty() {
-                let (lane, sequence) = tracked[self.rng.random_range(0..tracked.len())];
-                let lane = LaneId::new(id, lane);
+                let (sub_queue, sequence) = tracked[self.rng.random_range(0..tracked.len())];
+                let sub_queue = SubQueueId::new(id, sub_queue);
                 assert_eq!(
-                    self.read(lane, sequence),
-                    self.shadow.content(lane, sequence),
+                    self.read(sub_queue, sequence),
+                    self.shadow.content(sub_queue, sequence),
                     "{sequence} reads as it was"
                 );
             }
-            for (priority, record) in queue.record().lanes.descending() {
-                self.walk(LaneId::new(id, Lane::of(priority)), record);
+            for (priority, record) in queue.record().sub_queues.descending() {
+                self.walk(SubQueueId::new(id, SubQueue::of(priority)), record);
             }
         }
     }

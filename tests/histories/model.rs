@@ -365,17 +365,24 @@ impl Model {
                 .lease_by_key((queue, at), count, |model, pick| model.grant(queue, &[pick], ms, by, kind));
         }
         let fresh = |&it: &usize| !self.queues[at].is_over(it, self.now);
-        let picks: Vec<_> = self.queues[at].ready().into_iter().take_while(fresh).take(count).collect();
-        self.grant(queue, &picks, ms, by, kind)
+        let candidates: Vec<_> = self.queues[at].ready().into_iter().take_while(fresh).take(count).collect();
+        self.grant(queue, &candidates, ms, by, kind)
     }
 
-    /// Leases those of `picks` that can be had: what came back, and the first of those that were never leased.
-    pub fn grant(&mut self, queue: &str, picks: &[usize], ms: Option<u64>, by: &str, kind: Kind) -> String {
+    /// Leases those of `candidates` that can be had: what came back, and the first of those that were never leased.
+    pub fn grant(
+        &mut self,
+        queue: &str,
+        candidates: &[usize],
+        ms: Option<u64>,
+        by: &str,
+        kind: Kind,
+    ) -> String {
         self.freed.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let queue = &mut self.queues[queue];
         let mut granted = Vec::new();
-        for &pick in picks {
+        for &pick in candidates {
             let first = queue.messages.get(pick).and_then(|it| queue.first_untracked(it.priority));
             if !queue.may_go(pick, by, self.epoch) {
                 continue;
@@ -396,45 +403,48 @@ impl Model {
         list(&granted)
     }
 
-    pub fn claim(&mut self, queue: usize, claims: &[Claim], ask: Ask) -> String {
+    pub fn lease_ref(&mut self, queue: usize, lease_refs: &[Claim], ask: Ask) -> String {
         self.freed.clear();
         if !self.queues[queue].alive {
             return "no-queue".to_owned();
         }
-        let mut order: Vec<_> = (0..claims.len()).collect();
+        let mut order: Vec<_> = (0..lease_refs.len()).collect();
         if self.queues[queue].is_ordered() && matches!(ask, Ask::Nack(_)) {
-            order.sort_by_key(|&place| std::cmp::Reverse(claims[place].sequence));
+            order.sort_by_key(|&place| std::cmp::Reverse(lease_refs[place].sequence));
         }
-        let mut results = vec![""; claims.len()];
+        let mut results = vec![""; lease_refs.len()];
         for place in order {
-            results[place] = self.claim_one(queue, claims[place], ask);
+            results[place] = self.claim_one(queue, lease_refs[place], ask);
         }
         if results.iter().all(|&result| result == "ok") { "ok".to_owned() } else { results.join(" ") }
     }
 
     /// The message that a claim may act on, or why it may not.
-    pub fn standing(&self, queue: usize, claim: Claim) -> Result<usize, &'static str> {
-        let at = claim.sequence.checked_sub(1).ok_or("invalid")?;
+    pub fn standing(&self, queue: usize, lease_ref: Claim) -> Result<usize, &'static str> {
+        let at = lease_ref.sequence.checked_sub(1).ok_or("invalid")?;
         let passed = at < self.queues[queue].passed();
         let message = self.queues[queue].messages.get(at).ok_or("invalid")?;
         let latest = message.attempts.len();
-        if claim.attempt == 0 || claim.epoch > self.epoch || (message.state == State::Untracked && !passed) {
+        if lease_ref.attempt == 0
+            || lease_ref.epoch > self.epoch
+            || (message.state == State::Untracked && !passed)
+        {
             return Err("invalid");
         }
         if matches!(message.state, State::Gone | State::Dead(_) | State::Untracked | State::Blocked) {
             return Err("gone");
         }
-        if claim.attempt > latest || claim.epoch > message.attempts[latest - 1] {
+        if lease_ref.attempt > latest || lease_ref.epoch > message.attempts[latest - 1] {
             return Err("invalid");
         }
-        if claim.attempt < latest {
+        if lease_ref.attempt < latest {
             return Err("superseded");
         }
-        if claim.epoch == message.attempts[latest - 1] { Ok(at) } else { Err("invalid") }
+        if lease_ref.epoch == message.attempts[latest - 1] { Ok(at) } else { Err("invalid") }
     }
 
-    fn claim_one(&mut self, queue: usize, claim: Claim, ask: Ask) -> &'static str {
-        let at = match self.standing(queue, claim) {
+    fn claim_one(&mut self, queue: usize, lease_ref: Claim, ask: Ask) -> &'static str {
+        let at = match self.standing(queue, lease_ref) {
             Ok(at) => at,
             Err("gone") if matches!(ask, Ask::Ack) => return "ok",
             Err(why) => return why,

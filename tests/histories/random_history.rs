@@ -156,7 +156,7 @@ impl<K: Keep> History<K> {
             Line::Join => self.join(),
             Line::Dispatch => self.dispatch(),
             Line::Took => self.took(),
-            Line::Ack => self.claim("ack", Ask::Ack),
+            Line::Ack => self.lease_ref("ack", Ask::Ack),
             Line::Nack => {
                 let ms = self.one(&[0, 1, 1000, 2500]);
                 let (verb, again) = match self.rng.random_range(0..6) {
@@ -164,11 +164,11 @@ impl<K: Keep> History<K> {
                     1 => ("nack dead".to_owned(), Again::Never),
                     _ => ("nack".to_owned(), Again::Backoff),
                 };
-                self.claim(&verb, Ask::Nack(again));
+                self.lease_ref(&verb, Ask::Nack(again));
             }
             Line::Extend => {
                 let ms = self.lease_ms();
-                self.claim(&format!("extend {}", time(ms)), Ask::Extend(ms));
+                self.lease_ref(&format!("extend {}", time(ms)), Ask::Extend(ms));
             }
             Line::Release => self.release(),
             Line::Purge => self.on_queue("purge", Model::purge),
@@ -442,8 +442,8 @@ impl<K: Keep> History<K> {
         if sequences.is_empty() {
             return;
         }
-        let picks: Vec<_> = sequences.iter().map(|sequence| sequence - 1).collect();
-        let expected = self.model.grant(&queue, &picks, None, by, Kind::Stream);
+        let candidates: Vec<_> = sequences.iter().map(|sequence| sequence - 1).collect();
+        let expected = self.model.grant(&queue, &candidates, None, by, Kind::Stream);
         let words: Vec<_> = sequences.iter().map(|sequence| format!("{queue}/{sequence}")).collect();
         self.say(&format!("grant {queue} {} by {by}", words.join(" ")), &expected);
     }
@@ -493,19 +493,19 @@ impl<K: Keep> History<K> {
         self.say(&format!("release {queue} {by}{uncounted}"), &expected);
     }
 
-    fn claim(&mut self, verb: &str, ask: Ask) {
+    fn lease_ref(&mut self, verb: &str, ask: Ask) {
         let queue = self.rng.random_range(0..self.model.queues.len());
         let mut words = Vec::new();
-        let mut claims = Vec::new();
+        let mut lease_refs = Vec::new();
         for _ in 0..self.rng.random_range(1..=4) {
-            let Some(claim) = self.receipt(queue) else { continue };
-            words.push(self.spell(queue, claim));
-            claims.push(claim);
+            let Some(lease_ref) = self.receipt(queue) else { continue };
+            words.push(self.spell(queue, lease_ref));
+            lease_refs.push(lease_ref);
         }
-        if claims.is_empty() {
+        if lease_refs.is_empty() {
             return;
         }
-        let expected = self.model.claim(queue, &claims, ask);
+        let expected = self.model.lease_ref(queue, &lease_refs, ask);
         self.say(&format!("{verb} {}", words.join(" ")), &expected);
     }
 

@@ -22,17 +22,17 @@ impl Model {
         if let Some((_, asked, reply)) = self.transactions.iter().find(|(known, ..)| known == id) {
             return if asked == text { format!("again {reply}") } else { "other".to_owned() };
         }
-        for (queue, claims) in &parts.acks {
-            for (claim, spelled) in claims {
+        for (queue, lease_refs) in &parts.acks {
+            for (lease_ref, spelled) in lease_refs {
                 let there = if self.queues[*queue].alive { Ok(()) } else { Err("gone") };
-                if let Err(why) = there.and_then(|()| self.standing(*queue, *claim)) {
+                if let Err(why) = there.and_then(|()| self.standing(*queue, *lease_ref)) {
                     return format!("stale {spelled} {why}");
                 }
             }
         }
         let mut trial = self.clone();
-        for (queue, claims) in &parts.acks {
-            for (Claim { sequence, .. }, _) in claims {
+        for (queue, lease_refs) in &parts.acks {
+            for (Claim { sequence, .. }, _) in lease_refs {
                 trial.end(*queue, sequence - 1, State::Gone);
             }
         }
@@ -73,16 +73,16 @@ impl<K: Keep> History<K> {
         let mut text = String::new();
         for _ in 0..self.rng.random_range(0..=2) {
             let queue = self.rng.random_range(0..self.model.queues.len());
-            let mut claims = Vec::new();
+            let mut lease_refs = Vec::new();
             for _ in 0..self.rng.random_range(1..=2) {
-                if let Some(claim) = self.receipt(queue) {
-                    claims.push((claim, self.spell(queue, claim)));
+                if let Some(lease_ref) = self.receipt(queue) {
+                    lease_refs.push((lease_ref, self.spell(queue, lease_ref)));
                 }
             }
-            if !claims.is_empty() {
+            if !lease_refs.is_empty() {
                 text.push_str(" ack");
-                claims.iter().for_each(|(_, spelled)| text.push_str(&format!(" {spelled}")));
-                parts.acks.push((queue, claims));
+                lease_refs.iter().for_each(|(_, spelled)| text.push_str(&format!(" {spelled}")));
+                parts.acks.push((queue, lease_refs));
             }
         }
         for _ in 0..self.rng.random_range(1..=2) {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbq_client::{Client, Delivery, Subscription, proto};
 use bbq_store::inspect::inspect;
-use bbq_types::{Holder, Sequence, Track};
+use bbq_types::{DeliveryState, LeaseOwner, Sequence};
 
 use crate::support::{Server, Setup, eventually, within};
 
@@ -17,7 +17,7 @@ fn milliseconds(time: SystemTime) -> u64 {
 }
 
 /// What the latest checkpoint says of a message.
-fn track(data: &Path, sequence: u64) -> Track {
+fn track(data: &Path, sequence: u64) -> DeliveryState {
     let snapshot = inspect(data).unwrap().snapshot;
     let found = snapshot.tracked.iter().find(|(_, at, _)| *at == Sequence(sequence));
     found.unwrap_or_else(|| panic!("message {sequence} is not in {snapshot:?}")).2.clone()
@@ -78,7 +78,7 @@ async fn a_checkpoint_holds_leases_with_their_deadlines() {
         let track = track(&server.data(), delivery.sequence());
         let lease = track.lease().expect("it is leased");
         assert_eq!(lease.deadline.0, milliseconds(delivery.lease_expires_at().unwrap()));
-        assert_eq!(matches!(lease.holder, Holder::Stream(_)), by_stream);
+        assert_eq!(matches!(lease.lease_owner, LeaseOwner::Stream(_)), by_stream);
         assert_eq!((track.attempt.0, track.uncounted), (1, 0));
     }
 }

@@ -98,7 +98,7 @@ fn live(platter: &Platter, seed: u64, known: &Arc<Mutex<Known>>) -> Result<(), S
         let mut found = Entries::new();
         for entry in replay {
             let entry = entry.map_err(|error| error.to_string())?;
-            let Some(Command::EndTimers { limit }) = entry.commands.first() else {
+            let Some(Command::FireTimers { limit }) = entry.commands.first() else {
                 return Err(format!("entry {} is another one", entry.id));
             };
             found.push((entry.id.term, *limit));
@@ -142,7 +142,7 @@ async fn go_on(
             {
                 let mut known = known.lock().unwrap();
                 known.numbered += 1;
-                entry.push(&Command::EndTimers { limit: known.numbered });
+                entry.push(&Command::FireTimers { limit: known.numbered });
                 let mut entries = known.now().clone();
                 entries.push((term, known.numbered));
                 known.left.push_back(entries);

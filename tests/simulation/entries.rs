@@ -7,9 +7,9 @@ use bbq::raft::replica::Replica;
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_store::{EntryBuilder, Lookup};
 use bbq_types::{
-    Claim, Command, Consumer, Content, DeduplicationId, Duration, Envelope, Few, Holder, HolderId, Lane,
-    LaneId, LogId, Offer, Pick, Priority, Publication, Published, QueueId, QueueSettings, Retry, Sequence,
-    Timestamp,
+    Command, Consumer, Content, DeduplicationId, Duration, Envelope, LeaseCandidate, LeaseOwner,
+    LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Priority, Publication, Published, QueueId, QueueSettings,
+    Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -60,7 +60,7 @@ impl Entries {
             entry.push(&command);
             let published = match &command {
                 Command::Publish(publication) => {
-                    Some((publication.copies[0].queue, publication.messages.len()))
+                    Some((publication.fanouts[0].queue, publication.messages.len()))
                 }
                 _ => None,
             };
@@ -68,7 +68,7 @@ impl Entries {
             let outcome = replica.engine.apply(now, command, &mut effects);
             replica.store_changes(effects.changes);
             if let (Some((queue, count)), Outcome::Published(stored)) = (published, outcome) {
-                let stored: Few<Published> = stored;
+                let stored: SmallList<Published> = stored;
                 let count = count - stored[0].duplicates.len();
                 self.stored.entry(id).or_default().push((queue, stored[0].first, count));
             }
@@ -105,7 +105,7 @@ impl Entries {
                     Lookup::Cold => cold.push(sequence),
                 }
             }
-            let read = replica.store.reader().messages(LaneId::from(id), &cold);
+            let read = replica.store.reader().messages(SubQueueId::from(id), &cold);
             messages.extend(cold.into_iter().zip(read.map_err(|error| error.to_string())?));
             for (sequence, message) in messages {
                 let Some(message) = message else {
@@ -123,9 +123,9 @@ impl Entries {
 }
 
 fn untracked(queue: &Queue) -> impl Iterator<Item = Sequence> {
-    let frontier = queue.lane(Priority::default()).frontier.0;
-    let all = (frontier..queue.next_sequence().0).map(Sequence);
-    all.filter(|&at| queue.is_untracked(Lane::default(), at))
+    let cursor = queue.sub_queue(Priority::default()).cursor.0;
+    let all = (cursor..queue.next_sequence().0).map(Sequence);
+    all.filter(|&at| queue.is_untracked(SubQueue::default(), at))
 }
 
 fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
@@ -141,14 +141,14 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
     }
     let queue = queues[schedule.below(queues.len())];
     let (number, tracked) = (queue.record().id, queue.tracked());
-    let claims = || {
-        let leased = tracked.filter(|(_, track)| track.lease().is_some());
-        let claim = |(&sequence, track): (&Sequence, &bbq_types::Track)| Claim {
+    let lease_refs = || {
+        let leased = tracked.filter(|(_, delivery_state)| delivery_state.lease().is_some());
+        let lease_ref = |(&sequence, delivery_state): (&Sequence, &bbq_types::DeliveryState)| LeaseRef {
             sequence,
-            attempt: track.attempt,
-            epoch: track.epoch,
+            attempt: delivery_state.attempt,
+            epoch: delivery_state.epoch,
         };
-        leased.take(1 + schedule.below(5)).map(claim).collect::<Vec<_>>()
+        leased.take(1 + schedule.below(5)).map(lease_ref).collect::<Vec<_>>()
     };
     match draw(100) {
         0..45 => {
@@ -159,21 +159,31 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
             Command::Publish(Publication::to(number, (0..=draw(6)).map(message).collect()))
         }
         45..70 => {
-            let returned = queue.returned().map(|(_, sequence)| sequence);
+            let returned = queue.requeued().map(|(_, sequence)| sequence);
             let all = returned.chain(untracked(queue)).take(1 + schedule.below(8));
             let size = u32::try_from(size(number)).unwrap();
-            let pick =
-                |sequence| Pick { sequence, size, offer: Some(0), priority: Priority::default(), key: None };
-            let holder = Holder::Receive(HolderId(draw(5)));
+            let pick = |sequence| LeaseCandidate {
+                sequence,
+                size,
+                terms_index: Some(0),
+                priority: Priority::default(),
+                key: None,
+            };
+            let lease_owner = LeaseOwner::Receive(LeaseOwnerId(draw(5)));
             let consumer = Arc::new(Consumer::default());
-            let offers = vec![Offer { holder, duration: Duration(5 + draw(50)), consumer }];
-            Command::Grant { queue: number, offers, picks: all.map(pick).collect() }
+            let offers = vec![LeaseTerms { lease_owner, duration: Duration(5 + draw(50)), consumer }];
+            Command::Lease { queue: number, terms: offers, candidates: all.map(pick).collect() }
         }
-        70..88 => Command::Ack { queue: number, claims: claims() },
-        88..93 => Command::Nack { queue: number, claims: claims(), retry: Retry::Backoff, reason: "".into() },
-        93..96 => Command::EndTimers { limit: 10 },
+        70..88 => Command::Ack { queue: number, lease_refs: lease_refs() },
+        88..93 => Command::Nack {
+            queue: number,
+            lease_refs: lease_refs(),
+            retry: Retry::Backoff,
+            reason: "".into(),
+        },
+        93..96 => Command::FireTimers { limit: 10 },
         96..98 => Command::PurgeQueue { queue: number },
-        98 => Command::Forget { limit: 10 },
+        98 => Command::Prune { limit: 10 },
         _ => Command::DeleteQueue { queue: number },
     }
 }

@@ -9,8 +9,8 @@ use bbq::broker::{
 };
 use bbq_client::{Message, proto};
 use bbq_types::{
-    self, Attributes, CallId, Content, DeduplicationId, Envelope, OrderingKey, Priority, ProducerCall,
-    ProducerId, ProducerName, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
+    self, Attributes, Content, DeduplicationId, Envelope, IdempotencyKey, OrderingKey, Priority, ProducerId,
+    ProducerName, ProducerRequest, QueueSettings, Receipt, Retry, RoutingKey, Sequence, SettingsField,
     TransactionId, TransactionName,
 };
 use futures_util::StreamExt as _;
@@ -159,10 +159,10 @@ impl Link for Client {
     async fn redrive(&self, from: &str, to: &str, most: u32) -> Answer<()> {
         let window = Window { from: Sequence(0), count: most as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
-        let moved = |Peeked { message, lane, .. }| Relocation {
+        let moved = |Peeked { message, sub_queue, .. }| Relocation {
             sequence: message.sequence,
             size: message.content.size(),
-            lane,
+            sub_queue,
             to: (name(to), message.content),
         };
         let messages = page.items.into_iter().map(moved).collect();
@@ -201,7 +201,12 @@ impl Link for Client {
         let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| {
             let producer =
                 ProducerName { owner: "simulated".into(), id: ProducerId([0, self.crowd.workload.number()]) };
-            CallId::Producer(ProducerCall { producer, number: 1, first_open: 1, request: 0 })
+            IdempotencyKey::Producer(ProducerRequest {
+                producer,
+                request_sequence: 1,
+                first_unconfirmed_sequence: 1,
+                request_hash: 0,
+            })
         });
         let parts = [part(Target::Queue(name(queue)), messages)].into();
         match self.submit(Submission { id, acks: Vec::new(), parts }).await {
@@ -226,7 +231,9 @@ impl Link for Client {
     ) -> Answer<Vec<u64>> {
         let id = id.map(|id| TransactionName { namespace: String::new(), owner: "worker".to_owned(), id });
         let submission = Submission {
-            id: id.map(|name| CallId::Transaction(TransactionId { name: name.into(), request: [0; 2] })),
+            id: id.map(|name| {
+                IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: [0; 2] })
+            }),
             acks: vec![(name(from), receipts.iter().copied().map(Ok).collect())],
             parts: queues
                 .iter()

@@ -117,12 +117,12 @@ impl Client {
         let mut page = self.handle.peek(name(queue), window, None, 10_000).await?;
         page.items.retain(|_| self.draw(|rng| rng.random_ratio(1, 3)));
         let sequences: Vec<_> = page.items.iter().map(|peeked| peeked.message.sequence).collect();
-        let picks = page.items.into_iter().map(|Peeked { message, lane, .. }| Chosen {
+        let candidates = page.items.into_iter().map(|Peeked { message, sub_queue, .. }| Chosen {
             sequence: message.sequence,
             size: message.content.size(),
-            lane,
+            sub_queue,
         });
-        let deleted = self.handle.delete_messages(name(queue), picks.collect()).await?;
+        let deleted = self.handle.delete_messages(name(queue), candidates.collect()).await?;
         self.pause(20).await;
         for left in self.handle.find(name(queue), sequences, 10_000).await?.items {
             self.complain(format!("message {} of {queue} was deleted and is there", left.message.sequence));

@@ -8,24 +8,24 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bbq_types::{Epoch, Holder, HolderId, Lease, QueueId, Sequence, SessionId};
+use bbq_types::{Epoch, Lease, LeaseOwner, LeaseOwnerId, QueueId, Sequence, SessionId};
 
-pub(super) fn holder_key(lease: &Lease) -> (Epoch, HolderId) {
-    (lease.epoch, lease.holder.id())
+pub(super) fn owner_key(lease: &Lease) -> (Epoch, LeaseOwnerId) {
+    (lease.epoch, lease.lease_owner.id())
 }
 
 /// A holder, and the queue in which it holds something.
-type HolderKey = (Epoch, HolderId, QueueId);
+type OwnerKey = (Epoch, LeaseOwnerId, QueueId);
 
 /// The leased messages of each holder of one kind.
-type LeasesByHolder = BTreeMap<HolderKey, BTreeSet<Sequence>>;
+type LeasesByHolder = BTreeMap<OwnerKey, BTreeSet<Sequence>>;
 
 /// A holder in the list of its queue: those of one session are neighbours.
-type Listed = (QueueId, HolderKind, Epoch, HolderId);
+type Listed = (QueueId, OwnerKind, Epoch, LeaseOwnerId);
 
 /// How the leases of a holder end besides by their deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum HolderKind {
+enum OwnerKind {
     /// With its stream.
     Stream,
     /// In no other way: a Receive call.
@@ -36,7 +36,7 @@ enum HolderKind {
 
 /// All holders, and what each has.
 #[derive(Debug, Default)]
-pub(super) struct Holders {
+pub(super) struct LeaseOwners {
     streams: LeasesByHolder,
     sessions: LeasesByHolder,
     receives: LeasesByHolder,
@@ -45,37 +45,37 @@ pub(super) struct Holders {
     deleted: VecDeque<QueueId>,
 }
 
-impl HolderKind {
+impl OwnerKind {
     fn of(lease: &Lease) -> Self {
-        match (lease.holder, lease.consumer.session) {
-            (Holder::Receive(_), _) => Self::Receive,
-            (Holder::Stream(_), Some(session)) => Self::Session(session),
-            (Holder::Stream(_), None) => Self::Stream,
+        match (lease.lease_owner, lease.consumer.session) {
+            (LeaseOwner::Receive(_), _) => Self::Receive,
+            (LeaseOwner::Stream(_), Some(session)) => Self::Session(session),
+            (LeaseOwner::Stream(_), None) => Self::Stream,
         }
     }
 }
 
-impl Holders {
-    fn side(&mut self, kind: HolderKind) -> &mut LeasesByHolder {
+impl LeaseOwners {
+    fn side(&mut self, kind: OwnerKind) -> &mut LeasesByHolder {
         match kind {
-            HolderKind::Stream => &mut self.streams,
-            HolderKind::Receive => &mut self.receives,
-            HolderKind::Session(_) => &mut self.sessions,
+            OwnerKind::Stream => &mut self.streams,
+            OwnerKind::Receive => &mut self.receives,
+            OwnerKind::Session(_) => &mut self.sessions,
         }
     }
 
     pub(super) fn insert(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, holder) = (HolderKind::of(lease), lease.holder.id());
-        let held = self.side(kind).entry((lease.epoch, holder, queue)).or_default();
+        let (kind, lease_owner) = (OwnerKind::of(lease), lease.lease_owner.id());
+        let held = self.side(kind).entry((lease.epoch, lease_owner, queue)).or_default();
         let is_new = held.is_empty();
         held.insert(sequence);
         if is_new {
-            self.listed.insert((queue, kind, lease.epoch, holder));
+            self.listed.insert((queue, kind, lease.epoch, lease_owner));
         }
     }
 
     pub(super) fn remove(&mut self, lease: &Lease, queue: QueueId, sequence: Sequence) {
-        let (kind, key) = (HolderKind::of(lease), (lease.epoch, lease.holder.id(), queue));
+        let (kind, key) = (OwnerKind::of(lease), (lease.epoch, lease.lease_owner.id(), queue));
         let Entry::Occupied(mut held) = self.side(kind).entry(key) else { return };
         if held.get().len() > 1 {
             held.get_mut().remove(&sequence);
@@ -86,22 +86,22 @@ impl Holders {
     }
 
     /// The queue in which a holder has something, and whether it is a stream.
-    pub(super) fn find(&self, epoch: Epoch, holder: HolderId) -> Option<(QueueId, Holder)> {
-        let of = (epoch, holder, QueueId(0))..=(epoch, holder, QueueId(u32::MAX));
+    pub(super) fn find(&self, epoch: Epoch, lease_owner: LeaseOwnerId) -> Option<(QueueId, LeaseOwner)> {
+        let of = (epoch, lease_owner, QueueId(0))..=(epoch, lease_owner, QueueId(u32::MAX));
         let first = |side: &LeasesByHolder| side.range(of.clone()).map(|(&(.., queue), _)| queue).next();
         let stream = first(&self.streams).or_else(|| first(&self.sessions));
-        let stream = stream.map(|queue| (queue, Holder::Stream(holder)));
-        stream.or_else(|| Some((first(&self.receives)?, Holder::Receive(holder))))
+        let stream = stream.map(|queue| (queue, LeaseOwner::Stream(lease_owner)));
+        stream.or_else(|| Some((first(&self.receives)?, LeaseOwner::Receive(lease_owner))))
     }
 
     /// The messages that a holder has leased from a queue, in queue order.
     pub(super) fn held(
         &self,
         epoch: Epoch,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         queue: QueueId,
     ) -> impl DoubleEndedIterator<Item = Sequence> {
-        let key = (epoch, holder, queue);
+        let key = (epoch, lease_owner, queue);
         let sides = [self.streams.get(&key), self.sessions.get(&key), self.receives.get(&key)];
         sides.into_iter().flatten().flatten().copied()
     }
@@ -111,32 +111,33 @@ impl Holders {
         &self,
         queue: QueueId,
         session: SessionId,
-    ) -> impl Iterator<Item = (Epoch, HolderId)> {
-        let kind = HolderKind::Session(session);
-        let of = (queue, kind, Epoch(0), HolderId(0))..=(queue, kind, Epoch(u32::MAX), HolderId(u64::MAX));
-        self.listed.range(of).map(|&(.., epoch, holder)| (epoch, holder))
+    ) -> impl Iterator<Item = (Epoch, LeaseOwnerId)> {
+        let kind = OwnerKind::Session(session);
+        let of =
+            (queue, kind, Epoch(0), LeaseOwnerId(0))..=(queue, kind, Epoch(u32::MAX), LeaseOwnerId(u64::MAX));
+        self.listed.range(of).map(|&(.., epoch, lease_owner)| (epoch, lease_owner))
     }
 
     /// A holder with a session that has something in a queue.
-    pub(super) fn any_session(&self, queue: QueueId) -> Option<(Epoch, HolderId)> {
-        let last_other = (queue, HolderKind::Receive, Epoch(u32::MAX), HolderId(u64::MAX));
-        let &(of, _, epoch, holder) = self.listed.range(last_other..).next()?;
-        (of == queue).then_some((epoch, holder))
+    pub(super) fn any_session(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
+        let last_other = (queue, OwnerKind::Receive, Epoch(u32::MAX), LeaseOwnerId(u64::MAX));
+        let &(of, _, epoch, lease_owner) = self.listed.range(last_other..).next()?;
+        (of == queue).then_some((epoch, lease_owner))
     }
 
     /// A stream of an epoch before this one that still has something, and where: one with a session, or one without.
-    pub(super) fn stream_before(&self, epoch: Epoch, session: bool) -> Option<HolderKey> {
+    pub(super) fn stream_before(&self, epoch: Epoch, session: bool) -> Option<OwnerKey> {
         let side = if session { &self.sessions } else { &self.streams };
         side.first_key_value().map(|(&key, _)| key).filter(|&(of, ..)| of < epoch)
     }
 
     /// Forgets a stream whose queue is deleted.
-    pub(super) fn forget_stream(&mut self, stream: HolderKey) {
+    pub(super) fn forget_stream(&mut self, stream: OwnerKey) {
         self.streams.remove(&stream);
         self.sessions.remove(&stream);
     }
 
-    /// A queue was deleted. Its holders are forgotten by [`Holders::tidy`].
+    /// A queue was deleted. Its holders are forgotten by [`LeaseOwners::tidy`].
     pub(super) fn delete(&mut self, queue: QueueId) {
         self.deleted.push_back(queue);
     }
@@ -145,11 +146,11 @@ impl Holders {
     pub(super) fn tidy(&mut self, limit: usize) {
         for _ in 0..limit {
             let Some(&queue) = self.deleted.front() else { return };
-            let first = self.listed.range((queue, HolderKind::Stream, Epoch(0), HolderId(0))..).next();
+            let first = self.listed.range((queue, OwnerKind::Stream, Epoch(0), LeaseOwnerId(0))..).next();
             match first.copied().filter(|&(of, ..)| of == queue) {
-                Some(listed @ (_, kind, epoch, holder)) => {
+                Some(listed @ (_, kind, epoch, lease_owner)) => {
                     self.listed.remove(&listed);
-                    self.side(kind).remove(&(epoch, holder, queue));
+                    self.side(kind).remove(&(epoch, lease_owner, queue));
                 }
                 None => _ = self.deleted.pop_front(),
             }
@@ -157,7 +158,7 @@ impl Holders {
     }
 
     /// The leased messages of each holder, except those in deleted queues.
-    pub(super) fn all(&self, is_there: impl Fn(QueueId) -> bool) -> BTreeMap<HolderKey, &BTreeSet<Sequence>> {
+    pub(super) fn all(&self, is_there: impl Fn(QueueId) -> bool) -> BTreeMap<OwnerKey, &BTreeSet<Sequence>> {
         let all = self.streams.iter().chain(&self.sessions).chain(&self.receives);
         all.filter(|((.., queue), _)| is_there(*queue)).map(|(&key, held)| (key, held)).collect()
     }

@@ -35,21 +35,21 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
 use bbq_types::{
-    Command, Dirty, Duration, EngineRecord, Epoch, Holder, HolderId, QueueId, QueueName, QueueRecord,
-    Sequence, Timestamp, Track,
+    Command, DeliveryState, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner, LeaseOwnerId, QueueId,
+    QueueName, QueueRecord, Sequence, Timestamp,
 };
-pub use duplicate::Sifted;
-use holders::Holders;
+pub use duplicate::Deduplicated;
+use holders::LeaseOwners;
 pub use outcome::{
-    Created, Effects, Freed, Granted, LeaseEnd, Outcome, Recalled, Resumed, Stale, TopicOutcome, Unpublished,
-    Updated,
+    Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, Resumed,
+    StaleAck, TopicOutcome, Updated,
 };
 use producers::Producers;
 pub use publishing::Removals;
-pub use queue::{Depth, Queue, Turn};
+pub use queue::{Depth, Eligibility, Queue};
 use timer::Timers;
 use topic::Topics;
-pub use topic::{COMPARISONS_MAX, NoRoute, RouteBudget, Topic};
+pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;
 
 /// Holders of deleted queues that each command forgets, at most.
@@ -62,26 +62,26 @@ pub struct Engine {
     queues: BTreeMap<QueueId, Queue>,
     names: BTreeMap<QueueName, QueueId>,
     timers: Timers,
-    holders: Holders,
+    holders: LeaseOwners,
     /// The queues that name a queue as their dead-letter queue, which need not be there.
-    sources: BTreeMap<QueueName, BTreeSet<QueueId>>,
+    dead_letter_sources: BTreeMap<QueueName, BTreeSet<QueueId>>,
     topics: Topics,
     transactions: Transactions,
     producers: Producers,
     dirty: BTreeSet<QueueId>,
     /// How many deduplication ids all queues remember, and when each queue is to forget its first.
-    remembered: usize,
-    forgetting: BTreeSet<(Timestamp, QueueId)>,
+    deduplication_ids: usize,
+    prune_schedule: BTreeSet<(Timestamp, QueueId)>,
     /// How many messages that were published with a delay are in all queues, waiting or not.
-    postponed: usize,
+    scheduled: usize,
     /// How many messages of all queues are blocked.
     blocked: u64,
     tracked: usize,
-    remains: Vec<Remains>,
+    garbage: Vec<Garbage>,
 }
 
 /// The memory of a deleted queue. Dropping it is slow if many messages were in flight, so drop it where nobody waits.
-pub type Remains = Box<dyn Any + Send + Sync>;
+pub type Garbage = Box<dyn Any + Send + Sync>;
 
 impl Engine {
     /// The engine as it was when `record`, `queues` and `tracked` were taken from it.
@@ -89,22 +89,22 @@ impl Engine {
     pub fn restore(
         record: EngineRecord,
         queues: impl IntoIterator<Item = QueueRecord>,
-        tracked: impl IntoIterator<Item = (QueueId, Sequence, Track)>,
+        tracked: impl IntoIterator<Item = (QueueId, Sequence, DeliveryState)>,
     ) -> Self {
         let mut engine = Self { record, ..Self::default() };
         for queue in queues {
             engine.names.insert(queue.name.clone(), queue.id);
-            engine.names_dead_letters(queue.id, None, queue.settings.dead_letter_queue.clone());
+            engine.update_dead_letter_index(queue.id, None, queue.settings.dead_letter_queue.clone());
             engine.queues.insert(queue.id, Queue::new(queue));
         }
-        for (id, sequence, track) in tracked {
+        for (id, sequence, delivery_state) in tracked {
             if engine.queues.contains_key(&id) {
-                engine.index(id, sequence, &track);
-                engine.postponed += usize::from(track.lane.is_delayed());
-                engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, track));
+                engine.index(id, sequence, &delivery_state);
+                engine.scheduled += usize::from(delivery_state.sub_queue.is_delayed());
+                engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, delivery_state));
             }
         }
-        engine.blocked = engine.queues.values().map(Queue::blocked).sum();
+        engine.blocked = engine.queues.values().map(Queue::blocked_count).sum();
         engine.tracked = engine.queues.values().map(Queue::tracked_count).sum();
         engine
     }
@@ -123,7 +123,7 @@ impl Engine {
 
     /// A queue by its name.
     #[must_use]
-    pub fn named(&self, name: &QueueName) -> Option<&Queue> {
+    pub fn queue_by_name(&self, name: &QueueName) -> Option<&Queue> {
         self.names.get(name).and_then(|id| self.queues.get(id))
     }
 
@@ -135,13 +135,13 @@ impl Engine {
 
     /// How many messages of all queues are blocked.
     #[must_use]
-    pub fn blocked(&self) -> u64 {
+    pub fn blocked_count(&self) -> u64 {
         self.blocked
     }
 
     /// How many messages of all queues are known one by one: leased, ready after that, delayed, or dead.
     #[must_use]
-    pub fn tracked(&self) -> usize {
+    pub fn tracked_count(&self) -> usize {
         self.tracked
     }
 
@@ -164,8 +164,8 @@ impl Engine {
     }
 
     /// Takes the memory of the queues that were deleted since the last call.
-    pub fn take_remains(&mut self) -> Vec<Remains> {
-        std::mem::take(&mut self.remains)
+    pub fn take_garbage(&mut self) -> Vec<Garbage> {
+        std::mem::take(&mut self.garbage)
     }
 
     /// All queues, by id.
@@ -175,12 +175,12 @@ impl Engine {
 
     /// The queue and the kind of a holder, if it holds any leases.
     #[must_use]
-    pub fn holding(&self, holder: HolderId) -> Option<(QueueId, Holder)> {
-        self.holders.find(self.record.epoch, holder).filter(|(queue, _)| self.queues.contains_key(queue))
+    pub fn find_lease_owner(&self, lease_owner: LeaseOwnerId) -> Option<(QueueId, LeaseOwner)> {
+        self.holders.find(self.record.epoch, lease_owner).filter(|(queue, _)| self.queues.contains_key(queue))
     }
 
     /// Messages whose lease or delay is over at `now`, queue by queue.
-    pub fn due(&self, now: Timestamp) -> impl Iterator<Item = (QueueId, Sequence)> {
+    pub fn due_timers(&self, now: Timestamp) -> impl Iterator<Item = (QueueId, Sequence)> {
         self.timers.all_due(now)
     }
 
@@ -192,15 +192,15 @@ impl Engine {
 
     /// How many messages that were published with a delay are in all queues, waiting or not. Each is known one by one.
     #[must_use]
-    pub fn postponed(&self) -> usize {
-        self.postponed
+    pub fn scheduled_count(&self) -> usize {
+        self.scheduled
     }
 
     /// Takes the changes since the last call, except those to messages.
-    pub fn take_dirty(&mut self) -> Dirty {
+    pub fn take_dirty(&mut self) -> DirtyRecords {
         let dirty = std::mem::take(&mut self.dirty);
         let queues = dirty.iter().filter_map(|id| self.queues.get(id));
-        let mut dirty: Dirty = queues.map(|queue| queue.record().clone()).collect();
+        let mut dirty: DirtyRecords = queues.map(|queue| queue.record().clone()).collect();
         self.topics.take_dirty(&mut dirty);
         self.transactions.take_dirty(&mut dirty);
         self.producers.take_dirty(&mut dirty);
@@ -228,39 +228,47 @@ impl Engine {
         self.holders.tidy(HOLDERS_TIDIED);
         match command {
             Command::StartEpoch { limit, grace } => self.start_epoch(limit, grace, effects),
-            Command::EndStreams { limit, sessions } => {
-                Outcome::Returned { messages: self.end_streams(limit, sessions, effects) }
+            Command::ReleaseOldStreams { limit, sessions } => {
+                Outcome::Requeued { messages: self.release_old_streams(limit, sessions, effects) }
             }
-            Command::Resume { queue, offer, claims } => self.resume(queue, &offer, &claims, effects),
+            Command::Resume { queue, terms: offer, lease_refs } => {
+                self.resume(queue, &offer, &lease_refs, effects)
+            }
             Command::CreateQueue { name, settings } => self.create(name, settings, now),
             Command::DeleteQueue { queue } => self.delete(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
-            Command::PurgeWaiting { queue, from, until, limit } => {
-                self.purge_waiting(queue, (from, until), limit, effects)
+            Command::PurgeTracked { queue, from, until, limit } => {
+                self.purge_tracked(queue, (from, until), limit, effects)
             }
             Command::Publish(publication) => self.publish(publication, effects),
-            Command::Drop { queue, picks } => self.drop_messages(queue, &picks, effects),
-            Command::DeleteMessages { queue, picks } => self.delete_messages(queue, &picks, effects),
-            Command::BringForward { queue, sequences } => self.bring_forward(queue, &sequences, effects),
-            Command::Expire { queue, picks } => self.expire(queue, &picks, effects),
-            Command::Forget { limit } => self.forget(limit, effects),
+            Command::Drop { queue, candidates } => self.drop_messages(queue, &candidates, effects),
+            Command::DeleteMessages { queue, candidates } => {
+                self.delete_messages(queue, &candidates, effects)
+            }
+            Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
+            Command::Expire { queue, candidates } => self.expire(queue, &candidates, effects),
+            Command::Prune { limit } => self.prune(limit, effects),
             Command::SetClock { offset } => {
                 self.record.clock_offset = offset;
                 Outcome::ClockSet
             }
-            Command::Grant { queue, offers, picks } => self.grant(queue, &offers, &picks, effects),
-            Command::Ack { queue, claims } => self.ack(queue, &claims, effects),
-            Command::Nack { queue, claims, retry, reason } => {
-                self.nack(queue, &claims, retry, &reason, effects)
+            Command::Lease { queue, terms: offers, candidates } => {
+                self.grant(queue, &offers, &candidates, effects)
             }
-            Command::Extend { queue, claims, duration } => self.extend(queue, &claims, duration, effects),
-            Command::Release { queue, holder, charged, limit } => {
-                self.release(queue, holder, &charged, limit, effects)
+            Command::Ack { queue, lease_refs } => self.ack(queue, &lease_refs, effects),
+            Command::Nack { queue, lease_refs, retry, reason } => {
+                self.nack(queue, &lease_refs, retry, &reason, effects)
             }
-            Command::EndTimers { limit } => self.end_timers(limit, effects),
+            Command::Extend { queue, lease_refs, duration } => {
+                self.extend(queue, &lease_refs, duration, effects)
+            }
+            Command::Release { queue, lease_owner, counted: charged, limit } => {
+                self.release(queue, lease_owner, &charged, limit, effects)
+            }
+            Command::FireTimers { limit } => self.fire_timers(limit, effects),
             Command::UpdateQueue { queue, settings } => self.update(queue, settings),
-            Command::Move { queue, which, messages } => self.relocate(queue, which, messages, effects),
+            Command::Move { queue, kind: which, messages } => self.relocate(queue, which, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
         }
     }
@@ -270,7 +278,7 @@ impl Engine {
         self.record.epoch = Epoch(epoch);
         let waits = grace > Duration::default();
         self.record.sessions_until = if waits { self.record.now.after(grace) } else { Timestamp::default() };
-        let released = self.end_streams(limit, false, effects);
+        let released = self.release_old_streams(limit, false, effects);
         Outcome::Started { epoch: self.record.epoch, released }
     }
 }

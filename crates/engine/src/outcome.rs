@@ -1,8 +1,8 @@
 //! The results of applying a command: an outcome for the caller, and effects for everyone else.
 
 use bbq_types::{
-    Attempt, Binding, Change, Credit, Epoch, Few, Full, HolderId, Published, QueueId, QueueName, Receipt,
-    ReceiptFailure, Sequence, SettingsField, StoredCopies, TopicName,
+    Attempt, Binding, Change, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult, Published, QueueId,
+    QueueName, Receipt, ReceiptFailure, Sequence, SettingsField, SmallList, TopicName,
 };
 
 /// The result of a command, for its caller.
@@ -25,9 +25,9 @@ pub enum Outcome {
     /// See [`TopicOutcome`].
     Topic(TopicOutcome),
     /// All of a publication is done: what became of each of its copies.
-    Published(Few<Published>),
-    /// See [`Unpublished`].
-    Unpublished(Unpublished),
+    Published(SmallList<Published>),
+    /// See [`PublishError`].
+    PublishFailed(PublishError),
     /// The queue holds only what is leased.
     Purged { messages: u64 },
     /// A part of a large purge is done.
@@ -43,19 +43,19 @@ pub enum Outcome {
     /// The wall clock's offset is known.
     ClockSet,
     /// Deduplication ids whose time is over are forgotten.
-    Forgotten,
+    Pruned,
     /// These of the picks were leased, or handed out; the others were not to be had.
-    Granted(Vec<Granted>),
+    Leased(Vec<GrantedLease>),
     /// Claims were settled or extended, but for these: their place in the command, and why.
-    Claimed(Vec<(usize, ReceiptFailure)>),
+    ReceiptsApplied(Vec<(usize, ReceiptFailure)>),
     /// See [`Resumed`].
     Resumed(Resumed),
     /// Leases ended, or delays.
-    Returned { messages: u64 },
+    Requeued { messages: u64 },
     /// See [`Updated`].
     Updated(Updated),
     /// The queue stays: this one names it as its dead-letter queue.
-    Named(QueueName),
+    DeadLetterQueueOf(QueueName),
     /// Messages were moved.
     Moved { messages: u64 },
 }
@@ -97,7 +97,7 @@ pub struct Resumed {
 
 /// A message that was leased, or handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Granted {
+pub struct GrantedLease {
     pub sequence: Sequence,
     /// The number of this lease of the message.
     pub attempt: Attempt,
@@ -115,7 +115,7 @@ pub enum LeaseEnd {
     /// Its deadline came.
     Expired,
     /// An earlier message of the same order went back, and this one with it.
-    Overtaken,
+    Revoked,
     /// The consumer's stream ended.
     Released,
     /// Somebody deleted the message.
@@ -124,10 +124,10 @@ pub enum LeaseEnd {
 
 /// A lease of this epoch that ended: credit comes back to its holder. Leases that outlived their epoch free nobody's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Freed {
+pub struct EndedLease {
     pub receipt: Receipt,
     /// Whose lease.
-    pub holder: HolderId,
+    pub lease_owner: LeaseOwnerId,
     /// How it ended.
     pub end: LeaseEnd,
     /// The message's size in bytes.
@@ -138,41 +138,41 @@ pub struct Freed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
     /// Changes that the store must keep.
-    pub changes: Few<Change>,
+    pub changes: SmallList<Change>,
     /// Leases that ended, in order.
-    pub freed: Few<Freed>,
+    pub ended_leases: SmallList<EndedLease>,
     /// How many messages were dropped because no dead-letter queue takes them.
     pub dropped: u64,
     /// Queues that forgot deduplication ids.
-    pub forgetful: Vec<QueueId>,
+    pub pruned_queues: Vec<QueueId>,
 }
 
 /// The answer to a call that is not carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Recalled {
+pub enum PriorResult {
     /// It was carried out before: what it stored.
-    Before(StoredCopies),
+    Completed(PublishResult),
     /// Another request had that number.
-    OtherRequest,
+    IdReused,
     /// Its producer has said that it is over.
-    Over,
+    SequenceTooOld,
     /// It may have been carried out: its producer's calls were forgotten before their time.
-    Forgotten,
+    OutcomeUnknown,
     /// Its owner has as many producers as it may; this would be a new one.
     TooManyProducers(usize),
 }
 
 /// Why nothing of a publication happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unpublished {
+pub enum PublishError {
     /// A queue is not, or no longer, there; or what it is to get is not.
     NoQueue,
     /// This queue has no room for its share.
-    Full(QueueId, Full),
+    Full(QueueId, LimitExceeded),
     /// A receipt settles nothing.
-    Stale(Stale),
+    Stale(StaleAck),
     /// It happened before, or may have.
-    Recalled(Recalled),
+    Repeated(PriorResult),
 }
 
 /// The result of a topic command.
@@ -181,7 +181,7 @@ pub enum TopicOutcome {
     /// It is as it was to be: made, deleted, bound or unbound.
     Done,
     /// It was so before. Nothing changed.
-    Already,
+    Unchanged,
     /// There is no such topic. Nothing changed.
     NoTopic,
     /// There is no such queue in the topic's namespace. Nothing changed.
@@ -194,10 +194,10 @@ pub enum TopicOutcome {
 
 /// A receipt that settles nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stale {
+pub struct StaleAck {
     /// The place of its queue among the acks.
-    pub ack: usize,
+    pub queue_index: usize,
     /// Its place there.
-    pub claim: usize,
-    pub why: ReceiptFailure,
+    pub ref_index: usize,
+    pub reason: ReceiptFailure,
 }

@@ -11,12 +11,12 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bbq_types::{
-    Dirty, Duration, KnownCall, PRODUCER_BYTES, PRODUCER_REMEMBERED, PRODUCERS_BYTES_MAX, Producer,
-    ProducerCall, ProducerId, ProducerName, Shares, StoredCopies, Timestamp,
+    CompletedRequest, DirtyRecords, Duration, FairShare, PRODUCER_BYTES, PRODUCER_RETENTION,
+    PRODUCERS_BYTES_MAX, Producer, ProducerId, ProducerName, ProducerRequest, PublishResult, Timestamp,
 };
 
 use super::Engine;
-use super::outcome::Recalled;
+use super::outcome::PriorResult;
 
 /// Calls that one more forgets to make room, at most, unless it is large.
 const FORGET: usize = 64;
@@ -32,7 +32,7 @@ const TICK: Duration = Duration::seconds(1);
 pub(super) struct Producers {
     owners: BTreeMap<Arc<str>, Owned>,
     /// Bytes of memory, by owner.
-    shares: Shares<Arc<str>>,
+    shares: FairShare<Arc<str>>,
     dirty: BTreeSet<ProducerName>,
 }
 
@@ -49,7 +49,7 @@ struct Owned {
 type ProducerRank = (bool, Timestamp, ProducerId);
 
 fn place(id: ProducerId, producer: &Producer) -> ProducerRank {
-    (producer.calls.is_empty(), producer.at, id)
+    (producer.requests.is_empty(), producer.last_seen, id)
 }
 
 impl Default for Producers {
@@ -61,51 +61,69 @@ impl Default for Producers {
 impl Producers {
     /// None yet, and `bytes` of memory for all of them.
     pub(super) fn new(bytes: u64) -> Self {
-        let shares = Shares::new(bytes).with_least(OWNER_LEAST.min(bytes));
+        let shares = FairShare::new(bytes).with_minimum(OWNER_LEAST.min(bytes));
         Self { owners: BTreeMap::new(), shares, dirty: BTreeSet::new() }
     }
 
     /// Returns the answer to a call that must not be carried out.
-    pub(super) fn recall(&self, call: &ProducerCall) -> Option<Recalled> {
-        let ProducerCall { producer: ProducerName { owner, id }, number, request, .. } = call;
+    pub(super) fn recall(&self, call: &ProducerRequest) -> Option<PriorResult> {
+        let ProducerRequest {
+            producer: ProducerName { owner, id },
+            request_sequence: number,
+            request_hash: request,
+            ..
+        } = call;
         let owned = self.owners.get(owner)?;
         let Some(producer) = owned.producers.get(id) else {
             // It would have to make room, and there is nothing left to forget.
-            let full = owned.calls <= FORGET && self.shares.room_for(owner) == 0;
-            return full.then_some(Recalled::TooManyProducers(owned.producers.len()));
+            let full = owned.calls <= FORGET && self.shares.remaining_for(owner) == 0;
+            return full.then_some(PriorResult::TooManyProducers(owned.producers.len()));
         };
-        match producer.calls.binary_search_by_key(number, |known| known.number) {
-            Ok(at) if producer.calls[at].request == *request => {
-                Some(Recalled::Before(producer.calls[at].stored.clone()))
+        match producer.requests.binary_search_by_key(number, |known| known.request_sequence) {
+            Ok(at) if producer.requests[at].request_hash == *request => {
+                Some(PriorResult::Completed(producer.requests[at].result.clone()))
             }
-            Ok(_) => Some(Recalled::OtherRequest),
-            Err(_) if *number < producer.first_open => Some(Recalled::Over),
-            Err(_) if *number < producer.forgotten_before => Some(Recalled::Forgotten),
+            Ok(_) => Some(PriorResult::IdReused),
+            Err(_) if *number < producer.first_unconfirmed_sequence => Some(PriorResult::SequenceTooOld),
+            Err(_) if *number < producer.evicted_before => Some(PriorResult::OutcomeUnknown),
             Err(_) => None,
         }
     }
 
     /// Remembers a call that was just carried out, and forgets those that its producer says are over.
-    pub(super) fn remember(&mut self, call: ProducerCall, stored: StoredCopies, now: Timestamp) {
-        let ProducerCall { producer: name, number, first_open, request } = call;
+    pub(super) fn remember(&mut self, call: ProducerRequest, stored: PublishResult, now: Timestamp) {
+        let ProducerRequest {
+            producer: name,
+            request_sequence: number,
+            first_unconfirmed_sequence: first_open,
+            request_hash: request,
+        } = call;
         let owned = self.owners.entry(Arc::clone(&name.owner)).or_default();
-        let known = KnownCall { number, request, stored };
+        let known = CompletedRequest { request_sequence: number, request_hash: request, result: stored };
         let (mut more, mut less) = (known.bytes(), 0);
         let is_new = !owned.producers.contains_key(&name.id);
         let producer = owned.producers.entry(name.id).or_insert_with(|| {
             more += PRODUCER_BYTES;
-            Producer { at: now, first_open, forgotten_before: 0, calls: Default::default() }
+            Producer {
+                last_seen: now,
+                first_unconfirmed_sequence: first_open,
+                evicted_before: 0,
+                requests: Default::default(),
+            }
         });
         let before = place(name.id, producer);
-        producer.first_open = producer.first_open.max(first_open);
-        while let Some(over) = producer.calls.pop_front_if(|first| first.number < producer.first_open) {
+        producer.first_unconfirmed_sequence = producer.first_unconfirmed_sequence.max(first_open);
+        while let Some(over) = producer
+            .requests
+            .pop_front_if(|first| first.request_sequence < producer.first_unconfirmed_sequence)
+        {
             less += over.bytes();
             owned.calls -= 1;
         }
         insert(producer, known);
         owned.calls += 1;
-        if now.since(producer.at) >= TICK {
-            producer.at = now;
+        if now.since(producer.last_seen) >= TICK {
+            producer.last_seen = now;
         }
         let after = place(name.id, producer);
         if is_new || before != after {
@@ -115,7 +133,7 @@ impl Producers {
         if more > less {
             self.shares.add(Arc::clone(&name.owner), more - less);
         } else {
-            self.shares.give_back(&name.owner, less - more);
+            self.shares.release(&name.owner, less - more);
         }
         self.make_room(&name.owner, more);
         if is_new {
@@ -128,21 +146,21 @@ impl Producers {
     /// much has gone as came. The latest stays.
     fn make_room(&mut self, owner: &Arc<str>, came: u64) {
         let (mut count, mut freed) = (0, 0);
-        while self.shares.room_for(owner) == 0 && (count < FORGET || freed < came) {
+        while self.shares.remaining_for(owner) == 0 && (count < FORGET || freed < came) {
             let Some(owned) = self.owners.get_mut(owner).filter(|owned| owned.calls > 1) else { return };
             let Some(&oldest @ (_, _, id)) = owned.order.first() else { return };
             let Some(producer) = owned.producers.get_mut(&id) else { return };
-            let Some(call) = producer.calls.pop_front() else { return };
-            producer.forgotten_before = producer.forgotten_before.max(call.number + 1);
-            if producer.calls.is_empty() {
-                producer.calls.shrink_to_fit();
+            let Some(call) = producer.requests.pop_front() else { return };
+            producer.evicted_before = producer.evicted_before.max(call.request_sequence + 1);
+            if producer.requests.is_empty() {
+                producer.requests.shrink_to_fit();
                 owned.order.remove(&oldest);
                 owned.order.insert(place(id, producer));
             }
             owned.calls -= 1;
             count += 1;
             freed += call.bytes();
-            self.shares.give_back(owner, call.bytes());
+            self.shares.release(owner, call.bytes());
             self.dirty.insert(ProducerName { owner: Arc::clone(owner), id });
         }
     }
@@ -153,8 +171,8 @@ impl Producers {
         let Some(due @ (_, _, id)) = owned.due(now) else { return false };
         owned.order.remove(&due);
         if let Some(producer) = owned.producers.remove(&id) {
-            owned.calls -= producer.calls.len();
-            self.shares.give_back(owner, bytes(&producer));
+            owned.calls -= producer.requests.len();
+            self.shares.release(owner, bytes(&producer));
         }
         if owned.producers.capacity() > 1024 && owned.producers.len() < owned.producers.capacity() / 4 {
             owned.producers.shrink_to(owned.producers.len() * 2);
@@ -189,14 +207,14 @@ impl Producers {
         for (ProducerName { owner, id }, producer) in kept {
             self.shares.add(Arc::clone(&owner), bytes(&producer));
             let owned = self.owners.entry(owner).or_default();
-            owned.calls += producer.calls.len();
+            owned.calls += producer.requests.len();
             owned.order.insert(place(id, &producer));
             owned.producers.insert(id, producer);
         }
     }
 
     /// Adds what changed since the last call.
-    pub(super) fn take_dirty(&mut self, into: &mut Dirty) {
+    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
             let known = self.owners.get(&name.owner).and_then(|owned| owned.producers.get(&name.id));
             into.producers.insert(name, known.cloned());
@@ -216,13 +234,14 @@ impl Producers {
             assert_eq!(*order, places, "each producer has its place");
             assert_eq!(
                 *calls,
-                producers.values().map(|one| one.calls.len()).sum::<usize>(),
+                producers.values().map(|one| one.requests.len()).sum::<usize>(),
                 "calls are counted"
             );
             let held = producers.values().map(bytes).sum::<u64>();
             assert_eq!(self.shares.held_by(owner), held, "bytes are counted");
-            for Producer { first_open, calls, .. } in producers.values() {
-                let numbers = || calls.iter().map(|call| call.number);
+            for Producer { first_unconfirmed_sequence: first_open, requests: calls, .. } in producers.values()
+            {
+                let numbers = || calls.iter().map(|call| call.request_sequence);
                 assert!(numbers().is_sorted_by(|a, b| a < b), "calls are in order");
                 assert!(numbers().all(|number| number >= *first_open), "what is over is forgotten");
             }
@@ -235,16 +254,16 @@ impl Owned {
     fn due(&self, now: Timestamp) -> Option<ProducerRank> {
         let without_calls = (true, Timestamp(0), ProducerId([0; 2]));
         let longest = [self.order.first(), self.order.range(without_calls..).next()];
-        longest.into_iter().flatten().find(|(_, at, _)| at.after(PRODUCER_REMEMBERED) <= now).copied()
+        longest.into_iter().flatten().find(|(_, at, _)| at.after(PRODUCER_RETENTION) <= now).copied()
     }
 }
 
 fn bytes(producer: &Producer) -> u64 {
-    PRODUCER_BYTES + producer.calls.iter().map(KnownCall::bytes).sum::<u64>()
+    PRODUCER_BYTES + producer.requests.iter().map(CompletedRequest::bytes).sum::<u64>()
 }
 
 /// Puts a call in its place. Mostly that is the last.
-fn insert(Producer { calls, .. }: &mut Producer, known: KnownCall) {
+fn insert(Producer { requests: calls, .. }: &mut Producer, known: CompletedRequest) {
     if calls.capacity() > 64 && calls.len() < calls.capacity() / 4 {
         // Give back memory after a burst.
         calls.shrink_to(2 * calls.len());
@@ -254,8 +273,8 @@ fn insert(Producer { calls, .. }: &mut Producer, known: KnownCall) {
         calls.reserve_exact(1);
     }
     match calls.back() {
-        Some(last) if last.number > known.number => {
-            let at = calls.partition_point(|other| other.number < known.number);
+        Some(last) if last.request_sequence > known.request_sequence => {
+            let at = calls.partition_point(|other| other.request_sequence < known.request_sequence);
             calls.insert(at, known);
         }
         Some(_) | None => calls.push_back(known),

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    ATTEMPTS_USED_UP, Attempt, Holder, NACKED, QueueId, QueueSettings, Retry, RetryBackoff, Sequence,
-    Timestamp, Track, TrackState,
+    Attempt, DeliveryState, DeliveryStatus, LeaseOwner, QueueId, QueueSettings, REASON_MAX_ATTEMPTS,
+    REASON_NACK, Retry, RetryBackoff, Sequence, Timestamp,
 };
 
 use super::Engine;
@@ -37,14 +37,14 @@ impl RequeueCause<'_> {
     }
 
     /// Whether the consumer said nothing, although it had begun to work on the message.
-    fn is_silent(self) -> bool {
+    fn is_abandoned(self) -> bool {
         match self {
             Self::Deadline | Self::Release => true,
             Self::Nack(..) | Self::Server => false,
         }
     }
 
-    fn for_consumer(self) -> LeaseEnd {
+    fn lease_end(self) -> LeaseEnd {
         match self {
             Self::Nack(Retry::Unstarted, _) => LeaseEnd::Unstarted,
             Self::Nack(..) => LeaseEnd::Settled,
@@ -56,7 +56,7 @@ impl RequeueCause<'_> {
 
 impl Engine {
     /// Ends the lease of a message, if there is one; says how many leases ended.
-    pub(super) fn give_back(
+    pub(super) fn requeue(
         &mut self,
         id: QueueId,
         sequence: Sequence,
@@ -64,60 +64,72 @@ impl Engine {
         effects: &mut Effects,
     ) -> u64 {
         let Some(queue) = self.queues.get(&id) else { return 0 };
-        let Some(old) = queue.track(sequence).filter(|track| track.lease().is_some()).cloned() else {
+        let Some(old) =
+            queue.delivery_state(sequence).filter(|delivery_state| delivery_state.lease().is_some()).cloned()
+        else {
             return 0;
         };
         let uncounted = old.uncounted + u32::from(!ending.counts());
         let attempts = old.attempt.0.saturating_sub(uncounted);
         let state = next(queue.settings(), attempts, ending, self.record.now);
-        let dead = matches!(state, TrackState::Dead { .. });
-        let suspect = old.suspect || ending.is_silent() && !queue.is_ordered();
+        let dead = matches!(state, DeliveryStatus::Dead { .. });
+        let suspect = old.suspect || ending.is_abandoned() && !queue.is_ordered();
         if dead && queue.settings().dead_letter_queue.is_none() {
-            self.remove(id, sequence, ending.for_consumer(), effects);
+            self.remove(id, sequence, ending.lease_end(), effects);
             effects.dropped += 1;
             return 1;
         }
         self.unindex(id, sequence, &old);
-        self.free(id, (sequence, &old), ending.for_consumer(), effects);
-        self.put(id, sequence, Track { uncounted, suspect, state, ..old }, effects);
-        if dead { 1 } else { 1 + self.give_back_after(id, sequence, effects) }
+        self.report_lease_end(id, (sequence, &old), ending.lease_end(), effects);
+        self.put(id, sequence, DeliveryState { uncounted, suspect, status: state, ..old }, effects);
+        if dead { 1 } else { 1 + self.revoke_later_leases(id, sequence, effects) }
     }
 
     /// Where there is an order, ends all leases after `sequence` in it. The attempts don't count, and one more that nobody had makes their
     /// receipts stale.
-    fn give_back_after(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
+    fn revoke_later_leases(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
         let later = self.queues.get(&id).map_or_else(Vec::new, |queue| queue.leased_after(sequence));
-        later.iter().for_each(|&later| self.take_back(id, later, effects));
+        later.iter().for_each(|&later| self.revoke(id, later, effects));
         later.len() as u64
     }
 
     /// Ends the lease of a message that comes after another one of its order that goes back.
-    pub(super) fn take_back(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
-        let old = self.queues.get(&id).and_then(|queue| queue.track(sequence)).cloned();
+    pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
+        let old = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
         let Some(old) = old else { return };
         self.unindex(id, sequence, &old);
-        self.free(id, (sequence, &old), LeaseEnd::Overtaken, effects);
+        self.report_lease_end(id, (sequence, &old), LeaseEnd::Revoked, effects);
         let attempt = Attempt(old.attempt.0.saturating_add(1));
         let uncounted = old.uncounted.saturating_add(2);
-        self.put(id, sequence, Track { attempt, uncounted, state: TrackState::Ready, ..old }, effects);
+        self.put(
+            id,
+            sequence,
+            DeliveryState { attempt, uncounted, status: DeliveryStatus::Ready, ..old },
+            effects,
+        );
     }
 
     /// A message's time has come: its lease ends, or its delay; says how many ended.
-    pub(super) fn time_out(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
-        let track = self.queues.get(&id).and_then(|queue| queue.track(sequence)).cloned();
-        let Some(track) = track else { return 0 };
-        let Some(lease) = track.lease() else {
-            self.unindex(id, sequence, &track);
-            self.put(id, sequence, Track { state: TrackState::Ready, ..track }, effects);
+    pub(super) fn fire_timer(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
+        let delivery_state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
+        let Some(delivery_state) = delivery_state else { return 0 };
+        let Some(lease) = delivery_state.lease() else {
+            self.unindex(id, sequence, &delivery_state);
+            self.put(
+                id,
+                sequence,
+                DeliveryState { status: DeliveryStatus::Ready, ..delivery_state },
+                effects,
+            );
             return 1;
         };
-        if self.is_awaited(lease) {
-            self.keep_waiting(id, sequence, &track, effects);
+        if self.is_in_grace_period(lease) {
+            self.extend_to_grace_end(id, sequence, &delivery_state, effects);
             return 1;
         }
         // While no server ran the consumer could not extend it.
-        let is_old = matches!(lease.holder, Holder::Stream(_)) && lease.epoch < self.record.epoch;
-        self.give_back(
+        let is_old = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && lease.epoch < self.record.epoch;
+        self.requeue(
             id,
             sequence,
             if is_old { RequeueCause::Server } else { RequeueCause::Deadline },
@@ -127,25 +139,25 @@ impl Engine {
 }
 
 /// Where a message stands after so many attempts that count, the last of which ended now.
-fn next(settings: &QueueSettings, attempts: u32, ending: RequeueCause<'_>, now: Timestamp) -> TrackState {
+fn next(settings: &QueueSettings, attempts: u32, ending: RequeueCause<'_>, now: Timestamp) -> DeliveryStatus {
     let used_up = settings.max_attempts > 0 && attempts >= settings.max_attempts;
-    let dead = |said: &str, standard: &str| TrackState::Dead {
+    let dead = |said: &str, standard: &str| DeliveryStatus::Dead {
         reason: if said.is_empty() { standard.into() } else { said.into() },
     };
     let after = |delay| {
         let until = now.after(delay);
-        if until > now { TrackState::Delayed { until } } else { TrackState::Ready }
+        if until > now { DeliveryStatus::Delayed { until } } else { DeliveryStatus::Ready }
     };
     let backoff = |backoff: Option<RetryBackoff>| {
-        backoff.map_or(TrackState::Ready, |backoff| after(backoff.delay(attempts)))
+        backoff.map_or(DeliveryStatus::Ready, |backoff| after(backoff.delay(attempts)))
     };
     match ending {
-        RequeueCause::Nack(Retry::Unstarted, _) => TrackState::Ready,
-        RequeueCause::Nack(Retry::Never, said) => dead(said, NACKED),
-        RequeueCause::Nack(_, said) if used_up => dead(said, ATTEMPTS_USED_UP),
-        RequeueCause::Deadline | RequeueCause::Release if used_up => dead("", ATTEMPTS_USED_UP),
+        RequeueCause::Nack(Retry::Unstarted, _) => DeliveryStatus::Ready,
+        RequeueCause::Nack(Retry::Never, said) => dead(said, REASON_NACK),
+        RequeueCause::Nack(_, said) if used_up => dead(said, REASON_MAX_ATTEMPTS),
+        RequeueCause::Deadline | RequeueCause::Release if used_up => dead("", REASON_MAX_ATTEMPTS),
         RequeueCause::Nack(Retry::After(delay), _) => after(delay),
         RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Deadline => backoff(settings.retry_backoff),
-        RequeueCause::Release | RequeueCause::Server => TrackState::Ready,
+        RequeueCause::Release | RequeueCause::Server => DeliveryStatus::Ready,
     }
 }

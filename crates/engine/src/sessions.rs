@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use bbq_types::{
-    Claim, Epoch, Holder, HolderId, Lease, Offer, QueueId, ReceiptFailure, Sequence, SessionId, Track,
-    TrackState,
+    DeliveryState, DeliveryStatus, Epoch, Lease, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId,
+    ReceiptFailure, Sequence, SessionId,
 };
 
 use super::Engine;
@@ -30,7 +30,7 @@ impl Engine {
 
     /// The stream of a session that has messages of a queue. It may have ended.
     #[must_use]
-    pub fn session_at_work(&self, queue: QueueId) -> Option<(Epoch, HolderId)> {
+    pub fn any_session_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
         self.holders.any_session(queue)
     }
 
@@ -38,24 +38,30 @@ impl Engine {
     pub(super) fn resume(
         &mut self,
         id: QueueId,
-        offer: &Offer,
-        claims: &[Claim],
+        offer: &LeaseTerms,
+        lease_refs: &[LeaseRef],
         effects: &mut Effects,
     ) -> Outcome {
         if !self.queues.contains_key(&id) {
             return Outcome::NoQueue;
         }
         let session = offer.consumer.session;
-        let is_valid = |claim: &&Claim| self.stand(id, **claim).is_ok();
-        let mut wanted: Vec<_> = claims.iter().filter(is_valid).map(|claim| claim.sequence).collect();
+        let is_valid = |lease_ref: &&LeaseRef| self.check_lease_ref(id, **lease_ref).is_ok();
+        let mut wanted: Vec<_> =
+            lease_refs.iter().filter(is_valid).map(|lease_ref| lease_ref.sequence).collect();
         wanted.sort_unstable();
         if let Some(session) = session {
-            self.give_up(id, session, &wanted, effects);
+            self.requeue_unwanted(id, session, &wanted, effects);
         }
         let mut resumed = Resumed::default();
         let mut seen = BTreeSet::new();
-        for (place, claim) in claims.iter().enumerate().filter(|(_, claim)| seen.insert(claim.sequence)) {
-            match self.stand(id, *claim).and_then(|_| self.move_lease(id, claim.sequence, offer, effects)) {
+        for (place, lease_ref) in
+            lease_refs.iter().enumerate().filter(|(_, lease_ref)| seen.insert(lease_ref.sequence))
+        {
+            match self
+                .check_lease_ref(id, *lease_ref)
+                .and_then(|_| self.move_lease(id, lease_ref.sequence, offer, effects))
+            {
                 Ok(size) => {
                     resumed.held.messages += 1;
                     resumed.held.bytes += u64::from(size);
@@ -68,14 +74,20 @@ impl Engine {
     }
 
     /// Gives back what a session holds besides the messages that it wants to keep. Nobody began to work on these.
-    fn give_up(&mut self, id: QueueId, session: SessionId, wanted: &[Sequence], effects: &mut Effects) {
+    fn requeue_unwanted(
+        &mut self,
+        id: QueueId,
+        session: SessionId,
+        wanted: &[Sequence],
+        effects: &mut Effects,
+    ) {
         let holders: Vec<_> = self.holders.of_session(id, session).collect();
-        for (epoch, holder) in holders {
-            let rest = self.holders.held(epoch, holder, id);
+        for (epoch, lease_owner) in holders {
+            let rest = self.holders.held(epoch, lease_owner, id);
             let rest: Vec<_> = rest.filter(|sequence| wanted.binary_search(sequence).is_err()).collect();
             // The last first: where there is an order, what was leased after one that goes back goes with it.
             for sequence in rest.into_iter().rev() {
-                self.give_back(id, sequence, RequeueCause::Server, effects);
+                self.requeue(id, sequence, RequeueCause::Server, effects);
             }
         }
     }
@@ -85,49 +97,49 @@ impl Engine {
         &mut self,
         id: QueueId,
         sequence: Sequence,
-        offer: &Offer,
+        offer: &LeaseTerms,
         effects: &mut Effects,
     ) -> Result<u32, ReceiptFailure> {
-        let old = self.queues.get(&id).and_then(|queue| queue.track(sequence)).cloned();
+        let old = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
         let old = old.ok_or(ReceiptFailure::Gone)?;
-        let TrackState::Leased(lease) = &old.state else { return Err(ReceiptFailure::Expired) };
+        let DeliveryStatus::Leased(lease) = &old.status else { return Err(ReceiptFailure::Expired) };
         if lease.consumer.session.is_none() || lease.consumer.session != offer.consumer.session {
             return Err(ReceiptFailure::Invalid);
         }
         let now = self.record.now;
         let lease = Lease {
-            holder: offer.holder,
+            lease_owner: offer.lease_owner,
             epoch: self.record.epoch,
-            since: lease.since,
+            granted_at: lease.granted_at,
             deadline: now.after(offer.duration),
             duration: offer.duration,
             consumer: offer.consumer.clone(),
         };
         self.unindex(id, sequence, &old);
         let size = old.size;
-        self.put(id, sequence, Track { state: TrackState::Leased(lease), ..old }, effects);
+        self.put(id, sequence, DeliveryState { status: DeliveryStatus::Leased(lease), ..old }, effects);
         Ok(size)
     }
 
     /// The lease of a message would run out while its consumer may still come back: it lasts until nobody waits any more.
-    pub(super) fn keep_waiting(
+    pub(super) fn extend_to_grace_end(
         &mut self,
         id: QueueId,
         sequence: Sequence,
-        old: &Track,
+        old: &DeliveryState,
         effects: &mut Effects,
     ) {
         self.unindex(id, sequence, old);
-        let mut state = old.state.clone();
-        if let TrackState::Leased(lease) = &mut state {
+        let mut state = old.status.clone();
+        if let DeliveryStatus::Leased(lease) = &mut state {
             lease.deadline = self.record.sessions_until;
         }
-        self.put(id, sequence, Track { state, ..old.clone() }, effects);
+        self.put(id, sequence, DeliveryState { status: state, ..old.clone() }, effects);
     }
 
     /// Whether a lease waits for a consumer whose stream ended with an earlier epoch.
-    pub(super) fn is_awaited(&self, lease: &Lease) -> bool {
-        let is_stream = matches!(lease.holder, Holder::Stream(_));
+    pub(super) fn is_in_grace_period(&self, lease: &Lease) -> bool {
+        let is_stream = matches!(lease.lease_owner, LeaseOwner::Stream(_));
         is_stream
             && lease.epoch < self.record.epoch
             && lease.consumer.session.is_some()

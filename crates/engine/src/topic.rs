@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, BindingKey, Copies, Dirty, QueueId, RoutingKey, Timestamp,
+    Attributes, BINDINGS_MAX, Binding, BindingKey, DirtyRecords, Fanout, QueueId, RoutingKey, Timestamp,
     TopicCommand, TopicName,
 };
 
@@ -21,13 +21,13 @@ use super::routing::{Reached, Routing};
 
 /// Why messages have no way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoRoute {
+pub enum RouteError {
     /// There is no such topic.
     NoTopic,
     /// All queues together would get more messages than are allowed at once.
-    TooMany,
+    TooManyCopies,
     /// Too many words and attributes would have to be compared.
-    TooMuchToCompare,
+    TooManyComparisons,
 }
 
 /// How many words of patterns and attributes one call may have compared: some 50 ms.
@@ -121,11 +121,11 @@ impl Topic {
         reached: &Reached<'_>,
         attributes: &Attributes,
         left: &mut u64,
-    ) -> Result<BTreeSet<QueueId>, NoRoute> {
+    ) -> Result<BTreeSet<QueueId>, RouteError> {
         let mut queues = BTreeSet::new();
         for binding in reached.candidates(attributes).filter_map(|number| self.bindings.get(&number)) {
-            spend(left, binding.attributes.len() as u64).ok_or(NoRoute::TooMuchToCompare)?;
-            if binding.wants(attributes) {
+            spend(left, binding.attributes.len() as u64).ok_or(RouteError::TooManyComparisons)?;
+            if binding.matches_attributes(attributes) {
                 queues.insert(binding.queue);
             }
         }
@@ -138,25 +138,25 @@ impl Topic {
         key: &RoutingKey,
         messages: &[Attributes],
         budget: &mut RouteBudget,
-    ) -> Result<Vec<Copies>, NoRoute> {
+    ) -> Result<Vec<Fanout>, RouteError> {
         let RouteBudget { copies, comparisons } = budget;
-        let reached = self.routing.reach(key, comparisons).ok_or(NoRoute::TooMuchToCompare)?;
+        let reached = self.routing.reach(key, comparisons).ok_or(RouteError::TooManyComparisons)?;
         if !reached.wants_attributes() {
-            let count = u32::try_from(messages.len()).map_err(|_| NoRoute::TooMany)?;
+            let count = u32::try_from(messages.len()).map_err(|_| RouteError::TooManyCopies)?;
             let queues = self.queues(&reached, &Attributes::new(), comparisons)?;
-            let all = u64::from(count).checked_mul(queues.len() as u64).ok_or(NoRoute::TooMany)?;
-            spend(copies, all).ok_or(NoRoute::TooMany)?;
-            return Ok(queues.into_iter().map(|queue| Copies { queue, from: 0, count }).collect());
+            let all = u64::from(count).checked_mul(queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
+            spend(copies, all).ok_or(RouteError::TooManyCopies)?;
+            return Ok(queues.into_iter().map(|queue| Fanout { queue, from: 0, count }).collect());
         }
-        let mut runs: BTreeMap<QueueId, Vec<Copies>> = BTreeMap::new();
+        let mut runs: BTreeMap<QueueId, Vec<Fanout>> = BTreeMap::new();
         for (place, attributes) in (0_u32..).zip(messages) {
             let queues = self.queues(&reached, attributes, comparisons)?;
-            spend(copies, queues.len() as u64).ok_or(NoRoute::TooMany)?;
+            spend(copies, queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
             for queue in queues {
                 let of_queue = runs.entry(queue).or_default();
                 match of_queue.last_mut() {
                     Some(last) if last.from + last.count == place => last.count += 1,
-                    Some(_) | None => of_queue.push(Copies { queue, from: place, count: 1 }),
+                    Some(_) | None => of_queue.push(Fanout { queue, from: place, count: 1 }),
                 }
             }
         }
@@ -218,7 +218,7 @@ impl Topics {
 
     fn create(&mut self, name: TopicName, now: Timestamp) -> TopicOutcome {
         if self.all.contains_key(&name) {
-            return TopicOutcome::Already;
+            return TopicOutcome::Unchanged;
         }
         self.dirty.insert(name.clone());
         self.all.insert(name, Topic::new(now));
@@ -238,7 +238,7 @@ impl Topics {
     fn bind(&mut self, name: TopicName, binding: Binding) -> TopicOutcome {
         let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
         if topic.find(&binding).is_some() {
-            return TopicOutcome::Already;
+            return TopicOutcome::Unchanged;
         }
         if topic.bindings.len() >= BINDINGS_MAX {
             return TopicOutcome::Full;
@@ -257,7 +257,7 @@ impl Topics {
     }
 
     /// Adds what changed since the last call.
-    pub(super) fn take_dirty(&mut self, into: &mut Dirty) {
+    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
             let created_at = self.all.get(&name).map(Topic::created_at);
             into.topics.insert(name, created_at);
@@ -328,8 +328,8 @@ impl Engine {
         key: &RoutingKey,
         messages: &[Attributes],
         budget: &mut RouteBudget,
-    ) -> Result<Vec<Copies>, NoRoute> {
-        self.topic(topic).ok_or(NoRoute::NoTopic)?.route(key, messages, budget)
+    ) -> Result<Vec<Fanout>, RouteError> {
+        self.topic(topic).ok_or(RouteError::NoTopic)?.route(key, messages, budget)
     }
 
     pub(super) fn change_topic(&mut self, command: TopicCommand, now: Timestamp) -> Outcome {

@@ -11,11 +11,11 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bbq_types::{
-    Dirty, Shares, TRANSACTIONS_BYTES_MAX, Timestamp, Transaction, TransactionId, TransactionName,
+    DirtyRecords, FairShare, TRANSACTIONS_BYTES_MAX, Timestamp, Transaction, TransactionId, TransactionName,
 };
 
 use super::Engine;
-use super::outcome::Recalled;
+use super::outcome::PriorResult;
 
 /// Transactions that one more forgets, at most, unless a few large ones make room for it.
 const FORGET: usize = 64;
@@ -28,7 +28,7 @@ pub(super) struct Transactions {
     names: HashMap<Arc<TransactionName>, u64>,
     owners: HashMap<String, BTreeSet<u64>>,
     /// Bytes of memory, by owner.
-    shares: Shares<String>,
+    shares: FairShare<String>,
     dirty: BTreeSet<u64>,
 }
 
@@ -45,16 +45,16 @@ impl Transactions {
             order: BTreeMap::new(),
             names: HashMap::new(),
             owners: HashMap::new(),
-            shares: Shares::new(bytes),
+            shares: FairShare::new(bytes),
             dirty: BTreeSet::new(),
         }
     }
 
     /// Returns the answer for a repeated transaction, if one of that name is remembered.
-    pub(super) fn recall(&self, id: &TransactionId, now: Timestamp) -> Option<Recalled> {
-        let known = self.order.get(self.names.get(&id.name)?).filter(|known| known.counts(now))?;
-        let same = known.id.request == id.request;
-        Some(if same { Recalled::Before(known.stored.clone()) } else { Recalled::OtherRequest })
+    pub(super) fn recall(&self, id: &TransactionId, now: Timestamp) -> Option<PriorResult> {
+        let known = self.order.get(self.names.get(&id.name)?).filter(|known| known.is_retained(now))?;
+        let same = known.id.request_hash == id.request_hash;
+        Some(if same { PriorResult::Completed(known.result.clone()) } else { PriorResult::IdReused })
     }
 
     pub(super) fn remember(&mut self, transaction: Transaction, now: Timestamp) {
@@ -72,7 +72,7 @@ impl Transactions {
     fn make_room(&mut self, transaction: &Transaction) {
         let (owner, wanted) = (&transaction.id.name.owner, transaction.bytes());
         let (mut count, mut freed) = (0, 0);
-        while self.shares.room_for(owner) < wanted && (count < FORGET || freed < wanted) {
+        while self.shares.remaining_for(owner) < wanted && (count < FORGET || freed < wanted) {
             let Some(&first) = self.owners.get(owner).and_then(BTreeSet::first) else { break };
             freed += self.forget(first);
             count += 1;
@@ -96,7 +96,7 @@ impl Transactions {
         let Some(transaction) = self.order.remove(&number) else { return 0 };
         let (name, bytes) = (&transaction.id.name, transaction.bytes());
         self.names.remove(name);
-        self.shares.give_back(&name.owner, bytes);
+        self.shares.release(&name.owner, bytes);
         if let Some(numbers) = self.owners.get_mut(&name.owner) {
             numbers.remove(&number);
             if numbers.is_empty() {
@@ -113,14 +113,14 @@ impl Transactions {
 
     /// Whether the first has been remembered for long enough.
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        self.order.first_key_value().is_some_and(|(_, first)| !first.counts(now))
+        self.order.first_key_value().is_some_and(|(_, first)| !first.is_retained(now))
     }
 
     /// Forgets up to `limit` of those whose time is over.
     pub(super) fn forget_old(&mut self, now: Timestamp, limit: usize) {
         for _ in 0..limit {
             match self.order.first_key_value() {
-                Some((&number, first)) if !first.counts(now) => _ = self.forget(number),
+                Some((&number, first)) if !first.is_retained(now) => _ = self.forget(number),
                 Some(_) | None => break,
             }
         }
@@ -132,7 +132,7 @@ impl Transactions {
     }
 
     /// Adds what changed since the last call.
-    pub(super) fn take_dirty(&mut self, into: &mut Dirty) {
+    pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for number in std::mem::take(&mut self.dirty) {
             into.transactions.insert(number, self.order.get(&number).cloned());
         }

@@ -186,7 +186,7 @@ fn room(state: &State) -> Result<u64, OpenError> {
 
 /// How many bytes live, if these are no more than `most`. Reads no more than that.
 fn living(state: &State, most: &Most) -> Result<Option<u64>, ReadError> {
-    let waiting: u64 = state.queue_records()?.iter().map(|queue| queue.lanes.bytes()).sum();
+    let waiting: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
     if waiting > most.bytes {
         return Ok(None);
     }

@@ -1,6 +1,6 @@
 //! Fields that entries and rows share, in bytes.
 
-use bbq_types::{Attempt, Claim, Epoch, Priority, QueueId, Sequence};
+use bbq_types::{Attempt, Epoch, LeaseRef, Priority, QueueId, Sequence};
 
 use super::codec::{Input, Malformed, length, put_varint};
 
@@ -14,9 +14,9 @@ pub(super) fn list<T, L: FromIterator<T>>(
     (0..count).map(|_| item(input)).collect()
 }
 
-pub(super) fn claims(input: &mut Input<'_>) -> Result<Vec<Claim>, Malformed> {
+pub(super) fn lease_refs(input: &mut Input<'_>) -> Result<Vec<LeaseRef>, Malformed> {
     list(input, 3, |input| {
-        Ok(Claim {
+        Ok(LeaseRef {
             sequence: Sequence(input.varint()?),
             attempt: Attempt(input.varint_u32()?),
             epoch: Epoch(input.varint_u32()?),
@@ -24,9 +24,9 @@ pub(super) fn claims(input: &mut Input<'_>) -> Result<Vec<Claim>, Malformed> {
     })
 }
 
-pub(super) fn put_claims(out: &mut Vec<u8>, claims: &[Claim]) {
-    put_varint(out, length(claims.len()));
-    for Claim { sequence, attempt, epoch } in claims {
+pub(super) fn put_claims(out: &mut Vec<u8>, lease_refs: &[LeaseRef]) {
+    put_varint(out, length(lease_refs.len()));
+    for LeaseRef { sequence, attempt, epoch } in lease_refs {
         put_varint(out, sequence.0);
         put_varint(out, u64::from(attempt.0));
         put_varint(out, u64::from(epoch.0));

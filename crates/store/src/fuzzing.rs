@@ -24,8 +24,8 @@ pub fn keys(bytes: &[u8]) {
     if let Ok(key) = ChunkKey::decode(bytes) {
         assert_eq!(key.encode(), bytes[..13]);
     }
-    if let Ok((lane, from)) = keys::decode_sweep(bytes) {
-        assert_eq!(keys::sweep(lane, from), bytes);
+    if let Ok((sub_queue, from)) = keys::decode_sweep(bytes) {
+        assert_eq!(keys::sweep(sub_queue, from), bytes);
     }
 }
 

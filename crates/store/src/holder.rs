@@ -1,33 +1,33 @@
 //! The encoding of a lease's holder, in entries and in records.
 
-use bbq_types::{Consumer, Holder, HolderId, SessionId};
+use bbq_types::{Consumer, LeaseOwner, LeaseOwnerId, SessionId};
 
 use super::codec::{Input, Malformed, put_bytes, put_varint};
 
 /// A holder is 1 for a stream or 2 for a Receive call, then its id.
-pub(super) fn put_holder(out: &mut Vec<u8>, holder: Holder) {
-    out.push(kind(holder));
-    put_varint(out, holder.id().0);
+pub(super) fn put_holder(out: &mut Vec<u8>, lease_owner: LeaseOwner) {
+    out.push(kind(lease_owner));
+    put_varint(out, lease_owner.id().0);
 }
 
 /// The byte that encodes the holder's kind.
-pub(super) fn kind(holder: Holder) -> u8 {
-    match holder {
-        Holder::Stream(_) => 1,
-        Holder::Receive(_) => 2,
+pub(super) fn kind(lease_owner: LeaseOwner) -> u8 {
+    match lease_owner {
+        LeaseOwner::Stream(_) => 1,
+        LeaseOwner::Receive(_) => 2,
     }
 }
 
-pub(super) fn holder(input: &mut Input<'_>) -> Result<Holder, Malformed> {
+pub(super) fn lease_owner(input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
     let kind = input.u8()?;
     holder_of(kind, input)
 }
 
 /// A holder whose kind was read before.
-pub(super) fn holder_of(kind: u8, input: &mut Input<'_>) -> Result<Holder, Malformed> {
+pub(super) fn holder_of(kind: u8, input: &mut Input<'_>) -> Result<LeaseOwner, Malformed> {
     Ok(match kind {
-        1 => Holder::Stream(HolderId(input.varint()?)),
-        2 => Holder::Receive(HolderId(input.varint()?)),
+        1 => LeaseOwner::Stream(LeaseOwnerId(input.varint()?)),
+        2 => LeaseOwner::Receive(LeaseOwnerId(input.varint()?)),
         _ => return Err(Malformed("a holder is neither a stream nor a call")),
     })
 }

@@ -11,14 +11,14 @@
 //! A lane is a priority, 0 to 9, or 16 more for what was published with a delay. Within a lane byte order is dispatch order: a
 //! scan from its prefix meets the next message first.
 
-use bbq_types::{Lane, LaneId, QueueId, Sequence};
+use bbq_types::{QueueId, Sequence, SubQueue, SubQueueId};
 
 use super::codec::{Input, Malformed};
 
 /// Names a chunk: its lane, and the first message in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ChunkKey {
-    pub(super) lane: LaneId,
+    pub(super) sub_queue: SubQueueId,
     pub(super) first: Sequence,
 }
 
@@ -26,14 +26,14 @@ impl ChunkKey {
     pub(super) const BYTES: usize = 13;
     pub(super) const PART_BYTES: usize = 15;
 
-    pub(super) fn new(lane: impl Into<LaneId>, first: Sequence) -> Self {
-        Self { lane: lane.into(), first }
+    pub(super) fn new(sub_queue: impl Into<SubQueueId>, first: Sequence) -> Self {
+        Self { sub_queue: sub_queue.into(), first }
     }
 
     pub(super) fn encode(self) -> [u8; 13] {
         let mut key = [0; 13];
-        key[..4].copy_from_slice(&self.lane.queue.0.to_be_bytes());
-        key[4] = self.lane.lane.number();
+        key[..4].copy_from_slice(&self.sub_queue.queue.0.to_be_bytes());
+        key[4] = self.sub_queue.sub_queue.number();
         key[5..].copy_from_slice(&self.first.0.to_be_bytes());
         key
     }
@@ -50,9 +50,9 @@ impl ChunkKey {
     pub(super) fn decode(key: &[u8]) -> Result<Self, Malformed> {
         let mut input = Input::new(key);
         let queue = QueueId(input.u32()?);
-        let lane =
-            Lane::new(input.u8()?).ok_or(Malformed("a key has a lane that this version does not know"))?;
-        Ok(Self { lane: LaneId { queue, lane }, first: Sequence(input.u64()?) })
+        let sub_queue = SubQueue::new(input.u8()?)
+            .ok_or(Malformed("a key has a lane that this version does not know"))?;
+        Ok(Self { sub_queue: SubQueueId { queue, sub_queue }, first: Sequence(input.u64()?) })
     }
 }
 
@@ -62,24 +62,24 @@ pub(super) fn queue(queue: QueueId) -> [u8; 4] {
 }
 
 /// Key of the `sweeps` tree.
-pub(super) fn sweep(lane: impl Into<LaneId>, from: Sequence) -> [u8; 13] {
-    ChunkKey::new(lane, from).encode()
+pub(super) fn sweep(sub_queue: impl Into<SubQueueId>, from: Sequence) -> [u8; 13] {
+    ChunkKey::new(sub_queue, from).encode()
 }
 
 /// Reads what `sweep` wrote.
-pub(super) fn decode_sweep(key: &[u8]) -> Result<(LaneId, Sequence), Malformed> {
+pub(super) fn decode_sweep(key: &[u8]) -> Result<(SubQueueId, Sequence), Malformed> {
     if key.len() != 13 {
         return Err(Malformed("it is not 13 bytes"));
     }
-    ChunkKey::decode(key).map(|ChunkKey { lane, first }| (lane, first))
+    ChunkKey::decode(key).map(|ChunkKey { sub_queue, first }| (sub_queue, first))
 }
 
 /// Where the keys of a lane end: the first key of the next one, of whatever tree.
-pub(super) fn end_of(lane: LaneId) -> [u8; 5] {
+pub(super) fn end_of(sub_queue: SubQueueId) -> [u8; 5] {
     let mut key = [0; 5];
-    key[..4].copy_from_slice(&lane.queue.0.to_be_bytes());
+    key[..4].copy_from_slice(&sub_queue.queue.0.to_be_bytes());
     // Lanes end far below 255.
-    key[4] = lane.lane.number() + 1;
+    key[4] = sub_queue.sub_queue.number() + 1;
     key
 }
 
@@ -98,10 +98,10 @@ mod tests {
         assert_eq!(sample.part(258)[13..], [1, 2]);
         assert_eq!(ChunkKey::decode(&sample.encode()), Ok(sample));
         assert_eq!(ChunkKey::decode(&sample.part(7)), Ok(sample));
-        let lane = LaneId::new(QueueId(1), Lane::new(9).unwrap());
-        assert_eq!(sweep(lane, Sequence(2)), [0, 0, 0, 1, 9, 0, 0, 0, 0, 0, 0, 0, 2]);
-        assert_eq!(decode_sweep(&sweep(lane, Sequence(2))), Ok((lane, Sequence(2))));
-        assert_eq!(end_of(lane), [0, 0, 0, 1, 10]);
+        let sub_queue = SubQueueId::new(QueueId(1), SubQueue::new(9).unwrap());
+        assert_eq!(sweep(sub_queue, Sequence(2)), [0, 0, 0, 1, 9, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(decode_sweep(&sweep(sub_queue, Sequence(2))), Ok((sub_queue, Sequence(2))));
+        assert_eq!(end_of(sub_queue), [0, 0, 0, 1, 10]);
         assert!(ChunkKey::decode(&[0; 12]).is_err());
         assert!(ChunkKey::decode(&[1, 2, 3, 4, 10, 0, 0, 0, 0, 0, 0, 0, 5]).is_err());
     }

@@ -68,7 +68,9 @@ use std::time::Duration;
 pub use backup::{
     Backup, BackupOrder, Hold, RestoreError, Restored, build_beside, restore, restore_on, take_over, verify,
 };
-use bbq_types::{Change, Dirty, EngineRecord, Lane, LaneId, LogId, QueueId, Sequence, StoredMessage};
+use bbq_types::{
+    Change, DirtyRecords, EngineRecord, LogId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+};
 use checkpoint::{Checkpointer, Job};
 use current::Current;
 pub use disposal::dispose;
@@ -110,7 +112,7 @@ pub struct Store {
     /// The latest checkpoint is being read again.
     going_back: u32,
     /// For each lane that has messages in the state files, where these end.
-    cold: BTreeMap<LaneId, Sequence>,
+    cold: BTreeMap<SubQueueId, Sequence>,
     /// The backup that the next checkpoint begins.
     ordered: Option<BackupOrder>,
     growth: Growth,
@@ -153,11 +155,11 @@ impl Store {
 
     /// Where a message is.
     #[must_use]
-    pub fn lookup(&self, lane: impl Into<LaneId>, sequence: Sequence) -> Lookup {
-        let lane = lane.into();
+    pub fn lookup(&self, sub_queue: impl Into<SubQueueId>, sequence: Sequence) -> Lookup {
+        let sub_queue = sub_queue.into();
         let overlays = [Some(&self.active), self.frozen_overlay()];
         for overlay in overlays.into_iter().flatten() {
-            match overlay.find(lane, sequence) {
+            match overlay.find(sub_queue, sequence) {
                 Found::Here(message) => return Lookup::Hot(message),
                 Found::Gone => return Lookup::Gone,
                 Found::Unknown => {}
@@ -168,16 +170,16 @@ impl Store {
 
     /// Where the messages of a lane that are in the state files end: behind the last that was ever stored there.
     #[must_use]
-    pub fn cold_until(&self, lane: LaneId) -> Sequence {
-        self.cold.get(&lane).copied().unwrap_or_default()
+    pub fn cold_until(&self, sub_queue: SubQueueId) -> Sequence {
+        self.cold.get(&sub_queue).copied().unwrap_or_default()
     }
 
     /// The messages of a lane from `from` on that are in memory, in order.
-    pub fn hot_from(&self, lane: LaneId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+    pub fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
         let frozen =
-            self.frozen_overlay().into_iter().flat_map(move |overlay| overlay.messages_from(lane, from));
+            self.frozen_overlay().into_iter().flat_map(move |overlay| overlay.messages_from(sub_queue, from));
         // The active overlay may know that a frozen message is gone. That never holds at or past a frontier.
-        frozen.chain(self.active.messages_from(lane, from))
+        frozen.chain(self.active.messages_from(sub_queue, from))
     }
 
     /// Reads cold messages, on other threads.
@@ -261,7 +263,7 @@ impl Store {
     ///
     /// # Panics
     /// While another one runs: that is a mistake of the caller.
-    pub fn begin_checkpoint(&mut self, applied: LogId, engine: EngineRecord, dirty: Dirty) {
+    pub fn begin_checkpoint(&mut self, applied: LogId, engine: EngineRecord, dirty: DirtyRecords) {
         assert!(!self.checkpoint_running(), "one checkpoint at a time");
         let overlay = Arc::new(std::mem::take(&mut self.active));
         self.frozen = Some((overlay.clone(), Instant::now()));
@@ -298,13 +300,13 @@ impl Store {
     /// The frozen overlay is in the state files now.
     fn thaw(&mut self, overlay: &Overlay) {
         for queue in &overlay.deleted {
-            for lane in Lane::all() {
-                self.cold.remove(&LaneId::new(*queue, lane));
+            for sub_queue in SubQueue::all() {
+                self.cold.remove(&SubQueueId::new(*queue, sub_queue));
             }
         }
-        for (&lane, changes) in &overlay.lanes {
+        for (&sub_queue, changes) in &overlay.sub_queues {
             if let Some(last) = changes.stored_last {
-                self.cold.insert(lane, last.next());
+                self.cold.insert(sub_queue, last.next());
             }
         }
     }

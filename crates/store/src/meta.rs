@@ -8,8 +8,8 @@
 //! messages, bytes; then, if a message was published with a time to live of its own, u8 255 and the sequence behind the last. A row of `sweeps` is the first sequence that stays: u64.
 
 use bbq_types::{
-    ClockOffset, EngineRecord, Epoch, LaneRecord, Lanes, LogId, Priority, QueueId, QueueRecord, Sequence,
-    Timestamp,
+    ClockOffset, EngineRecord, Epoch, LogId, Priority, QueueId, QueueRecord, Sequence, SubQueueRecord,
+    SubQueues, Timestamp,
 };
 
 use super::codec::{Input, Malformed, put_bytes, put_varint};
@@ -50,42 +50,44 @@ pub(super) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malfor
 }
 
 pub(super) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
-    let QueueRecord { id: _, name, settings: how, created_at, next_sequence, lanes, .. } = record;
+    let QueueRecord { id: _, name, settings: how, created_at, next_sequence, sub_queues, .. } = record;
     let mut out = vec![QUEUE_VERSION];
     put_bytes(&mut out, name.as_str().as_bytes());
     settings::put_settings(&mut out, how);
-    for number in [created_at.0, next_sequence.0, record.remembered_from.0, lanes.passed.0] {
+    for number in [created_at.0, next_sequence.0, record.deduplication_start.0, sub_queues.high_water_mark.0]
+    {
         put_varint(&mut out, number);
     }
-    let used = lanes.descending().rev().filter(|(_, lane)| *lane != LaneRecord::default());
-    for (priority, LaneRecord { frontier, messages, bytes }) in used {
+    let used = sub_queues.descending().rev().filter(|(_, sub_queue)| *sub_queue != SubQueueRecord::default());
+    for (priority, SubQueueRecord { cursor, messages, bytes }) in used {
         out.push(priority.number());
-        for number in [frontier.0, messages, bytes] {
+        for number in [cursor.0, messages, bytes] {
             put_varint(&mut out, number);
         }
     }
-    if record.expiring_before > Sequence(0) {
+    if record.message_ttl_end > Sequence(0) {
         out.push(EXPIRING);
-        put_varint(&mut out, record.expiring_before.0);
+        put_varint(&mut out, record.message_ttl_end.0);
     }
     out
 }
 
 /// The lanes, and the message behind the last with a time to live of its own.
-fn lanes(input: &mut Input<'_>, passed: Sequence) -> Result<(Lanes, Sequence), Malformed> {
-    let mut lanes = Lanes::new(passed);
+fn sub_queues(input: &mut Input<'_>, passed: Sequence) -> Result<(SubQueues, Sequence), Malformed> {
+    let mut sub_queues = SubQueues::new(passed);
     while !input.is_empty() {
         let number = input.u8()?;
         if number == EXPIRING {
             let before = Sequence(input.varint()?);
             let rest = Malformed("a queue's row has something behind its end");
-            return if input.is_empty() { Ok((lanes, before)) } else { Err(rest) };
+            return if input.is_empty() { Ok((sub_queues, before)) } else { Err(rest) };
         }
         let priority = Priority::new(u32::from(number)).ok_or(Malformed("a priority is more than 9"))?;
-        let frontier = Sequence(input.varint()?);
-        *lanes.of_mut(priority) = LaneRecord { frontier, messages: input.varint()?, bytes: input.varint()? };
+        let cursor = Sequence(input.varint()?);
+        *sub_queues.get_mut(priority) =
+            SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
     }
-    Ok((lanes, Sequence(0)))
+    Ok((sub_queues, Sequence(0)))
 }
 
 pub(super) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malformed> {
@@ -98,8 +100,17 @@ pub(super) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malf
     let next_sequence = Sequence(input.varint()?);
     let remembered_from = Sequence(input.varint()?);
     let passed = Sequence(input.varint()?);
-    let (lanes, expiring_before) = lanes(&mut input, passed)?;
-    Ok(QueueRecord { id, name, settings, created_at, lanes, next_sequence, remembered_from, expiring_before })
+    let (sub_queues, expiring_before) = sub_queues(&mut input, passed)?;
+    Ok(QueueRecord {
+        id,
+        name,
+        settings,
+        created_at,
+        sub_queues,
+        next_sequence,
+        deduplication_start: remembered_from,
+        message_ttl_end: expiring_before,
+    })
 }
 
 pub(super) fn encode_until(until: Sequence) -> [u8; 8] {
@@ -140,23 +151,24 @@ mod tests {
 
     #[test]
     fn a_queue_row_has_known_bytes_and_reads_back() {
-        let mut lanes = Lanes::new(Sequence(6));
-        *lanes.of_mut(Priority::default()) = LaneRecord { frontier: Sequence(2), messages: 1, bytes: 4 };
-        *lanes.of_mut(Priority::MAX) = LaneRecord { frontier: Sequence(8), messages: 0, bytes: 0 };
+        let mut sub_queues = SubQueues::new(Sequence(6));
+        *sub_queues.get_mut(Priority::default()) =
+            SubQueueRecord { cursor: Sequence(2), messages: 1, bytes: 4 };
+        *sub_queues.get_mut(Priority::MAX) = SubQueueRecord { cursor: Sequence(8), messages: 0, bytes: 0 };
         let record = QueueRecord {
             id: QueueId(7),
             name: "a/b".parse().unwrap(),
             settings: QueueSettings { lease_duration: Duration(300), ..QueueSettings::default() },
             created_at: Timestamp(1),
-            lanes,
+            sub_queues,
             next_sequence: Sequence(3),
-            remembered_from: Sequence(5),
-            expiring_before: Sequence(300),
+            deduplication_start: Sequence(5),
+            message_ttl_end: Sequence(300),
         };
         let bytes = encode_queue(&record);
         assert_eq!(bytes[..13], [2, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6]);
         assert_eq!(bytes[13..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
-        let never = QueueRecord { expiring_before: Sequence(0), ..record.clone() };
+        let never = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
         assert_eq!(encode_queue(&never), bytes[..21], "where no message has one, nothing stands there");
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..21]), Ok(never));
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record.clone()));

@@ -2,25 +2,25 @@
 //!
 //! | sequence, size: varints | its offer's place + 1, or 0 if it is blocked: varint | priority, and 16 if it has a key: u8 | key: two u64 |
 
-use bbq_types::{OrderingKey, Pick, Priority, Sequence};
+use bbq_types::{LeaseCandidate, OrderingKey, Priority, Sequence};
 
 use super::codec::{Input, Malformed, put_varint};
 
 const HAS_KEY: u8 = 16;
 
-pub(super) fn put_pick(out: &mut Vec<u8>, pick: &Pick) {
-    let Pick { sequence, size, offer, priority, key } = pick;
+pub(super) fn put_pick(out: &mut Vec<u8>, pick: &LeaseCandidate) {
+    let LeaseCandidate { sequence, size, terms_index: offer, priority, key } = pick;
     put_varint(out, sequence.0);
     put_varint(out, u64::from(*size));
     put_varint(out, offer.map_or(0, |offer| u64::from(offer) + 1));
     put_order(out, *priority, *key);
 }
 
-pub(super) fn pick(input: &mut Input<'_>) -> Result<Pick, Malformed> {
+pub(super) fn pick(input: &mut Input<'_>) -> Result<LeaseCandidate, Malformed> {
     let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
     let offer = input.varint_u32()?.checked_sub(1);
     let (priority, key) = order(input)?;
-    Ok(Pick { sequence, size, offer, priority, key })
+    Ok(LeaseCandidate { sequence, size, terms_index: offer, priority, key })
 }
 
 /// Appends a priority and a key, if there is one.

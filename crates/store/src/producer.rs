@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_types::{KnownCall, Producer, ProducerCall, ProducerId, ProducerName, Timestamp};
+use bbq_types::{CompletedRequest, Producer, ProducerId, ProducerName, ProducerRequest, Timestamp};
 
 use super::ReadError;
 use super::codec::{Input, Malformed, length, put_bytes, put_varint};
@@ -46,13 +46,20 @@ fn key(name: &ProducerName, page: u16) -> Vec<u8> {
     key
 }
 
-fn encode(Producer { at, first_open, forgotten_before, calls }: &Producer) -> Vec<u8> {
+fn encode(
+    Producer {
+        last_seen: at,
+        first_unconfirmed_sequence: first_open,
+        evicted_before: forgotten_before,
+        requests: calls,
+    }: &Producer,
+) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&at.0.to_be_bytes());
     for number in [*first_open, *forgotten_before, length(calls.len())] {
         put_varint(&mut out, number);
     }
-    for KnownCall { number, request, stored } in calls {
+    for CompletedRequest { request_sequence: number, request_hash: request, result: stored } in calls {
         put_varint(&mut out, *number);
         out.extend_from_slice(&request.to_be_bytes());
         stored::put(&mut out, stored);
@@ -67,13 +74,22 @@ fn decode(bytes: &[u8]) -> Result<Producer, Malformed> {
     let mut calls = VecDeque::new();
     for _ in 0..input.count(10)? {
         let (number, request) = (input.varint()?, input.u64()?);
-        if calls.back().is_some_and(|last: &KnownCall| last.number >= number) {
+        if calls.back().is_some_and(|last: &CompletedRequest| last.request_sequence >= number) {
             return Err(Malformed("its calls are in no order"));
         }
-        calls.push_back(KnownCall { number, request, stored: stored::stored(&mut input)? });
+        calls.push_back(CompletedRequest {
+            request_sequence: number,
+            request_hash: request,
+            result: stored::stored(&mut input)?,
+        });
     }
     input.finish()?;
-    Ok(Producer { at, first_open, forgotten_before, calls })
+    Ok(Producer {
+        last_seen: at,
+        first_unconfirmed_sequence: first_open,
+        evicted_before: forgotten_before,
+        requests: calls,
+    })
 }
 
 /// The rows that a checkpoint writes or removes for changed producers.
@@ -119,8 +135,13 @@ pub(super) fn join(pages: Vec<ProducerPage>) -> Result<Vec<(ProducerName, Produc
     kept.into_iter().map(|(name, _, whole)| Ok((name, decode(&whole)?))).collect()
 }
 
-pub(super) fn put_call(out: &mut Vec<u8>, call: &ProducerCall) {
-    let ProducerCall { producer, number, first_open, request } = call;
+pub(super) fn put_call(out: &mut Vec<u8>, call: &ProducerRequest) {
+    let ProducerRequest {
+        producer,
+        request_sequence: number,
+        first_unconfirmed_sequence: first_open,
+        request_hash: request,
+    } = call;
     put_name(out, producer);
     put_varint(out, *number);
     put_varint(out, *first_open);
@@ -128,14 +149,19 @@ pub(super) fn put_call(out: &mut Vec<u8>, call: &ProducerCall) {
 }
 
 /// Reads what `put_call` wrote.
-pub(super) fn call(input: &mut Input<'_>) -> Result<ProducerCall, Malformed> {
+pub(super) fn call(input: &mut Input<'_>) -> Result<ProducerRequest, Malformed> {
     let producer = name(input)?;
-    Ok(ProducerCall { producer, number: input.varint()?, first_open: input.varint()?, request: input.u64()? })
+    Ok(ProducerRequest {
+        producer,
+        request_sequence: input.varint()?,
+        first_unconfirmed_sequence: input.varint()?,
+        request_hash: input.u64()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Copies, Published, QueueId, Sequence, StoredCopies};
+    use bbq_types::{Fanout, PublishResult, Published, QueueId, Sequence};
 
     use super::*;
 
@@ -144,16 +170,20 @@ mod tests {
     }
 
     fn producer(calls: u64) -> Producer {
-        let copies = [Copies { queue: QueueId(300), from: 0, count: 2 }];
+        let copies = [Fanout { queue: QueueId(300), from: 0, count: 2 }];
         let known = |number| {
             let published = Published { first: Sequence(number), duplicates: vec![(1, Sequence(7))] };
-            KnownCall { number, request: 9, stored: StoredCopies::new(&copies, &[published]) }
+            CompletedRequest {
+                request_sequence: number,
+                request_hash: 9,
+                result: PublishResult::new(&copies, &[published]),
+            }
         };
         Producer {
-            at: Timestamp(3),
-            first_open: 4,
-            forgotten_before: 300,
-            calls: (5..5 + calls).map(known).collect(),
+            last_seen: Timestamp(3),
+            first_unconfirmed_sequence: 4,
+            evicted_before: 300,
+            requests: (5..5 + calls).map(known).collect(),
         }
     }
 

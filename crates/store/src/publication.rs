@@ -5,7 +5,7 @@
 //! An id is 0 for none, 1 and a producer's call (see `producer.rs`), or 2 and a transaction's id (see `transaction.rs`). The numbers of
 //! copies are the queue, the place of its first content from 0, and how many it gets. All of them are varints.
 
-use bbq_types::{CallId, Content, Copies, Publication, QueueId};
+use bbq_types::{Content, Fanout, IdempotencyKey, Publication, QueueId};
 use bytes::Bytes;
 
 use super::codec::{Input, Malformed, length, put_bytes, put_varint};
@@ -20,25 +20,25 @@ pub(super) fn contents_bytes(messages: &[Content]) -> usize {
     messages.iter().map(|Content(content)| content.len() + LENGTH_BYTES_MAX).sum()
 }
 
-pub(super) fn put(out: &mut Vec<u8>, Publication { id, acks, messages, copies }: &Publication) {
+pub(super) fn put(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts: copies }: &Publication) {
     match id {
         None => out.push(0),
-        Some(CallId::Producer(call)) => {
+        Some(IdempotencyKey::Producer(call)) => {
             out.push(1);
             producer::put_call(out, call);
         }
-        Some(CallId::Transaction(id)) => {
+        Some(IdempotencyKey::Transaction(id)) => {
             out.push(2);
             transaction::put_id(out, id);
         }
     }
     put_varint(out, length(acks.len()));
-    for (queue, claims) in acks {
+    for (queue, lease_refs) in acks {
         put_varint(out, u64::from(queue.0));
-        fields::put_claims(out, claims);
+        fields::put_claims(out, lease_refs);
     }
     put_varint(out, length(copies.len()));
-    for Copies { queue, from, count } in copies {
+    for Fanout { queue, from, count } in copies {
         for number in [queue.0, *from, *count] {
             put_varint(out, u64::from(number));
         }
@@ -53,15 +53,15 @@ pub(super) fn put(out: &mut Vec<u8>, Publication { id, acks, messages, copies }:
 pub(super) fn publication(input: &mut Input<'_>, payload: &Bytes) -> Result<Publication, Malformed> {
     let id = match input.u8()? {
         0 => None,
-        1 => Some(CallId::Producer(producer::call(input)?)),
-        2 => Some(CallId::Transaction(transaction::id(input)?)),
+        1 => Some(IdempotencyKey::Producer(producer::call(input)?)),
+        2 => Some(IdempotencyKey::Transaction(transaction::id(input)?)),
         _ => return Err(Malformed("a publication has an id that this program does not know")),
     };
-    let acks = list(input, 2, |input| Ok((fields::queue(input)?, fields::claims(input)?)))?;
+    let acks = list(input, 2, |input| Ok((fields::queue(input)?, fields::lease_refs(input)?)))?;
     let copies = list(input, 3, |input| {
         let queue = QueueId(input.varint_u32()?);
-        Ok(Copies { queue, from: input.varint_u32()?, count: input.varint_u32()? })
+        Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
     })?;
     let messages = list(input, 1, |input| Ok(Content(payload.slice(input.sized()?))))?;
-    Ok(Publication { id, acks, messages, copies })
+    Ok(Publication { id, acks, messages, fanouts: copies })
 }

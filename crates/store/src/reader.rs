@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Content, LaneId, Sequence, StoredMessage};
+use bbq_types::{Content, Sequence, StoredMessage, SubQueueId};
 use bytes::Bytes;
 use sled::IVec;
 use tokio::sync::oneshot;
@@ -61,13 +61,13 @@ impl Reader {
     /// The state files can't be read, or are damaged.
     pub fn untracked(
         &self,
-        lane: impl Into<LaneId>,
+        sub_queue: impl Into<SubQueueId>,
         (from, until): (Sequence, Sequence),
         messages_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
-        let lane = lane.into();
-        self.read(|state| state.untracked(lane, (from, until), messages_max, bytes_max))
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.untracked(sub_queue, (from, until), messages_max, bytes_max))
     }
 
     /// Sizes of messages of a lane from `from` on, before `until`, up to `messages_max`. See `untracked`.
@@ -76,12 +76,12 @@ impl Reader {
     /// The state files can't be read, or are damaged.
     pub fn sizes(
         &self,
-        lane: impl Into<LaneId>,
+        sub_queue: impl Into<SubQueueId>,
         (from, until): (Sequence, Sequence),
         messages_max: usize,
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
-        let lane = lane.into();
-        self.read(|state| state.sizes(lane, (from, until), messages_max))
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.sizes(sub_queue, (from, until), messages_max))
     }
 
     /// The named messages of a lane, in the order of `sequences`; `None` for those that are not here. Fastest if the order ascends.
@@ -90,24 +90,24 @@ impl Reader {
     /// The state files can't be read, or are damaged.
     pub fn messages(
         &self,
-        lane: impl Into<LaneId>,
+        sub_queue: impl Into<SubQueueId>,
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
-        let lane = lane.into();
-        self.read(|state| state.messages(lane, sequences))
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.messages(sub_queue, sequences))
     }
 }
 
 impl Reading {
     fn untracked(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         (from, until): (Sequence, Sequence),
         messages_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>, ReadError> {
         let (mut found, mut bytes, mut next) = (Vec::new(), 0, from);
-        while let Some((key, value)) = self.chunk_from(lane, next, until)? {
+        while let Some((key, value)) = self.chunk_from(sub_queue, next, until)? {
             let decoded = decode(key, &value)?;
             let slots = &decoded.slots;
             let begin = slots.partition_point(|slot| slot.sequence < next);
@@ -131,13 +131,13 @@ impl Reading {
 
     fn sizes(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         (from, until): (Sequence, Sequence),
         messages_max: usize,
     ) -> Result<Vec<(Sequence, u32)>, ReadError> {
         let (mut found, mut next) = (Vec::new(), from);
         while found.len() < messages_max
-            && let Some((key, value)) = self.chunk_from(lane, next, until)?
+            && let Some((key, value)) = self.chunk_from(sub_queue, next, until)?
         {
             let slots = decode(key, &value)?.slots;
             let wanted = slots.iter().filter(|slot| (next..until).contains(&slot.sequence));
@@ -152,20 +152,20 @@ impl Reading {
     /// The chunk that has the first message from `from` on, before `until`.
     fn chunk_from(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         from: Sequence,
         until: Sequence,
     ) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
         if from >= until {
             return Ok(None);
         }
-        if let Some((key, row)) = self.state.chunk_before(lane, from)?
+        if let Some((key, row)) = self.state.chunk_before(sub_queue, from)?
             && located(key, &row)?.last >= from
             && let Some(chunk) = self.load((key, row))?
         {
             return Ok(Some(chunk));
         }
-        let mut rows = self.state.chunks_between(lane, from, until);
+        let mut rows = self.state.chunks_between(sub_queue, from, until);
         rows.find_map(|row| row.and_then(|row| self.load(row)).transpose()).transpose()
     }
 
@@ -176,7 +176,7 @@ impl Reading {
 
     fn messages(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         sequences: &[Sequence],
     ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let mut chunk: Option<(ChunkKey, IVec, Decoded)> = None;
@@ -188,7 +188,7 @@ impl Reading {
             };
             if !chunk.as_ref().is_some_and(holds) {
                 let located =
-                    self.state.chunk_before(lane, sequence)?.map_or(Ok(None), |row| self.load(row))?;
+                    self.state.chunk_before(sub_queue, sequence)?.map_or(Ok(None), |row| self.load(row))?;
                 let decoded = |(key, value): (ChunkKey, IVec)| {
                     let messages = decode(key, &value)?;
                     Ok::<_, ReadError>((key, value, messages))

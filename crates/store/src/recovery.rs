@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use bbq_types::{Lane, LaneId, QueueRecord, Sequence};
+use bbq_types::{QueueRecord, Sequence, SubQueue, SubQueueId};
 
 use super::codec::{Malformed, length};
 use super::keys::{self, ChunkKey};
@@ -38,12 +38,16 @@ pub(super) fn snapshot(state: &State) -> Result<Snapshot, ReadError> {
         let (key, value) = row?;
         let key = chunk_key(&key)?;
         // A deleted queue's records go with its chunks, later.
-        if queues.binary_search_by_key(&key.lane.queue, |queue| queue.id).is_err() {
+        if queues.binary_search_by_key(&key.sub_queue.queue, |queue| queue.id).is_err() {
             continue;
         }
         let mut tracks = Tracks::new();
         record::decode(&value, key, &mut tracks).map_err(|malformed| corrupt("records", key, malformed))?;
-        tracked.extend(tracks.into_iter().map(|(sequence, track)| (key.lane.queue, sequence, track)));
+        tracked.extend(
+            tracks
+                .into_iter()
+                .map(|(sequence, delivery_state)| (key.sub_queue.queue, sequence, delivery_state)),
+        );
     }
     let remembered = remembered.remove_unnamed(state)?;
     let topics = rows(&state.topics, "topics", topic::decode_topic)?;
@@ -74,8 +78,8 @@ fn remove_unnamed(state: &State, queues: &[QueueRecord]) -> Result<(u64, Vec<Swe
     for tree in [&state.chunks, &state.parts] {
         let mut from = Vec::new();
         while let Some(row) = tree.range(from.clone()..).next() {
-            let lane = chunk_key(&row?.0)?.lane;
-            let queue = lane.queue;
+            let sub_queue = chunk_key(&row?.0)?.sub_queue;
+            let queue = sub_queue.queue;
             let known =
                 queues.binary_search_by_key(&queue, |record| record.id).map(|at| queues[at].next_sequence);
             let unnamed = match known {
@@ -84,17 +88,17 @@ fn remove_unnamed(state: &State, queues: &[QueueRecord]) -> Result<(u64, Vec<Swe
                 Err(_) => Some(Sequence(0)),
             };
             if let Some(unnamed) = unnamed {
-                removed += remove_from(state, tree, lane, unnamed)?;
+                removed += remove_from(state, tree, sub_queue, unnamed)?;
             }
-            from = keys::end_of(lane).to_vec();
+            from = keys::end_of(sub_queue).to_vec();
         }
     }
     Ok((removed, sweeps))
 }
 
-fn remove_from(state: &State, tree: &Tree, lane: LaneId, from: Sequence) -> Result<u64, ReadError> {
-    let least = ChunkKey::new(lane, from).encode().to_vec();
-    let most = ChunkKey::new(lane, Sequence(u64::MAX)).part(u16::MAX).to_vec();
+fn remove_from(state: &State, tree: &Tree, sub_queue: SubQueueId, from: Sequence) -> Result<u64, ReadError> {
+    let least = ChunkKey::new(sub_queue, from).encode().to_vec();
+    let most = ChunkKey::new(sub_queue, Sequence(u64::MAX)).part(u16::MAX).to_vec();
     let mut removed = 0;
     loop {
         let range = (Bound::Included(least.clone()), Bound::Included(most.clone()));
@@ -111,13 +115,13 @@ fn remove_from(state: &State, tree: &Tree, lane: LaneId, from: Sequence) -> Resu
 }
 
 /// For each lane that may have messages on disk, where these end: behind the last that is there.
-fn cold_ends(state: &State, queues: &[QueueRecord]) -> Result<BTreeMap<LaneId, Sequence>, ReadError> {
+fn cold_ends(state: &State, queues: &[QueueRecord]) -> Result<BTreeMap<SubQueueId, Sequence>, ReadError> {
     let mut ends = BTreeMap::new();
     for queue in queues {
-        for lane in Lane::all() {
-            let lane = LaneId::new(queue.id, lane);
-            if let Some((key, value)) = state.chunk_before(lane, Sequence(u64::MAX))? {
-                ends.insert(lane, located(key, &value)?.last.next());
+        for sub_queue in SubQueue::all() {
+            let sub_queue = SubQueueId::new(queue.id, sub_queue);
+            if let Some((key, value)) = state.chunk_before(sub_queue, Sequence(u64::MAX))? {
+                ends.insert(sub_queue, located(key, &value)?.last.next());
             }
         }
     }

@@ -76,8 +76,9 @@ pub(super) fn change<'a>(
         return Ok(());
     }
     for record in records {
-        let from = state.queue(record.id)?.map_or(Sequence(0), |before| before.remembered_from);
-        for row in state.ids.range(key(record.id, from)..key(record.id, record.remembered_from.max(from))) {
+        let from = state.queue(record.id)?.map_or(Sequence(0), |before| before.deduplication_start);
+        for row in state.ids.range(key(record.id, from)..key(record.id, record.deduplication_start.max(from)))
+        {
             let (key, value) = row?;
             sums.change(TREE, &key, Some(&value), None);
         }
@@ -139,7 +140,7 @@ pub(super) fn load(state: &State, queues: &[QueueRecord]) -> Result<LoadedIds, R
         let id = decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
         let queue = queues.binary_search_by_key(&id.0, |queue| queue.id).ok().map(|at| &queues[at]);
         match queue {
-            Some(queue) if (queue.remembered_from..queue.next_sequence).contains(&id.1) => {
+            Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&id.1) => {
                 loaded.ids.push(id);
                 loaded.sums.change(TREE, &key, None, Some(&value));
             }

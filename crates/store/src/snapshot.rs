@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bbq_types::{
-    Binding, BindingKey, DeduplicationId, EngineRecord, LaneId, LogId, Producer, ProducerName, QueueId,
-    QueueRecord, Sequence, Timestamp, TopicName, Track, Transaction,
+    Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, Producer, ProducerName,
+    QueueId, QueueRecord, Sequence, SubQueueId, Timestamp, TopicName, Transaction,
 };
 
 /// An id, of which message it is, and when that was stored.
@@ -19,7 +19,7 @@ pub struct Snapshot {
     /// All queues, by id.
     pub queues: Vec<QueueRecord>,
     /// All messages that were leased and are not settled, by queue and sequence.
-    pub tracked: Vec<(QueueId, Sequence, Track)>,
+    pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
     /// All topics, by name, with the time when each was created.
     pub topics: Vec<(TopicName, Timestamp)>,
     pub bindings: Vec<(BindingKey, Binding)>,
@@ -36,5 +36,5 @@ pub struct Snapshot {
 pub struct Recovered {
     pub snapshot: Snapshot,
     /// For each lane that has messages in the state files, where these end.
-    pub(super) cold: BTreeMap<LaneId, Sequence>,
+    pub(super) cold: BTreeMap<SubQueueId, Sequence>,
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::{EngineRecord, LaneId, LogId, QueueId, QueueRecord, Sequence};
+use bbq_types::{EngineRecord, LogId, QueueId, QueueRecord, Sequence, SubQueueId};
 use sled::IVec;
 
 use super::bodies::{self, BodyFiles, Pointer};
@@ -286,11 +286,11 @@ impl State {
     /// The last chunk of a lane that begins at or before a message.
     pub(super) fn chunk_before(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         sequence: Sequence,
     ) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
-        let least = ChunkKey::new(lane, Sequence(0)).encode();
-        let most = ChunkKey::new(lane, sequence).encode();
+        let least = ChunkKey::new(sub_queue, Sequence(0)).encode();
+        let most = ChunkKey::new(sub_queue, sequence).encode();
         let Some(row) = self.chunks.range(least..=most).next_back() else { return Ok(None) };
         let (key, value) = row?;
         Ok(Some((chunk_key(&key)?, value)))
@@ -299,12 +299,12 @@ impl State {
     /// The chunks of a lane that begin from one message up to, but not including, another.
     pub(super) fn chunks_between(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         from: Sequence,
         until: Sequence,
     ) -> impl Iterator<Item = Result<(ChunkKey, IVec), ReadError>> {
-        let least = ChunkKey::new(lane, from).encode();
-        let most = ChunkKey::new(lane, until.max(from)).encode();
+        let least = ChunkKey::new(sub_queue, from).encode();
+        let most = ChunkKey::new(sub_queue, until.max(from)).encode();
         self.chunks.range(least..most).map(|row| {
             let (key, value) = row?;
             Ok((chunk_key(&key)?, value))
@@ -314,12 +314,12 @@ impl State {
     /// Those of them that have a record.
     pub(super) fn recorded_between(
         &self,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         from: Sequence,
         until: Sequence,
     ) -> impl Iterator<Item = Result<Located, ReadError>> {
-        let least = ChunkKey::new(lane, from).encode();
-        let most = ChunkKey::new(lane, until.max(from)).encode();
+        let least = ChunkKey::new(sub_queue, from).encode();
+        let most = ChunkKey::new(sub_queue, until.max(from)).encode();
         let first_pieces = self
             .records
             .range(least..most)
@@ -358,7 +358,7 @@ pub(super) fn located(key: ChunkKey, row: &[u8]) -> Result<Located, ReadError> {
 }
 
 pub(super) fn corrupt(tree: &'static str, key: ChunkKey, malformed: Malformed) -> ReadError {
-    ReadError::Corrupt { tree, queue: key.lane.queue.0, first: key.first.0, reason: malformed.0 }
+    ReadError::Corrupt { tree, queue: key.sub_queue.queue.0, first: key.first.0, reason: malformed.0 }
 }
 
 pub(super) fn chunk_key(key: &[u8]) -> Result<ChunkKey, ReadError> {

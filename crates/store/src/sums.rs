@@ -132,7 +132,7 @@ pub(super) fn verify(state: &State, queues: &[QueueRecord], ids: &Sums) -> Resul
     }
     for row in &state.records {
         let (key, value) = row?;
-        let queue = chunk_key(&key)?.lane.queue;
+        let queue = chunk_key(&key)?.sub_queue.queue;
         // Those of a deleted queue go in the background.
         if queues.binary_search_by_key(&queue, |record| record.id).is_ok() {
             found.change(RECORDS, &key, None, Some(&value));

@@ -4,7 +4,7 @@
 //! lane's frontier; those that have a record stay. So it is right whenever it runs, and running it twice does no harm. A sweep
 //! of all of a queue follows the queue's deletion. Its row in the `sweeps` tree goes when what it removed is on disk.
 
-use bbq_types::{LaneId, QueueId, Sequence};
+use bbq_types::{QueueId, Sequence, SubQueueId};
 use sled::transaction::TransactionError;
 
 use crate::keys::{self, ChunkKey};
@@ -16,7 +16,7 @@ const END: Sequence = Sequence(u64::MAX);
 /// A range of a lane to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sweep {
-    lane: LaneId,
+    sub_queue: SubQueueId,
     from: Sequence,
     until: Sequence,
     /// How far it got; begins at `from`.
@@ -24,8 +24,8 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    pub(super) fn new(lane: LaneId, from: Sequence, until: Sequence) -> Self {
-        Self { lane, from, until, at: from }
+    pub(super) fn new(sub_queue: SubQueueId, from: Sequence, until: Sequence) -> Self {
+        Self { sub_queue, from, until, at: from }
     }
 
     pub(super) fn all_of(queue: QueueId) -> Self {
@@ -33,12 +33,12 @@ impl Sweep {
     }
 
     pub(super) fn is_all_of(&self, queue: QueueId) -> bool {
-        self.lane.queue == queue && self.until == END
+        self.sub_queue.queue == queue && self.until == END
     }
 
     /// Its row in the `sweeps` tree.
     pub(super) fn row(&self) -> (Vec<u8>, Vec<u8>) {
-        (keys::sweep(self.lane, self.from).to_vec(), meta::encode_until(self.until).to_vec())
+        (keys::sweep(self.sub_queue, self.from).to_vec(), meta::encode_until(self.until).to_vec())
     }
 }
 
@@ -48,32 +48,33 @@ pub(super) fn sweeps(state: &State) -> Result<Vec<Sweep>, ReadError> {
     for row in &state.sweeps {
         let (key, value) = row?;
         let damaged = |malformed| ReadError::State(format!("sweeps: {malformed}"));
-        let (lane, from) = keys::decode_sweep(&key).map_err(damaged)?;
-        sweeps.push(Sweep::new(lane, from, meta::decode_until(&value).map_err(damaged)?));
+        let (sub_queue, from) = keys::decode_sweep(&key).map_err(damaged)?;
+        sweeps.push(Sweep::new(sub_queue, from, meta::decode_until(&value).map_err(damaged)?));
     }
     Ok(sweeps)
 }
 
 /// Adds a sweep. Two with one key share a row, which must cover both.
 pub(super) fn add(sweeps: &mut Vec<Sweep>, new: Sweep) {
-    match sweeps.iter_mut().find(|sweep| (sweep.lane, sweep.from) == (new.lane, new.from)) {
-        Some(known) => *known = Sweep::new(new.lane, new.from, known.until.max(new.until)),
+    match sweeps.iter_mut().find(|sweep| (sweep.sub_queue, sweep.from) == (new.sub_queue, new.from)) {
+        Some(known) => *known = Sweep::new(new.sub_queue, new.from, known.until.max(new.until)),
         None => sweeps.push(new),
     }
 }
 
 /// Adds sweeps that cover the given chunks, which are dead and in order: one a lane.
 pub(super) fn add_over(sweeps: &mut Vec<Sweep>, dead: &[Located]) {
-    for chunks in dead.chunk_by(|a, b| a.key.lane == b.key.lane) {
+    for chunks in dead.chunk_by(|a, b| a.key.sub_queue == b.key.sub_queue) {
         if let (Some(first), Some(last)) = (chunks.first(), chunks.last()) {
-            add(sweeps, Sweep::new(first.key.lane, first.key.first, last.last.next()));
+            add(sweeps, Sweep::new(first.key.sub_queue, first.key.first, last.last.next()));
         }
     }
 }
 
 /// Removes a few chunks; true once there is nothing left to remove, and that is on disk.
 pub(super) fn step(state: &State, sweep: &mut Sweep) -> Result<bool, ReadError> {
-    let more = if sweep.until == END { step_all(state, sweep.lane.queue)? } else { step_dead(state, sweep)? };
+    let more =
+        if sweep.until == END { step_all(state, sweep.sub_queue.queue)? } else { step_dead(state, sweep)? };
     if more {
         return Ok(false);
     }
@@ -84,7 +85,7 @@ pub(super) fn step(state: &State, sweep: &mut Sweep) -> Result<bool, ReadError> 
 
 fn step_dead(state: &State, sweep: &mut Sweep) -> Result<bool, ReadError> {
     let mut rows = 0;
-    for row in state.chunks_between(sweep.lane, sweep.at, sweep.until) {
+    for row in state.chunks_between(sweep.sub_queue, sweep.at, sweep.until) {
         let (key, value) = row?;
         let chunk = located(key, &value)?;
         sweep.at = key.first.next();

@@ -19,7 +19,7 @@ pub(super) fn key(number: u64) -> Vec<u8> {
     number.to_be_bytes().to_vec()
 }
 
-pub(super) fn encode(Transaction { id, at, stored }: &Transaction) -> Vec<u8> {
+pub(super) fn encode(Transaction { id, committed_at: at, result: stored }: &Transaction) -> Vec<u8> {
     let mut out = vec![VERSION];
     put_id(&mut out, id);
     out.extend_from_slice(&at.0.to_be_bytes());
@@ -36,10 +36,10 @@ pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Transaction), Mal
     let (id, at) = (id(&mut input)?, Timestamp(input.u64()?));
     let stored = stored::stored(&mut input)?;
     input.finish()?;
-    Ok((number, Transaction { id, at, stored }))
+    Ok((number, Transaction { id, committed_at: at, result: stored }))
 }
 
-pub(super) fn put_id(out: &mut Vec<u8>, TransactionId { name, request }: &TransactionId) {
+pub(super) fn put_id(out: &mut Vec<u8>, TransactionId { name, request_hash: request }: &TransactionId) {
     for text in [&name.namespace, &name.owner, &name.id] {
         put_bytes(out, text.as_bytes());
     }
@@ -50,23 +50,23 @@ pub(super) fn put_id(out: &mut Vec<u8>, TransactionId { name, request }: &Transa
 pub(super) fn id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
     let mut text = || input.text().map(str::to_owned);
     let name = TransactionName { namespace: text()?, owner: text()?, id: text()? };
-    Ok(TransactionId { name: Arc::new(name), request: [input.u64()?, input.u64()?] })
+    Ok(TransactionId { name: Arc::new(name), request_hash: [input.u64()?, input.u64()?] })
 }
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Copies, Published, QueueId, Sequence};
+    use bbq_types::{Fanout, Published, QueueId, Sequence};
 
     use super::*;
 
     fn id(namespace: &str, owner: &str, id: &str) -> TransactionId {
         let name = TransactionName { namespace: namespace.into(), owner: owner.into(), id: id.into() };
-        TransactionId { name: name.into(), request: [1, 2] }
+        TransactionId { name: name.into(), request_hash: [1, 2] }
     }
 
     #[test]
     fn a_row_has_known_bytes_and_reads_back() {
-        let copies = [Copies { queue: QueueId(300), from: 4, count: 5 }];
+        let copies = [Fanout { queue: QueueId(300), from: 4, count: 5 }];
         let published = [Published { first: Sequence(6), duplicates: vec![(1, Sequence(7))] }];
         let one = |id| Transaction::new(id, Timestamp(3), &copies, &published);
         let numbers = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_row_stays_small() {
         let most = bbq_types::TRANSACTION_ENTRIES_MAX;
-        let copies = vec![Copies { queue: QueueId(u32::MAX), from: u32::MAX, count: u32::MAX }; most];
+        let copies = vec![Fanout { queue: QueueId(u32::MAX), from: u32::MAX, count: u32::MAX }; most];
         let published = vec![Published { first: Sequence(u64::MAX), duplicates: Vec::new() }; most];
         let id = id(&"n".repeat(255), &"o".repeat(128), &"x".repeat(256));
         assert!(encode(&Transaction::new(id, Timestamp(0), &copies, &published)).len() < 32 << 10);

@@ -32,7 +32,7 @@ pub struct CertificatePattern(String);
     "give a SPIFFE ID such as spiffe://prod/ns/mail/sa/sender, a DNS name such as mail.example.com, \
      or many of them: spiffe://prod/ns/mail/* or *.example.com; at most {BYTES_MAX} bytes"
 )]
-pub struct NoCertificateName;
+pub struct InvalidCertificatePattern;
 
 impl CertificateName {
     fn spiffe(uri: &str) -> Option<Self> {
@@ -90,21 +90,21 @@ impl fmt::Display for CertificateNames {
 }
 
 impl FromStr for CertificatePattern {
-    type Err = NoCertificateName;
+    type Err = InvalidCertificatePattern;
 
-    fn from_str(text: &str) -> Result<Self, NoCertificateName> {
+    fn from_str(text: &str) -> Result<Self, InvalidCertificatePattern> {
         if CertificateName::spiffe(text.strip_suffix("/*").unwrap_or(text)).is_some() {
             return Ok(Self(text.to_owned()));
         }
-        CertificateName::dns(text.strip_prefix("*.").unwrap_or(text)).ok_or(NoCertificateName)?;
+        CertificateName::dns(text.strip_prefix("*.").unwrap_or(text)).ok_or(InvalidCertificatePattern)?;
         Ok(Self(text.to_ascii_lowercase()))
     }
 }
 
 impl TryFrom<String> for CertificatePattern {
-    type Error = NoCertificateName;
+    type Error = InvalidCertificatePattern;
 
-    fn try_from(text: String) -> Result<Self, NoCertificateName> {
+    fn try_from(text: String) -> Result<Self, InvalidCertificatePattern> {
         text.parse()
     }
 }

@@ -1,6 +1,8 @@
 //! Changes: what applying a command did to messages. The store keeps them until the next checkpoint.
 
-use super::{ClockOffset, Content, DeduplicationId, Epoch, Lane, QueueId, Sequence, Timestamp, Track};
+use super::{
+    ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, QueueId, Sequence, SubQueue, Timestamp,
+};
 
 /// One thing that applying a command did to the messages of a queue. Queue records are not changes: the engine hands
 /// over those that changed when a checkpoint begins.
@@ -14,28 +16,28 @@ pub enum Change {
         published_at: Timestamp,
         messages: Vec<Content>,
         /// The places of those that are in another lane than that of priority 0, ascending.
-        lanes: Vec<(u32, Lane)>,
+        sub_queues: Vec<(u32, SubQueue)>,
     },
     /// A message was leased, its lease changed, it was given back, or it waits for something else.
     Tracked {
         queue: QueueId,
         sequence: Sequence,
         /// Its delivery state from now on.
-        track: Track,
+        delivery_state: DeliveryState,
     },
     /// A message is gone.
-    Settled { queue: QueueId, lane: Lane, sequence: Sequence },
+    Settled { queue: QueueId, sub_queue: SubQueue, sequence: Sequence },
     /// The untracked messages of a lane from `from` up to, but not including, `until` are gone.
     Purged {
         queue: QueueId,
-        lane: Lane,
+        sub_queue: SubQueue,
         /// The first that is gone.
         from: Sequence,
         /// The first that is not.
         until: Sequence,
     },
     /// A queue remembers the id of a message that was stored.
-    Remembered {
+    DeduplicationIdAdded {
         queue: QueueId,
         sequence: Sequence,
         id: DeduplicationId,
@@ -55,7 +57,7 @@ impl Change {
             | Self::Tracked { queue, .. }
             | Self::Settled { queue, .. }
             | Self::Purged { queue, .. }
-            | Self::Remembered { queue, .. }
+            | Self::DeduplicationIdAdded { queue, .. }
             | Self::Deleted { queue } => *queue,
         }
     }

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use super::{
-    Binding, Claim, ClockOffset, Consumer, Content, Duration, Holder, HolderId, OrderingKey, Priority,
-    Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TopicName,
+    Binding, ClockOffset, Consumer, Content, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, OrderingKey,
+    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TopicName,
 };
 
 /// A consumer's offer to take messages, with the terms of its leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offer {
-    pub holder: Holder,
+pub struct LeaseTerms {
+    pub lease_owner: LeaseOwner,
     /// How long they last.
     pub duration: Duration,
     pub consumer: Arc<Consumer>,
@@ -21,12 +21,12 @@ pub struct Offer {
 
 /// A message chosen for delivery, or to be stepped over, with the facts about it that the engine does not keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pick {
+pub struct LeaseCandidate {
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
     /// The receiver, as an index into the grant's offers. None if the message is blocked, because its key has to wait.
-    pub offer: Option<u32>,
+    pub terms_index: Option<u32>,
     /// Its priority, which the engine does not keep either.
     pub priority: Priority,
     /// Its ordering key, in a BY_KEY queue.
@@ -35,7 +35,7 @@ pub struct Pick {
 
 /// A message chosen to go, with the facts about it that the engine does not keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dropped {
+pub struct MessageRef {
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
@@ -44,7 +44,7 @@ pub struct Dropped {
 
 /// Whose attempts count when a consumer is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Charged {
+pub enum CountedAttempts {
     /// Those of all messages that it held.
     All,
     /// None: it was the server that ended its stream.
@@ -55,18 +55,18 @@ pub enum Charged {
 
 /// Selects the messages that a move takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moving {
+pub enum MoveKind {
     /// Those that wait to be dead-lettered.
     Dead,
     /// Those that are ready, in the order of the queue. Earlier versions wrote this.
     Ready,
     /// Those that are ready, wherever they are.
-    Chosen,
+    Selected,
 }
 
 /// A message that is moved to another queue, or stepped over because the ones behind it are.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Moved {
+pub struct MoveEntry {
     pub sequence: Sequence,
     /// Its size in bytes.
     pub size: u32,
@@ -75,12 +75,12 @@ pub struct Moved {
     /// Its ordering key, which counts if it is untracked and stays.
     pub key: Option<OrderingKey>,
     /// Where it arrives; none if it stays.
-    pub to: Option<MovedContent>,
+    pub target: Option<MoveTarget>,
 }
 
 /// A message that a move stores, with its target queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MovedContent {
+pub struct MoveTarget {
     pub queue: QueueId,
     pub content: Content,
 }
@@ -109,7 +109,7 @@ pub enum Command {
         grace: Duration,
     },
     /// More leases end whose streams died with an earlier epoch.
-    EndStreams {
+    ReleaseOldStreams {
         /// The most leases to end.
         limit: u32,
         /// Whether those of sessions end, too: nobody waits for them any more.
@@ -119,8 +119,8 @@ pub enum Command {
     Resume {
         queue: QueueId,
         /// Its new stream, and how long it wants to keep them from now.
-        offer: Offer,
-        claims: Vec<Claim>,
+        terms: LeaseTerms,
+        lease_refs: Vec<LeaseRef>,
     },
     /// A queue is made.
     CreateQueue {
@@ -135,7 +135,7 @@ pub enum Command {
     /// A large purge begins: every message goes that was never delivered and is not known one by one.
     PurgeUntracked { queue: QueueId },
     /// A large purge goes on: of the messages that are known one by one, those go that nobody holds.
-    PurgeWaiting {
+    PurgeTracked {
         queue: QueueId,
         /// The first message to look at.
         from: Sequence,
@@ -150,42 +150,42 @@ pub enum Command {
     Drop {
         queue: QueueId,
         /// Which, oldest first.
-        picks: Vec<Dropped>,
+        candidates: Vec<MessageRef>,
     },
     /// Messages go, whatever their state is.
     DeleteMessages {
         queue: QueueId,
         /// Which. Size and priority count if nobody ever got the message.
-        picks: Vec<Dropped>,
+        candidates: Vec<MessageRef>,
     },
     /// Delayed messages are ready now.
-    BringForward { queue: QueueId, sequences: Vec<Sequence> },
+    Promote { queue: QueueId, sequences: Vec<Sequence> },
     /// Messages that are ready and whose time to live is over go, to the dead-letter queue if one is named.
     Expire {
         queue: QueueId,
         /// Which, in the order of the queue.
-        picks: Vec<Dropped>,
+        candidates: Vec<MessageRef>,
     },
     /// Deduplication ids whose time is over are forgotten, at most `limit` of them.
-    Forget {
+    Prune {
         /// The most to forget.
         limit: u32,
     },
     /// Messages are leased to consumers, or, in an at-most-once queue, handed out and gone; others are blocked, because
     /// their key has to wait. One command for all that is dealt at once, because messages that were never leased are to be had in their order only.
-    Grant {
+    Lease {
         queue: QueueId,
         /// To whom.
-        offers: Vec<Offer>,
+        terms: Vec<LeaseTerms>,
         /// The messages, in delivery order.
-        picks: Vec<Pick>,
+        candidates: Vec<LeaseCandidate>,
     },
     /// Messages are done.
-    Ack { queue: QueueId, claims: Vec<Claim> },
+    Ack { queue: QueueId, lease_refs: Vec<LeaseRef> },
     /// Messages are to be tried again, or never again.
     Nack {
         queue: QueueId,
-        claims: Vec<Claim>,
+        lease_refs: Vec<LeaseRef>,
         /// When, or never.
         retry: Retry,
         /// Why, for those that are dead-lettered; may be empty.
@@ -194,15 +194,15 @@ pub enum Command {
     /// Leases are to last `duration` from now.
     Extend {
         queue: QueueId,
-        claims: Vec<Claim>,
+        lease_refs: Vec<LeaseRef>,
         /// How long, from now.
         duration: Duration,
     },
     /// A holder is gone: what it holds is ready again, the first `limit` messages of it.
     Release {
         queue: QueueId,
-        holder: HolderId,
-        charged: Charged,
+        lease_owner: LeaseOwnerId,
+        counted: CountedAttempts,
         /// The most messages.
         limit: u32,
     },
@@ -214,7 +214,7 @@ pub enum Command {
         offset: ClockOffset,
     },
     /// Leases whose deadline has come end, and delays whose time has come, earliest first, until `limit` messages went back.
-    EndTimers {
+    FireTimers {
         /// The most messages, but for what goes back with the last one because of its order.
         limit: u32,
     },
@@ -227,13 +227,13 @@ pub enum Command {
     /// Messages go from one queue to others, each settled there and stored here at once.
     Move {
         queue: QueueId,
-        which: Moving,
+        kind: MoveKind,
         /// Which, in the order of the queue, and where to.
-        messages: Vec<Moved>,
+        messages: Vec<MoveEntry>,
     },
 }
 
-impl Charged {
+impl CountedAttempts {
     /// Whether the attempt at a message counts.
     #[must_use]
     pub fn counts(&self, sequence: Sequence) -> bool {

@@ -5,11 +5,11 @@ use smallvec::SmallVec;
 use super::{Content, QueueId, Sequence};
 
 /// A list that mostly has one item, which then takes no memory of its own.
-pub type Few<T> = SmallVec<[T; 1]>;
+pub type SmallList<T> = SmallVec<[T; 1]>;
 
 /// Some messages of a publication that one queue gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Copies {
+pub struct Fanout {
     pub queue: QueueId,
     /// The first of them: a place among the publication's messages.
     pub from: u32,
@@ -26,10 +26,10 @@ pub struct Published {
     pub duplicates: Vec<(u32, Sequence)>,
 }
 
-impl Copies {
+impl Fanout {
     /// Those of the publication's messages that they are; none if there are not so many.
     #[must_use]
-    pub fn of<'a>(&self, messages: &'a [Content]) -> Option<&'a [Content]> {
+    pub fn slice<'a>(&self, messages: &'a [Content]) -> Option<&'a [Content]> {
         let from = usize::try_from(self.from).ok()?;
         messages.get(from..from.checked_add(usize::try_from(self.count).ok()?)?)
     }

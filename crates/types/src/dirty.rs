@@ -9,7 +9,7 @@ use super::{
 /// Changes since the latest checkpoint began, except those to messages. `None` marks a removal.
 /// Deleted queues are not listed here: [`super::Change::Deleted`] names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dirty {
+pub struct DirtyRecords {
     /// Queues that were made or changed.
     pub queues: BTreeMap<QueueId, QueueRecord>,
     /// Topics, with the time when each was created.
@@ -21,9 +21,9 @@ pub struct Dirty {
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
 }
 
-impl Dirty {
+impl DirtyRecords {
     /// Adds what changed after it.
-    pub fn absorb(&mut self, later: Self) {
+    pub fn merge(&mut self, later: Self) {
         let Self { queues, topics, bindings, transactions, producers } = later;
         self.queues.extend(queues);
         self.topics.extend(topics);
@@ -33,7 +33,7 @@ impl Dirty {
     }
 }
 
-impl FromIterator<QueueRecord> for Dirty {
+impl FromIterator<QueueRecord> for DirtyRecords {
     fn from_iter<I: IntoIterator<Item = QueueRecord>>(records: I) -> Self {
         let queues = records.into_iter().map(|record| (record.id, record)).collect();
         Self { queues, ..Self::default() }

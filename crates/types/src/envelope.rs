@@ -37,7 +37,7 @@ pub struct Envelope {
 
 impl Envelope {
     /// Appends the envelope, unless it is empty.
-    pub fn put(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         if *self == Self::default() {
             return;
         }
@@ -61,7 +61,7 @@ impl Envelope {
 
     /// The envelope in front of a message, if there is one, and where the message begins.
     #[must_use]
-    pub fn of(content: &[u8]) -> Option<(Self, usize)> {
+    pub fn decode(content: &[u8]) -> Option<(Self, usize)> {
         let [MARK, which, rest @ ..] = content else { return None };
         let mut rest = rest;
         let mut envelope = Self::default();
@@ -133,12 +133,12 @@ mod tests {
     #[test]
     fn an_envelope_has_known_bytes_and_reads_back() {
         let mut bytes = Vec::new();
-        full().put(&mut bytes);
+        full().encode(&mut bytes);
         let number = |number| [0, 0, 0, 0, 0, 0, 0, number];
         let numbers = [number(4), number(5), number(6), number(7)].concat();
         assert_eq!(bytes, [&[1, 31][..], &number(1), &number(2), &[3], &numbers].concat());
-        assert_eq!(Envelope::of(&[&bytes[..], b"message"].concat()), Some((full(), bytes.len())));
-        (0..bytes.len()).for_each(|cut| assert_eq!(Envelope::of(&bytes[..cut]), None));
+        assert_eq!(Envelope::decode(&[&bytes[..], b"message"].concat()), Some((full(), bytes.len())));
+        (0..bytes.len()).for_each(|cut| assert_eq!(Envelope::decode(&bytes[..cut]), None));
     }
 
     #[test]
@@ -153,12 +153,12 @@ mod tests {
             Envelope { key, ..none },
         ] {
             let mut bytes = Vec::new();
-            one.put(&mut bytes);
-            assert_eq!(Envelope::of(&bytes), Some((one, bytes.len())));
+            one.encode(&mut bytes);
+            assert_eq!(Envelope::decode(&bytes), Some((one, bytes.len())));
         }
         let mut bytes = Vec::new();
-        none.put(&mut bytes);
+        none.encode(&mut bytes);
         assert!(bytes.is_empty());
-        assert_eq!(Envelope::of(b"\x0a\x01a"), None);
+        assert_eq!(Envelope::decode(b"\x0a\x01a"), None);
     }
 }

@@ -21,7 +21,7 @@ pub struct Epoch(pub u32);
 
 /// A Subscribe stream or a Receive call. Unique within an epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HolderId(pub u64);
+pub struct LeaseOwnerId(pub u64);
 
 /// A consumer that may come back: a hash of its token's name and of the id that it drew. Its messages wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

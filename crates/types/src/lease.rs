@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Attempt, Duration, Epoch, HolderId, Lane, OrderingKey, SessionId, Timestamp};
+use super::{Attempt, Duration, Epoch, LeaseOwnerId, OrderingKey, SessionId, SubQueue, Timestamp};
 
 /// Messages and bytes that a consumer may hold, or holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,17 +25,17 @@ pub struct Consumer {
 
 /// The stream or call that a lease is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Holder {
+pub enum LeaseOwner {
     /// A Subscribe stream: the lease ends with the stream, or at its deadline.
-    Stream(HolderId),
+    Stream(LeaseOwnerId),
     /// A Receive call: the lease ends at its deadline alone.
-    Receive(HolderId),
+    Receive(LeaseOwnerId),
 }
 
-impl Holder {
+impl LeaseOwner {
     /// Its number.
     #[must_use]
-    pub fn id(self) -> HolderId {
+    pub fn id(self) -> LeaseOwnerId {
         match self {
             Self::Stream(id) | Self::Receive(id) => id,
         }
@@ -45,11 +45,11 @@ impl Holder {
 /// One message in one consumer's hands.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
-    pub holder: Holder,
+    pub lease_owner: LeaseOwner,
     /// The epoch that granted it.
     pub epoch: Epoch,
     /// When it was granted.
-    pub since: Timestamp,
+    pub granted_at: Timestamp,
     /// When it ends.
     pub deadline: Timestamp,
     /// How long it was granted for; shown, and the default of an extension.
@@ -60,7 +60,7 @@ pub struct Lease {
 /// The delivery state of a message that is not settled and no longer as it was published: it was leased at least once, it
 /// was stepped over, or it waits for its time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Track {
+pub struct DeliveryState {
     /// The latest attempt; 0 if it was never leased.
     pub attempt: Attempt,
     /// How many of the attempts do not count towards `max_attempts`, because no consumer began to work on the message.
@@ -72,16 +72,16 @@ pub struct Track {
     /// The message's size in bytes.
     pub size: u32,
     /// The lane that it was published into.
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
     /// Its ordering key, in a BY_KEY queue.
     pub key: Option<OrderingKey>,
     /// Where it stands.
-    pub state: TrackState,
+    pub status: DeliveryStatus,
 }
 
 /// Where a tracked message stands.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum TrackState {
+pub enum DeliveryStatus {
     /// The next consumer gets it.
     Ready,
     /// It is not ready before its time.
@@ -100,56 +100,56 @@ pub enum TrackState {
     },
 }
 
-impl Track {
+impl DeliveryState {
     /// That of a message that was never leased.
     #[must_use]
-    pub fn unleased(size: u32, lane: Lane, state: TrackState) -> Self {
+    pub fn unleased(size: u32, sub_queue: SubQueue, state: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
-        Self { attempt, uncounted: 0, suspect: false, epoch, size, lane, key: None, state }
+        Self { attempt, uncounted: 0, suspect: false, epoch, size, sub_queue, key: None, status: state }
     }
 
     /// How many attempts count, the latest among them.
     #[must_use]
-    pub fn counted(&self) -> u32 {
+    pub fn counted_attempts(&self) -> u32 {
         self.attempt.0.saturating_sub(self.uncounted)
     }
 
     /// Its lease, if a consumer holds it.
     #[must_use]
     pub fn lease(&self) -> Option<&Lease> {
-        match &self.state {
-            TrackState::Leased(lease) => Some(lease),
-            TrackState::Ready
-            | TrackState::Delayed { .. }
-            | TrackState::Blocked
-            | TrackState::Deleted
-            | TrackState::Dead { .. } => None,
+        match &self.status {
+            DeliveryStatus::Leased(lease) => Some(lease),
+            DeliveryStatus::Ready
+            | DeliveryStatus::Delayed { .. }
+            | DeliveryStatus::Blocked
+            | DeliveryStatus::Deleted
+            | DeliveryStatus::Dead { .. } => None,
         }
     }
 
     /// Whether the next consumer gets it.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        match &self.state {
-            TrackState::Ready => true,
-            TrackState::Delayed { .. }
-            | TrackState::Leased(_)
-            | TrackState::Blocked
-            | TrackState::Deleted
-            | TrackState::Dead { .. } => false,
+        match &self.status {
+            DeliveryStatus::Ready => true,
+            DeliveryStatus::Delayed { .. }
+            | DeliveryStatus::Leased(_)
+            | DeliveryStatus::Blocked
+            | DeliveryStatus::Deleted
+            | DeliveryStatus::Dead { .. } => false,
         }
     }
 
     /// Whether it waits to be moved to the dead-letter queue.
     #[must_use]
     pub fn is_dead(&self) -> bool {
-        match &self.state {
-            TrackState::Dead { .. } => true,
-            TrackState::Ready
-            | TrackState::Delayed { .. }
-            | TrackState::Leased(_)
-            | TrackState::Blocked
-            | TrackState::Deleted => false,
+        match &self.status {
+            DeliveryStatus::Dead { .. } => true,
+            DeliveryStatus::Ready
+            | DeliveryStatus::Delayed { .. }
+            | DeliveryStatus::Leased(_)
+            | DeliveryStatus::Blocked
+            | DeliveryStatus::Deleted => false,
         }
     }
 }

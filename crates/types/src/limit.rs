@@ -24,7 +24,7 @@ pub struct Limits {
 
 /// The unit that a limit counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Measure {
+pub enum LimitUnit {
     /// `max_messages`.
     Messages,
     /// `max_bytes`.
@@ -33,24 +33,24 @@ pub enum Measure {
 
 /// The limit that something would have passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Full {
-    pub measure: Measure,
+pub struct LimitExceeded {
+    pub unit: LimitUnit,
     /// How much there is.
-    pub held: u64,
+    pub current: u64,
     /// How much came.
-    pub more: u64,
+    pub incoming: u64,
     /// How much there may be.
     pub limit: u64,
     pub overflow: Overflow,
 }
 
 /// Says which limit was reached, and what helps.
-impl fmt::Display for Full {
+impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { measure, held, more, limit, overflow } = *self;
+        let Self { unit: measure, current: held, incoming: more, limit, overflow } = *self;
         let (name, amount): (_, fn(u64) -> String) = match measure {
-            Measure::Messages => ("max_messages", |count| counted(count, "message")),
-            Measure::Bytes => ("max_bytes", |count| counted(count, "byte")),
+            LimitUnit::Messages => ("max_messages", |count| counted(count, "message")),
+            LimitUnit::Bytes => ("max_bytes", |count| counted(count, "byte")),
         };
         if more > limit {
             let (more, limit) = (amount(more), amount(limit));
@@ -97,13 +97,13 @@ impl Limits {
 impl Excess {
     /// Whether it is within all limits.
     #[must_use]
-    pub fn is_none(self) -> bool {
+    pub fn is_zero(self) -> bool {
         self == Self::default()
     }
 
     /// The excess that remains after a message of `size` bytes is removed.
     #[must_use]
-    pub fn less(self, size: u32) -> Self {
+    pub fn without_message(self, size: u32) -> Self {
         Self { messages: self.messages.saturating_sub(1), bytes: self.bytes.saturating_sub(u64::from(size)) }
     }
 }

@@ -23,7 +23,7 @@ impl Content {
     #[must_use]
     pub fn new(envelope: &Envelope, message: &[u8]) -> Self {
         let mut bytes = Vec::new();
-        envelope.put(&mut bytes);
+        envelope.encode(&mut bytes);
         bytes.extend_from_slice(message);
         Self(bytes.into())
     }
@@ -31,13 +31,13 @@ impl Content {
     /// The message's envelope. Most messages have none.
     #[must_use]
     pub fn envelope(&self) -> Option<Envelope> {
-        Envelope::of(&self.0).map(|(envelope, _)| envelope)
+        Envelope::decode(&self.0).map(|(envelope, _)| envelope)
     }
 
     /// The encoded message, as it came over the wire.
     #[must_use]
     pub fn message(&self) -> Bytes {
-        Envelope::of(&self.0).map_or_else(|| self.0.clone(), |(_, begin)| self.0.slice(begin..))
+        Envelope::decode(&self.0).map_or_else(|| self.0.clone(), |(_, begin)| self.0.slice(begin..))
     }
 
     /// Its length in bytes, which is also what it counts towards limits and credit.

@@ -17,12 +17,12 @@ pub enum NameError {
     #[error(
         "the name {name:?}: nothing stands before or after the '/'; leave the '/' out, or give NAMESPACE/NAME"
     )]
-    Half {
+    EmptyPart {
         /// The name, cut to 128 characters.
         name: String,
     },
     #[error("the name is {length} bytes, the limit is {} for each part", QueueName::PART_BYTES_MAX)]
-    Long {
+    TooLong {
         /// Its length in bytes.
         length: usize,
     },
@@ -30,7 +30,7 @@ pub enum NameError {
         "the name {name:?}: {character:?} is not allowed; use letters, digits, '.', '_', '-', \
          and one '/' between namespace and name"
     )]
-    Character {
+    InvalidCharacter {
         /// The name, cut to 128 characters.
         name: String,
         /// The first character that is wrong.
@@ -66,16 +66,19 @@ impl FromStr for QueueName {
         for part in namespace.into_iter().chain([name]) {
             if part.is_empty() {
                 return Err(match namespace {
-                    Some(_) => NameError::Half { name: text.chars().take(128).collect() },
+                    Some(_) => NameError::EmptyPart { name: text.chars().take(128).collect() },
                     None => NameError::Empty,
                 });
             }
             if part.len() > Self::PART_BYTES_MAX {
-                return Err(NameError::Long { length: part.len() });
+                return Err(NameError::TooLong { length: part.len() });
             }
             let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
             if let Some(character) = part.chars().find(|&c| !allowed(c)) {
-                return Err(NameError::Character { name: text.chars().take(128).collect(), character });
+                return Err(NameError::InvalidCharacter {
+                    name: text.chars().take(128).collect(),
+                    character,
+                });
             }
         }
         Ok(Self(text.into()))

@@ -20,7 +20,7 @@ pub enum Owner {
 impl Owner {
     /// A caller without a token, at this address or at none.
     #[must_use]
-    pub fn at(address: Option<SocketAddr>) -> Self {
+    pub fn from_address(address: Option<SocketAddr>) -> Self {
         match address.map(|address| address.ip().to_canonical()) {
             Some(IpAddr::V6(address)) => {
                 let network = u128::from(address) >> 64 << 64;
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn a_host_is_one_owner_whatever_its_port_and_the_end_of_its_ipv6_address() {
-        let owner = |address: &str| Owner::at(Some(address.parse().unwrap())).to_string();
+        let owner = |address: &str| Owner::from_address(Some(address.parse().unwrap())).to_string();
         assert_eq!(owner("192.0.2.1:5"), "address 192.0.2.1");
         assert_eq!(owner("[::ffff:192.0.2.1]:6"), "address 192.0.2.1");
         assert_eq!(owner("[2001:db8:1:2:3:4:5:6]:7"), "address 2001:db8:1:2::/64");

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Content, Copies, Few, ProducerCall, QueueId, TransactionId};
+use super::{Content, Fanout, LeaseRef, ProducerRequest, QueueId, SmallList, TransactionId};
 
 /// Identifies a repeated publication. The caller may repeat it, and gets the first outcome again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallId {
+pub enum IdempotencyKey {
     /// Its producer has numbered it.
-    Producer(ProducerCall),
+    Producer(ProducerRequest),
     /// It is a transaction with a name.
     Transaction(TransactionId),
 }
@@ -17,12 +17,12 @@ pub enum CallId {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publication {
     /// Set if the caller may repeat the publication. The engine remembers it under this id.
-    pub id: Option<CallId>,
+    pub id: Option<IdempotencyKey>,
     /// The messages to ack, by queue.
-    pub acks: Vec<(QueueId, Vec<Claim>)>,
+    pub acks: Vec<(QueueId, Vec<LeaseRef>)>,
     pub messages: Vec<Content>,
     /// The messages that each queue gets. The queues were chosen when the command was made, because `apply` knows no attributes.
-    pub copies: Few<Copies>,
+    pub fanouts: SmallList<Fanout>,
 }
 
 impl Publication {
@@ -33,20 +33,20 @@ impl Publication {
     #[must_use]
     pub fn to(queue: QueueId, messages: Vec<Content>) -> Self {
         let count = u32::try_from(messages.len()).expect("a call has fewer than 2^32 messages");
-        let copies = [Copies { queue, from: 0, count }].into();
-        Self { messages, copies, ..Self::default() }
+        let copies = [Fanout { queue, from: 0, count }].into();
+        Self { messages, fanouts: copies, ..Self::default() }
     }
 
     /// Each queue's copies with their size in bytes. The size is `None` if the publication lacks those messages.
-    pub fn sized(&self) -> impl Iterator<Item = (Copies, Option<u64>)> {
+    pub fn fanout_sizes(&self) -> impl Iterator<Item = (Fanout, Option<u64>)> {
         let mut last = None;
-        self.copies.iter().map(move |&copies| {
+        self.fanouts.iter().map(move |&copies| {
             let run = (copies.from, copies.count);
             // Mostly all queues get the same.
             let bytes = match last {
                 Some((same, bytes)) if same == run => bytes,
                 Some(_) | None => {
-                    let own = copies.of(&self.messages).filter(|own| !own.is_empty());
+                    let own = copies.slice(&self.messages).filter(|own| !own.is_empty());
                     own.map(|own| own.iter().map(|content| u64::from(content.size())).sum())
                 }
             };
@@ -57,19 +57,19 @@ impl Publication {
 
     /// Whether nothing in it may be a duplicate or wait for its time, and each queue gets a single run of messages.
     #[must_use]
-    pub fn is_plain(&self) -> bool {
+    pub fn is_simple(&self) -> bool {
         let is_plain = |content: &Content| {
             content.envelope().is_none_or(|it| it.deduplication.is_none() && it.delay.0 == 0)
         };
-        self.copies.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_plain)
+        self.fanouts.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_plain)
     }
 
     /// The messages for each queue, as if they were published to it alone.
     #[must_use]
-    pub fn shares(&self) -> Option<BTreeMap<QueueId, Vec<Content>>> {
+    pub fn messages_by_queue(&self) -> Option<BTreeMap<QueueId, Vec<Content>>> {
         let mut shares: BTreeMap<QueueId, Vec<Content>> = BTreeMap::new();
-        for copies in &self.copies {
-            let own = copies.of(&self.messages).filter(|own| !own.is_empty())?;
+        for copies in &self.fanouts {
+            let own = copies.slice(&self.messages).filter(|own| !own.is_empty())?;
             shares.entry(copies.queue).or_default().extend_from_slice(own);
         }
         Some(shares)

@@ -1,6 +1,6 @@
 //! The stored state of a queue, apart from its messages.
 
-use super::{Lanes, QueueId, QueueName, QueueSettings, Sequence, Timestamp};
+use super::{QueueId, QueueName, QueueSettings, Sequence, SubQueues, Timestamp};
 
 /// All that is kept of a queue besides its messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -11,12 +11,12 @@ pub struct QueueRecord {
     pub settings: QueueSettings,
     pub created_at: Timestamp,
     /// The untracked messages, counted by lane.
-    pub lanes: Lanes,
+    pub sub_queues: SubQueues,
     pub next_sequence: Sequence,
     /// Deduplication ids of messages before this one are forgotten.
-    pub remembered_from: Sequence,
+    pub deduplication_start: Sequence,
     /// No message at or past this has a time to live of its own.
-    pub expiring_before: Sequence,
+    pub message_ttl_end: Sequence,
 }
 
 impl QueueRecord {
@@ -28,10 +28,10 @@ impl QueueRecord {
             name,
             settings,
             created_at,
-            lanes: Lanes::default(),
+            sub_queues: SubQueues::default(),
             next_sequence: Sequence(1),
-            remembered_from: Sequence(1),
-            expiring_before: Sequence(0),
+            deduplication_start: Sequence(1),
+            message_ttl_end: Sequence(0),
         }
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The quota of this name holds for each one that has none of its own.
-pub const OTHERS: &str = "*";
+pub const DEFAULT_QUOTA_KEY: &str = "*";
 
 /// The most that all queues of a namespace may be and hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

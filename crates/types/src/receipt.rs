@@ -103,14 +103,14 @@ mod tests {
 
 /// A receipt whose queue is known: what a consumer claims to hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct LeaseRef {
     pub sequence: Sequence,
     pub attempt: Attempt,
     /// The epoch that granted it.
     pub epoch: Epoch,
 }
 
-impl From<Receipt> for Claim {
+impl From<Receipt> for LeaseRef {
     fn from(receipt: Receipt) -> Self {
         Self { sequence: receipt.sequence, attempt: receipt.attempt, epoch: receipt.epoch }
     }

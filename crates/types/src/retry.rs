@@ -6,13 +6,13 @@ use super::Duration;
 pub const RETRY_DELAY_MAX: Duration = Duration::seconds(12 * 60 * 60);
 
 /// Why a message is dead-lettered whose attempts are used up, unless its consumer says.
-pub const ATTEMPTS_USED_UP: &str = "max_attempts";
+pub const REASON_MAX_ATTEMPTS: &str = "max_attempts";
 
 /// Why a message is dead-lettered at its consumer's wish, unless the consumer says.
-pub const NACKED: &str = "nack";
+pub const REASON_NACK: &str = "nack";
 
 /// Why a message is dead-lettered that nobody got in time.
-pub const EXPIRED: &str = "time_to_live";
+pub const REASON_TIME_TO_LIVE: &str = "time_to_live";
 
 /// A consumer's choice for a message that it nacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

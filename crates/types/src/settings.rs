@@ -172,7 +172,7 @@ impl QueueSettings {
 
     /// The first setting that may not change into that of `new` while there are messages, if one would.
     #[must_use]
-    pub fn changed_if_empty(&self, new: &Self) -> Option<SettingsField> {
+    pub fn change_requiring_empty(&self, new: &Self) -> Option<SettingsField> {
         let differs =
             |&field: &SettingsField| field.needs_empty() && self.clone().with(new, &[field]) != *self;
         SettingsField::ALL.iter().copied().find(differs)

@@ -9,33 +9,33 @@ use std::hash::Hash;
 
 /// How much each owner holds of something bounded.
 #[derive(Clone, Debug)]
-pub struct Shares<K> {
+pub struct FairShare<K> {
     limit: u64,
     /// The amount that each owner is guaranteed, however much others hold.
-    least: u64,
+    minimum: u64,
     held: u64,
     /// Only owners that hold something.
     owners: HashMap<K, u64>,
 }
 
 /// Nobody holds anything, and there is no limit.
-impl<K> Default for Shares<K> {
+impl<K> Default for FairShare<K> {
     fn default() -> Self {
-        Self { limit: u64::MAX, least: 0, held: 0, owners: HashMap::new() }
+        Self { limit: u64::MAX, minimum: 0, held: 0, owners: HashMap::new() }
     }
 }
 
-impl<K: Eq + Hash> Shares<K> {
+impl<K: Eq + Hash> FairShare<K> {
     /// Nobody holds anything of `limit` yet.
     #[must_use]
     pub fn new(limit: u64) -> Self {
-        Self { limit, least: 0, held: 0, owners: HashMap::new() }
+        Self { limit, minimum: 0, held: 0, owners: HashMap::new() }
     }
 
     /// Each owner may hold `least` whatever others do, also beyond the limit: for owners that are few and known.
     #[must_use]
-    pub fn with_least(self, least: u64) -> Self {
-        Self { least, ..self }
+    pub fn with_minimum(self, least: u64) -> Self {
+        Self { minimum: least, ..self }
     }
 
     /// How much all owners may hold together.
@@ -66,17 +66,17 @@ impl<K: Eq + Hash> Shares<K> {
 
     /// How much more an owner may take.
     #[must_use]
-    pub fn room_for<Q: Eq + Hash + ?Sized>(&self, owner: &Q) -> u64
+    pub fn remaining_for<Q: Eq + Hash + ?Sized>(&self, owner: &Q) -> u64
     where
         K: Borrow<Q>,
     {
         let own = self.held_by(owner);
-        room(self.limit, self.held, own).max(self.least.saturating_sub(own))
+        remaining_share(self.limit, self.held, own).max(self.minimum.saturating_sub(own))
     }
 
     /// Gives an owner `amount` more if it may have so much; says whether it did.
-    pub fn take(&mut self, owner: K, amount: u64) -> bool {
-        let fits = amount <= self.room_for(&owner);
+    pub fn try_acquire(&mut self, owner: K, amount: u64) -> bool {
+        let fits = amount <= self.remaining_for(&owner);
         if fits {
             self.add(owner, amount);
         }
@@ -92,7 +92,7 @@ impl<K: Eq + Hash> Shares<K> {
     }
 
     /// An owner gives `amount` back.
-    pub fn give_back<Q: Eq + Hash + ?Sized>(&mut self, owner: &Q, amount: u64)
+    pub fn release<Q: Eq + Hash + ?Sized>(&mut self, owner: &Q, amount: u64)
     where
         K: Borrow<Q>,
     {
@@ -108,7 +108,7 @@ impl<K: Eq + Hash> Shares<K> {
 
 /// How much more an owner that holds `own` may take, if all owners together hold `held` of `limit`.
 #[must_use]
-pub fn room(limit: u64, held: u64, own: u64) -> u64 {
+pub fn remaining_share(limit: u64, held: u64, own: u64) -> u64 {
     let free = limit.saturating_sub(held);
     // Each unit that it takes makes one less free.
     free.saturating_sub(own).div_ceil(2)
@@ -116,7 +116,7 @@ pub fn room(limit: u64, held: u64, own: u64) -> u64 {
 
 /// How much of the `room` of an owner one of its queues may take that holds `own` already: it leaves a sixteenth to the others.
 #[must_use]
-pub fn room_in_queue(room: u64, own: u64) -> u64 {
+pub fn remaining_queue_share(room: u64, own: u64) -> u64 {
     room.saturating_mul(15).saturating_sub(own).div_ceil(16)
 }
 
@@ -126,60 +126,64 @@ mod tests {
 
     #[test]
     fn one_owner_takes_half_and_the_next_finds_room() {
-        let mut shares = Shares::new(100);
-        while shares.take("greedy", 1) {}
+        let mut shares = FairShare::new(100);
+        while shares.try_acquire("greedy", 1) {}
         assert_eq!(shares.held_by("greedy"), 50);
-        while shares.take("second", 1) {}
+        while shares.try_acquire("second", 1) {}
         assert_eq!(shares.held_by("second"), 25);
-        assert!(shares.take("third", 12), "some is always left");
-        assert!(!shares.take("greedy", 1));
+        assert!(shares.try_acquire("third", 12), "some is always left");
+        assert!(!shares.try_acquire("greedy", 1));
     }
 
     #[test]
     fn one_queue_takes_nearly_all_that_its_owner_may_and_leaves_room_to_the_next() {
         let (limit, mut queues) = (3200, [0_u64; 3]);
         for queue in 0..3 {
-            while room_in_queue(room(limit, queues.iter().sum(), queues.iter().sum()), queues[queue]) > 0 {
+            while remaining_queue_share(
+                remaining_share(limit, queues.iter().sum(), queues.iter().sum()),
+                queues[queue],
+            ) > 0
+            {
                 queues[queue] += 1;
             }
         }
         assert_eq!(queues, [1500, 94, 6]);
-        assert_eq!(room_in_queue(1, 0), 1, "the last can be had");
+        assert_eq!(remaining_queue_share(1, 0), 1, "the last can be had");
     }
 
     #[test]
     fn one_large_request_takes_no_more_than_many_small_ones() {
-        let mut shares = Shares::new(100);
-        assert!(!shares.take("greedy", 51));
-        assert!(shares.take("greedy", 50));
+        let mut shares = FairShare::new(100);
+        assert!(!shares.try_acquire("greedy", 51));
+        assert!(shares.try_acquire("greedy", 50));
     }
 
     #[test]
     fn many_owners_together_keep_nobody_out() {
-        let mut shares = Shares::new(100).with_least(2);
+        let mut shares = FairShare::new(100).with_minimum(2);
         for owner in 0..50 {
-            while shares.take(owner, 1) {}
+            while shares.try_acquire(owner, 1) {}
         }
-        assert!(shares.take(99, 1) && shares.take(99, 1) && !shares.take(99, 1));
+        assert!(shares.try_acquire(99, 1) && shares.try_acquire(99, 1) && !shares.try_acquire(99, 1));
     }
 
     #[test]
     fn a_single_place_can_be_had() {
-        assert!(Shares::new(1).take("one", 1));
+        assert!(FairShare::new(1).try_acquire("one", 1));
     }
 
     #[test]
     fn what_is_given_back_is_free_and_leaves_nothing_behind() {
-        let mut shares = Shares::new(10);
-        assert!(shares.take("a", 5));
-        shares.give_back("a", 9);
+        let mut shares = FairShare::new(10);
+        assert!(shares.try_acquire("a", 5));
+        shares.release("a", 9);
         assert_eq!((shares.held(), shares.owners.len()), (0, 0));
     }
 
     #[test]
     fn an_owner_over_its_share_gets_nothing_more() {
-        let mut shares = Shares::new(10);
+        let mut shares = FairShare::new(10);
         shares.add("a", 20);
-        assert_eq!((shares.room_for("a"), shares.room_for("b")), (0, 0));
+        assert_eq!((shares.remaining_for("a"), shares.remaining_for("b")), (0, 0));
     }
 }

@@ -46,7 +46,7 @@ pub enum PatternWord<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutingError {
     #[error("it is {length} bytes, the limit is {}", RoutingKey::BYTES_MAX)]
-    Long {
+    TooLong {
         /// Its length in bytes.
         length: usize,
     },
@@ -55,7 +55,7 @@ pub enum RoutingError {
     EmptyWord,
     /// A wildcard is only a part of a word.
     #[error("{word:?}: * and # stand for whole words, as in orders.*.created or orders.#")]
-    PartOfWord { word: String },
+    PartialWildcard { word: String },
 }
 
 /// Selects the topic's messages that a queue gets. Their key must match the pattern, and they must have all the attributes.
@@ -147,7 +147,7 @@ impl FromStr for RoutingPattern {
     fn from_str(text: &str) -> Result<Self, RoutingError> {
         well_formed(text)?;
         match words(text).find(|word| word.len() > 1 && word.contains(['*', '#'])) {
-            Some(word) => Err(RoutingError::PartOfWord { word: word.to_owned() }),
+            Some(word) => Err(RoutingError::PartialWildcard { word: word.to_owned() }),
             None => Ok(Self(text.into())),
         }
     }
@@ -162,7 +162,7 @@ impl fmt::Display for RoutingPattern {
 impl Binding {
     /// Whether a message has the attributes that it wants.
     #[must_use]
-    pub fn wants(&self, attributes: &Attributes) -> bool {
+    pub fn matches_attributes(&self, attributes: &Attributes) -> bool {
         self.attributes.iter().all(|(key, value)| attributes.get(key) == Some(value))
     }
 
@@ -181,7 +181,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 fn well_formed(text: &str) -> Result<(), RoutingError> {
     if text.len() > RoutingKey::BYTES_MAX {
-        return Err(RoutingError::Long { length: text.len() });
+        return Err(RoutingError::TooLong { length: text.len() });
     }
     if !text.is_empty() && text.split('.').any(str::is_empty) {
         return Err(RoutingError::EmptyWord);
@@ -211,8 +211,11 @@ mod tests {
             assert_eq!(bad.parse::<RoutingPattern>(), Err(RoutingError::EmptyWord), "{bad}");
         }
         for bad in ["ord*", "a.b#", "**"] {
-            assert!(matches!(bad.parse::<RoutingPattern>(), Err(RoutingError::PartOfWord { .. })), "{bad}");
+            assert!(
+                matches!(bad.parse::<RoutingPattern>(), Err(RoutingError::PartialWildcard { .. })),
+                "{bad}"
+            );
         }
-        assert_eq!("x".repeat(256).parse::<RoutingKey>(), Err(RoutingError::Long { length: 256 }));
+        assert_eq!("x".repeat(256).parse::<RoutingKey>(), Err(RoutingError::TooLong { length: 256 }));
     }
 }

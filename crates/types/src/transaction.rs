@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Copies, Duration, Published, StoredCopies, Timestamp};
+use super::{Duration, Fanout, PublishResult, Published, Timestamp};
 
 /// How long a transaction with an id is remembered, unless too many of the same token follow it.
-pub const TRANSACTION_REMEMBERED: Duration = Duration::seconds(60 * 60);
+pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
 /// The most memory for all transactions that are remembered. A token may use as much of it as is left free: alone, half of it,
 /// which is enough for some 70,000.
 pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
@@ -31,7 +31,7 @@ pub struct TransactionName {
 pub struct TransactionId {
     pub name: Arc<TransactionName>,
     /// A hash of all that it asks for: another request under the same id is a mistake.
-    pub request: [u64; 2],
+    pub request_hash: [u64; 2],
 }
 
 /// A transaction that is remembered.
@@ -39,15 +39,15 @@ pub struct TransactionId {
 pub struct Transaction {
     pub id: TransactionId,
     /// When it happened.
-    pub at: Timestamp,
-    pub stored: StoredCopies,
+    pub committed_at: Timestamp,
+    pub result: PublishResult,
 }
 
 impl Transaction {
     /// Records which queues got which messages, and whether each copy was stored or a duplicate.
     #[must_use]
-    pub fn new(id: TransactionId, at: Timestamp, copies: &[Copies], published: &[Published]) -> Self {
-        Self { id, at, stored: StoredCopies::new(copies, published) }
+    pub fn new(id: TransactionId, at: Timestamp, copies: &[Fanout], published: &[Published]) -> Self {
+        Self { id, committed_at: at, result: PublishResult::new(copies, published) }
     }
 
     /// How much memory it takes to remember it.
@@ -55,12 +55,12 @@ impl Transaction {
     pub fn bytes(&self) -> u64 {
         let TransactionName { namespace, owner, id } = &*self.id.name;
         let names = namespace.len() + owner.len() + id.len();
-        TRANSACTION_BYTES + names as u64 + self.stored.bytes()
+        TRANSACTION_BYTES + names as u64 + self.result.bytes()
     }
 
     /// Whether it is still to be remembered.
     #[must_use]
-    pub fn counts(&self, now: Timestamp) -> bool {
-        self.at.after(TRANSACTION_REMEMBERED) > now
+    pub fn is_retained(&self, now: Timestamp) -> bool {
+        self.committed_at.after(TRANSACTION_RETENTION) > now
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bbq_store::Backup;
-use bbq_types::{HolderId, QueueName, Receipt, ReceiptFailure, Sequence, Timestamp};
+use bbq_types::{LeaseOwnerId, QueueName, Receipt, ReceiptFailure, Sequence, Timestamp};
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::ClockView;
@@ -27,7 +27,7 @@ use crate::leader::calls::request::{
     Relocation, Reply, Request, Settlement, Terms, Window,
 };
 use crate::leader::inbox::Entrance;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// The way to the broker.
 #[derive(Clone)]
@@ -90,9 +90,9 @@ impl Handle {
         terms: Terms,
     ) -> Result<(Subscription, Vec<RefusedReceipt>), BrokerError> {
         let handout = self.handout();
-        let holder = handout.holder;
+        let lease_owner = handout.lease_owner;
         let OpenedStream { feed, refused } =
-            self.ask(|reply| Request::Subscribe { queue, holder, terms, reply }).await?;
+            self.ask(|reply| Request::Subscribe { queue, lease_owner, terms, reply }).await?;
         Ok((Subscription::new(feed, handout), refused))
     }
 
@@ -108,9 +108,9 @@ impl Handle {
         enough: impl Future<Output = ()> + Send,
     ) -> Result<(Vec<Delivery>, Handout), BrokerError> {
         let mut handout = self.handout();
-        let holder = handout.holder;
+        let lease_owner = handout.lease_owner;
         let (reply, mut answer) = oneshot::channel();
-        self.send(Request::Receive { queue, holder, terms, reply }).await?;
+        self.send(Request::Receive { queue, lease_owner, terms, reply }).await?;
         let early = tokio::select! {
             biased;
             early = &mut answer => Some(early),
@@ -119,7 +119,7 @@ impl Handle {
         let parcel = if let Some(early) = early {
             early.unwrap_or_else(|_| Err(self.stopped()))?
         } else {
-            self.send(Request::LastCall(holder)).await?;
+            self.send(Request::LastCall(lease_owner)).await?;
             self.wait(answer).await?
         };
         let (deliveries, leaving) = parcel.answer();
@@ -157,8 +157,12 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such queue, too many deleted messages wait behind others, a node is too old for it, or the broker has stopped.
-    pub async fn delete_messages(&self, queue: QueueName, picks: Vec<Chosen>) -> Result<u64, BrokerError> {
-        self.ask(|reply| Request::DeleteMessages { queue, picks, reply }).await
+    pub async fn delete_messages(
+        &self,
+        queue: QueueName,
+        candidates: Vec<Chosen>,
+    ) -> Result<u64, BrokerError> {
+        self.ask(|reply| Request::DeleteMessages { queue, candidates, reply }).await
     }
 
     /// Makes delayed messages ready and says how many that were. Safe to repeat.
@@ -328,7 +332,7 @@ impl Handle {
     }
 
     fn handout(&self) -> Handout {
-        let holder = HolderId(self.shared.holders.fetch_add(1, Ordering::Relaxed));
-        Handout::new(holder, self.shared.notices.clone())
+        let lease_owner = LeaseOwnerId(self.shared.holders.fetch_add(1, Ordering::Relaxed));
+        Handout::new(lease_owner, self.shared.notices.clone())
     }
 }

@@ -1,6 +1,6 @@
 //! Publishing: the only way by which messages come in.
 
-use bbq_types::{Content, Few, Published, QueueName};
+use bbq_types::{Content, Published, QueueName, SmallList};
 use tokio::sync::oneshot;
 
 use super::Handle;
@@ -32,9 +32,9 @@ impl Handle {
     ///
     /// # Panics
     /// Never: a call has far fewer than 2^32 messages.
-    pub async fn submit(&self, submission: Submission) -> Result<Few<PartResult>, BrokerError> {
+    pub async fn submit(&self, submission: Submission) -> Result<SmallList<PartResult>, BrokerError> {
         let Submission { id, acks, parts } = submission;
-        let (mut addresses, mut messages) = (Few::new(), Vec::new());
+        let (mut addresses, mut messages) = (SmallList::new(), Vec::new());
         for Part { target, messages: own, attributes } in parts {
             let place = |count: usize| u32::try_from(count).expect("a call has far fewer messages");
             let (from, count) = (place(messages.len()), place(own.len()));

@@ -1,6 +1,6 @@
 //! Messages that somebody found, and wants to be gone, while others do the same.
 
-use bbq_types::Lane;
+use bbq_types::SubQueue;
 
 use super::*;
 
@@ -15,10 +15,10 @@ async fn what_is_gone_by_now_takes_no_other_message_with_it() {
     rig.handle.publish(queue.clone(), vec![Content::new(&delayed, b"late")]).await.unwrap();
     rig.publish(&queue, &["b", "c"]).await;
     let found = rig.handle.find(queue.clone(), vec![Sequence(2)], 1 << 20).await.unwrap().items.remove(0);
-    assert!(found.lane.is_delayed() && found.lane != Lane::default());
+    assert!(found.sub_queue.is_delayed() && found.sub_queue != SubQueue::default());
     let size = found.message.content.size();
-    let chosen = || Chosen { sequence: Sequence(2), size, lane: found.lane };
-    let delete = async |picks| rig.handle.delete_messages(queue.clone(), picks).await.unwrap();
+    let chosen = || Chosen { sequence: Sequence(2), size, sub_queue: found.sub_queue };
+    let delete = async |candidates| rig.handle.delete_messages(queue.clone(), candidates).await.unwrap();
     assert_eq!(delete(vec![chosen(), chosen()]).await, 1);
     assert_eq!(delete(vec![chosen()]).await, 0, "somebody else was faster");
     let target: QueueName = "elsewhere".parse().unwrap();
@@ -26,7 +26,7 @@ async fn what_is_gone_by_now_takes_no_other_message_with_it() {
     let relocation = Relocation {
         sequence: Sequence(2),
         size,
-        lane: found.lane,
+        sub_queue: found.sub_queue,
         to: (target, found.message.content.clone()),
     };
     let moved = rig.handle.relocate(queue.clone(), vec![relocation]).await.unwrap();

@@ -1,6 +1,6 @@
 //! A disk that says it is nearly full: what brings in data is refused, what frees room goes on.
 
-use bbq_types::{Attributes, Few, Lane, Published, RoutingKey, TopicName};
+use bbq_types::{Attributes, Published, RoutingKey, SmallList, SubQueue, TopicName};
 
 use super::*;
 
@@ -79,13 +79,13 @@ async fn below_the_reserve_only_what_frees_room_is_done() {
     let relocation = Relocation {
         sequence: Sequence(4),
         size: 1,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         to: (dead.clone(), Content(Bytes::from_static(b"d"))),
     };
     assert!(is_low(rig.handle.relocate(queue.clone(), vec![relocation]).await));
     assert!(is_low(rig.handle.create("new".parse().unwrap(), QueueSettings::default()).await));
 
-    rig.handle.submit(submission(Few::new())).await.unwrap();
+    rig.handle.submit(submission(SmallList::new())).await.unwrap();
     assert_eq!(rig.settle(&queue, second.receipt, Settlement::Ack).await, None);
     assert_eq!(rig.settle(&queue, third.receipt, nack(Retry::Never)).await, None);
     let depth = |name: &QueueName| rig.handle.show(name.clone());

@@ -13,8 +13,8 @@ mod looks;
 use bbq_store::host::Watched;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
-    Content, DeliveryMode, Durability, Duration, Envelope, Full, Measure, Overflow, Priority, QueueName,
-    QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
+    Content, DeliveryMode, Durability, Duration, Envelope, LimitExceeded, LimitUnit, Overflow, Priority,
+    QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
 };
 
 use super::*;
@@ -323,8 +323,11 @@ async fn a_drain_ends_streams_and_gives_back_without_counting() {
         .peek(queue, Window { from: Sequence(0), count: 10 }, Some(MessageState::Ready), 1 << 20)
         .await
         .unwrap();
-    let uncounted: Vec<_> =
-        page.items.iter().map(|peeked| peeked.track.as_ref().map(|track| track.uncounted)).collect();
+    let uncounted: Vec<_> = page
+        .items
+        .iter()
+        .map(|peeked| peeked.delivery_state.as_ref().map(|delivery_state| delivery_state.uncounted))
+        .collect();
     assert_eq!(uncounted, [Some(1), None]);
     rig.stop().await;
 }
@@ -375,8 +378,8 @@ fn limited(messages: u64, bytes: u64, overflow: Overflow) -> QueueSettings {
     QueueSettings { max_messages: messages, max_bytes: bytes, overflow, ..QueueSettings::default() }
 }
 
-fn full(measure: Measure, held: u64, more: u64, limit: u64) -> Full {
-    Full { measure, held, more, limit, overflow: Overflow::DropOldest }
+fn full(measure: LimitUnit, held: u64, more: u64, limit: u64) -> LimitExceeded {
+    LimitExceeded { unit: measure, current: held, incoming: more, limit, overflow: Overflow::DropOldest }
 }
 
 /// The messages to drop may be on disk only, so their sizes are read first. Later publishes wait their turn.
@@ -401,7 +404,7 @@ async fn the_oldest_messages_make_room_from_memory_and_from_disk() {
     assert_eq!(rig.settle(&queue, held[0].receipt, Settlement::Ack).await, None);
     let too_large = vec![Content(Bytes::from(vec![0; 1001]))];
     let refused = rig.handle.publish(queue.clone(), too_large).await;
-    assert_eq!(refused, Err(BrokerError::Full(queue.clone(), full(Measure::Bytes, 990, 1001, 1000))));
+    assert_eq!(refused, Err(BrokerError::Full(queue.clone(), full(LimitUnit::Bytes, 990, 1001, 1000))));
     assert_eq!(
         rig.handle.show(queue).await.unwrap().depth.ready,
         99,
@@ -419,7 +422,7 @@ async fn what_consumers_hold_makes_no_room() {
     let mut stream = rig.subscribe(&queue, 10).await;
     next(&mut stream, 2).await;
     let refused = rig.handle.publish(queue.clone(), vec![Content(Bytes::new())]).await;
-    assert_eq!(refused, Err(BrokerError::Full(queue, full(Measure::Messages, 2, 1, 2))));
+    assert_eq!(refused, Err(BrokerError::Full(queue, full(LimitUnit::Messages, 2, 1, 2))));
     rig.stop().await;
 }
 

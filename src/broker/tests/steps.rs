@@ -19,7 +19,7 @@ impl Rig {
     }
 
     /// A stream that has taken so many messages.
-    async fn holder(&self, queue: &QueueName, count: usize) -> Subscription {
+    async fn lease_owner(&self, queue: &QueueName, count: usize) -> Subscription {
         let mut stream = self.subscribe(queue, u32::try_from(count).unwrap()).await;
         next(&mut stream, count).await;
         stream
@@ -32,9 +32,9 @@ async fn what_a_dead_stream_held_comes_back_in_steps() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    drop(rig.holder(&queue, MANY).await);
+    drop(rig.lease_owner(&queue, MANY).await);
     // Another one gets all of it, though it asks while most is still to come back.
-    drop(rig.holder(&queue, MANY).await);
+    drop(rig.lease_owner(&queue, MANY).await);
     rig.stop().await;
     let rig = Rig::open(dir.path());
     assert_eq!(rig.ready(&queue).await, MANY as u64, "a drain gives back everything before it ends");
@@ -47,7 +47,7 @@ async fn a_purge_of_what_was_leased_once_goes_in_steps_and_spares_what_comes_mea
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    drop(rig.holder(&queue, MANY).await);
+    drop(rig.lease_owner(&queue, MANY).await);
     while rig.ready(&queue).await < MANY as u64 {}
     let purge = rig.handle.purge(queue.clone());
     let (purged, first) = tokio::join!(purge, async {
@@ -69,13 +69,13 @@ async fn leases_of_streams_from_before_a_crash_end_in_steps() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    let stream = rig.holder(&queue, MANY).await;
+    let stream = rig.lease_owner(&queue, MANY).await;
     rig.task.abort();
     let _ = rig.task.await;
     drop((stream, rig.handle));
 
     let rig = Rig::open(dir.path());
-    drop(rig.holder(&queue, MANY).await);
+    drop(rig.lease_owner(&queue, MANY).await);
     rig.stop().await;
 }
 
@@ -150,7 +150,7 @@ async fn a_large_publish_shares_no_entry_with_one_that_came_before() {
     let entries = Rig::store(dir.path(), &options).replay.map(|entry| entry.unwrap().commands);
     let large: Vec<_> = entries
         .filter(|commands| {
-            commands.iter().any(|command| matches!(command, Command::Publish(it) if it.copies.len() > 1))
+            commands.iter().any(|command| matches!(command, Command::Publish(it) if it.fanouts.len() > 1))
         })
         .collect();
     assert_eq!((large.len(), large[0].len()), (1, 1), "it has an entry of its own");

@@ -29,7 +29,7 @@ impl Rig {
     async fn uncounted(&self, queue: &QueueName) -> Vec<u32> {
         let window = Window { from: Sequence(0), count: 1000 };
         let page = self.handle.peek(queue.clone(), window, None, 1 << 20).await.unwrap();
-        page.items.iter().filter_map(|peeked| Some(peeked.track.as_ref()?.uncounted)).collect()
+        page.items.iter().filter_map(|peeked| Some(peeked.delivery_state.as_ref()?.uncounted)).collect()
     }
 }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Attributes, BINDINGS_BYTES_MAX, Duration, Full, QueueName, ReceiptFailure, RoutingPattern, SettingsError,
-    SettingsField, TopicName,
+    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, QueueName, ReceiptFailure, RoutingPattern,
+    SettingsError, SettingsField, TopicName,
 };
 
-use crate::limits::quotas::QuotaExceeded;
+use crate::limits::QuotaExceeded;
 
 /// Damage comes with its own advice, and may have lost messages.
 fn store_advice(why: &str) -> &'static str {
@@ -112,7 +112,7 @@ pub enum BrokerError {
     Quota(#[from] QuotaExceeded),
     /// A queue has no room for what was published.
     #[error("queue {0} is full: {1}")]
-    Full(QueueName, Full),
+    Full(QueueName, LimitExceeded),
     /// A message has an id that its queue would not remember.
     #[error(
         "queue {0} has no deduplication_window, so that a deduplication_id has no effect: set one, or leave the id unset"

@@ -1,6 +1,6 @@
 //! Notices: consumers and the broker's own readers send them to the broker.
 
-use bbq_types::{HolderId, QueueId};
+use bbq_types::{LeaseOwnerId, QueueId};
 use tokio::sync::oneshot;
 
 use crate::leader::prefetch::read_ahead::Loaded;
@@ -10,11 +10,11 @@ use crate::leader::prefetch::sizes::SizesRead;
 /// more, at most. A notice may overtake a request, so a request whose asker is gone is skipped.
 pub(crate) enum Notice {
     /// A consumer is gone.
-    Left(HolderId),
+    Left(LeaseOwnerId),
     /// The server ended a stream whose consumer may come back.
-    Ended(HolderId),
+    Ended(LeaseOwnerId),
     /// A consumer that got nothing more, because too much of it was unsent, has sent something.
-    Taken(HolderId),
+    Taken(LeaseOwnerId),
     /// Messages were read from disk.
     Loaded(Loaded),
     /// The messages at the front of a queue were read from disk.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use bbq_types::{Claim, Credit, Receipt, StoredMessage, Timestamp};
+use bbq_types::{Credit, LeaseRef, Receipt, StoredMessage, Timestamp};
 
 use crate::leader::dispatch::Unsent;
 
@@ -44,7 +44,7 @@ pub(crate) struct Parcel {
 #[derive(Debug)]
 pub(crate) struct Fate {
     state: AtomicU8,
-    pub(crate) claims: Vec<Claim>,
+    pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
 /// The share of a parcel in what is unsent, until it is dropped.
@@ -65,8 +65,8 @@ impl Parcel {
         let messages = u32::try_from(deliveries.len()).unwrap_or(u32::MAX);
         let leased = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
         let fate = leased.then(|| {
-            let claims = deliveries.iter().map(|delivery| Claim::from(delivery.receipt)).collect();
-            Arc::new(Fate { state: AtomicU8::new(WAITING), claims })
+            let lease_refs = deliveries.iter().map(|delivery| LeaseRef::from(delivery.receipt)).collect();
+            Arc::new(Fate { state: AtomicU8::new(WAITING), lease_refs })
         });
         Self { deliveries, fate, load: Load { unsent, credit: Credit { messages, bytes } } }
     }

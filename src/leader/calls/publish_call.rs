@@ -1,13 +1,13 @@
 //! Calls that publish and settle, on their way to the broker with their share of the inbox.
 
 use bbq_types::{
-    Attributes, CallId, Content, Few, Published, QueueName, Receipt, ReceiptFailure, RoutingKey, Sequence,
-    TopicName,
+    Attributes, Content, IdempotencyKey, Published, QueueName, Receipt, ReceiptFailure, RoutingKey, Sequence,
+    SmallList, TopicName,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::request::Reply;
-use crate::limits::room::Room;
+use crate::limits::{CallerName, Permit};
 
 /// Receipts of a queue, as they were read.
 pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
@@ -16,9 +16,9 @@ pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
     /// Identifies the call, so that repeating it is safe.
-    pub id: Option<CallId>,
+    pub id: Option<IdempotencyKey>,
     pub acks: Vec<Receipts>,
-    pub parts: Few<Part>,
+    pub parts: SmallList<Part>,
 }
 
 /// Messages that go to one place.
@@ -66,12 +66,12 @@ pub struct Routed {
 
 /// A submission on its way. All of its messages lie together.
 pub(crate) struct PublishCall {
-    pub(crate) id: Option<CallId>,
+    pub(crate) id: Option<IdempotencyKey>,
     pub(crate) acks: Vec<Receipts>,
-    pub(crate) addresses: Few<Address>,
+    pub(crate) addresses: SmallList<Address>,
     pub(crate) messages: Vec<Content>,
-    pub(crate) reply: Reply<Few<PartResult>>,
-    pub(crate) room: Room,
+    pub(crate) reply: Reply<SmallList<PartResult>>,
+    pub(crate) room: Permit<CallerName>,
 }
 
 /// Where some of its messages go.

@@ -1,16 +1,16 @@
 //! Sorts the receipts of a call: those that may count go to the engine as claims, and each refusal finds its place in the call again.
 
-use bbq_types::{Claim, QueueId, Receipt, ReceiptFailure};
+use bbq_types::{LeaseRef, QueueId, Receipt, ReceiptFailure};
 
 use super::request::RefusedReceipt;
 
 /// The claim that a receipt makes on a message of this queue, if it may count.
-pub(crate) fn claim(
+pub(crate) fn lease_ref(
     queue: QueueId,
     receipt: &Result<Receipt, ReceiptFailure>,
-) -> Result<Claim, ReceiptFailure> {
+) -> Result<LeaseRef, ReceiptFailure> {
     match receipt {
-        Ok(receipt) if receipt.queue == queue => Ok(Claim::from(*receipt)),
+        Ok(receipt) if receipt.queue == queue => Ok(LeaseRef::from(*receipt)),
         Ok(_) => Err(ReceiptFailure::Invalid),
         Err(why) => Err(*why),
     }
@@ -18,7 +18,7 @@ pub(crate) fn claim(
 
 /// The receipts of a call.
 pub(crate) struct Sorted {
-    pub(crate) claims: Vec<Claim>,
+    pub(crate) lease_refs: Vec<LeaseRef>,
     /// The place of each claim in the call.
     places: Vec<usize>,
     refused: Vec<RefusedReceipt>,
@@ -27,23 +27,24 @@ pub(crate) struct Sorted {
 impl Sorted {
     /// Sorts receipts that are to name messages of this queue.
     pub(crate) fn new(queue: QueueId, receipts: &[Result<Receipt, ReceiptFailure>]) -> Self {
-        let (mut claims, mut places, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut lease_refs, mut places, mut refused) = (Vec::new(), Vec::new(), Vec::new());
         for (place, receipt) in receipts.iter().enumerate() {
-            match claim(queue, receipt) {
-                Ok(claim) => {
-                    claims.push(claim);
+            match lease_ref(queue, receipt) {
+                Ok(lease_ref) => {
+                    lease_refs.push(lease_ref);
                     places.push(place);
                 }
                 Err(why) => refused.push((place, why)),
             }
         }
-        Self { claims, places, refused }
+        Self { lease_refs, places, refused }
     }
 
     /// All refusals, in the order of the call, once the engine has refused some of the claims too.
-    pub(crate) fn refused(self, claims: Vec<(usize, ReceiptFailure)>) -> Vec<RefusedReceipt> {
+    pub(crate) fn refused(self, lease_refs: Vec<(usize, ReceiptFailure)>) -> Vec<RefusedReceipt> {
         let Self { places, mut refused, .. } = self;
-        refused.extend(claims.into_iter().filter_map(|(at, why)| places.get(at).map(|&place| (place, why))));
+        refused
+            .extend(lease_refs.into_iter().filter_map(|(at, why)| places.get(at).map(|&place| (place, why))));
         refused.sort_by_key(|&(place, _)| place);
         refused
     }

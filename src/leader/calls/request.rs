@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bbq_engine::Depth;
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Attributes, Consumer, Content, Credit, Duration, HolderId, Lane, Lease, QueueName, QueueRecord,
-    QueueSettings, Receipt, ReceiptFailure, Retry, RoutingPattern, Sequence, SettingsField, StoredMessage,
-    Timestamp, TopicName, Track,
+    Attributes, Consumer, Content, Credit, DeliveryState, Duration, Lease, LeaseOwnerId, QueueName,
+    QueueRecord, QueueSettings, Receipt, ReceiptFailure, Retry, RoutingPattern, Sequence, SettingsField,
+    StoredMessage, SubQueue, Timestamp, TopicName,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -79,12 +79,12 @@ pub struct QueueView {
 #[derive(Clone, Debug)]
 pub struct Peeked {
     /// The lane that it was published into.
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
     pub message: StoredMessage,
     /// Where it stands.
     pub state: MessageState,
     /// Its delivery state, if it was ever leased.
-    pub track: Option<Track>,
+    pub delivery_state: Option<DeliveryState>,
 }
 
 /// A lease that stands.
@@ -142,7 +142,7 @@ pub struct Relocation {
     /// Its size in bytes.
     pub size: u32,
     /// The lane that it was published into.
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
     /// Where to, and what is stored there.
     pub to: (QueueName, Content),
 }
@@ -154,7 +154,7 @@ pub struct Chosen {
     /// Its size in bytes.
     pub size: u32,
     /// The lane that it was published into.
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
 }
 
 /// The result of moving messages.
@@ -206,18 +206,18 @@ pub(crate) enum Request {
     Topic(TopicRequest),
     Subscribe {
         queue: QueueName,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         terms: Terms,
         reply: Reply<OpenedStream>,
     },
     Receive {
         queue: QueueName,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         terms: Terms,
         reply: Reply<Parcel>,
     },
     /// A Receive call has waited long enough. Behind the call itself in the same channel.
-    LastCall(HolderId),
+    LastCall(LeaseOwnerId),
     Settle {
         queue: QueueName,
         receipts: Vec<Result<Receipt, ReceiptFailure>>,
@@ -247,7 +247,7 @@ pub(crate) enum Request {
     },
     DeleteMessages {
         queue: QueueName,
-        picks: Vec<Chosen>,
+        candidates: Vec<Chosen>,
         reply: Reply<u64>,
     },
     BringForward {

@@ -1,13 +1,13 @@
 //! Says how much more a queue or a caller may have. Each token name may have as much as it leaves free for others.
 
-use bbq_engine::{Queue, Sifted};
-use bbq_types::{QueueId, Timestamp, TopicName, room, room_in_queue};
+use bbq_engine::{Deduplicated, Queue};
+use bbq_types::{QueueId, Timestamp, TopicName, remaining_queue_share, remaining_share};
 
 use super::Core;
 use crate::leader::calls::error::BrokerError;
-use crate::limits::caller_shares::{CallerShares, tracked};
-use crate::limits::name_shares::NameShares;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
+use crate::limits::ResourceUsage;
+use crate::limits::{CallerUsage, tracked_unscheduled};
 
 /// How many more messages of a queue may be known one by one, and how many more may wait behind others of their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,8 @@ impl Kept {
         let own = self.own + (in_queue as u64).saturating_sub(counted);
         // The caller has no more there than the queue has.
         let own_in_queue = own.min(in_queue as u64);
-        let room = room_in_queue(room(self.limit as u64, self.all as u64, own), own_in_queue);
+        let room =
+            remaining_queue_share(remaining_share(self.limit as u64, self.all as u64, own), own_in_queue);
         if more as u64 > room {
             return Err(own);
         }
@@ -45,29 +46,31 @@ impl Kept {
 pub(crate) fn room_for(core: &Core, id: QueueId) -> QueueRoom {
     let Some(queue) = core.replica.engine.queue(id) else { return QueueRoom { known: 0, blocked: 0 } };
     let consumer = core.consumers.of_queue(id).map(|group| &group.caller);
-    let room = |shares: &NameShares<QueueId>, limit, all, in_queue| {
-        let caller = shares.name_of(&id).or(consumer);
+    let room = |shares: &ResourceUsage<QueueId>, limit, all, in_queue| {
+        let caller = shares.caller_of(&id).or(consumer);
         let own = caller.map_or(0, |caller| shares.held_by(caller)).max(in_queue);
-        room_in_queue(room(limit, all, own), in_queue)
+        remaining_queue_share(remaining_share(limit, all, own), in_queue)
     };
-    let (limit, all) = (core.settings.tracked_messages_max as u64, core.replica.engine.tracked() as u64);
-    let known = room(&core.shares.tracked, limit, all, tracked(queue));
-    let (limit, all) = (core.settings.blocked_messages_max, core.replica.engine.blocked());
-    QueueRoom { known, blocked: room(&core.shares.blocked, limit, all, queue.blocked()) }
+    let (limit, all) =
+        (core.settings.tracked_messages_max as u64, core.replica.engine.tracked_count() as u64);
+    let known = room(&core.shares.tracked, limit, all, tracked_unscheduled(queue));
+    let (limit, all) = (core.settings.blocked_messages_max, core.replica.engine.blocked_count());
+    QueueRoom { known, blocked: room(&core.shares.blocked, limit, all, queue.blocked_count()) }
 }
 
 /// Whether a publisher may have so much more kept in memory for each of these queues.
 pub(crate) fn has_memory<'a>(
     core: &Core,
     caller: &CallerName,
-    publishes: impl IntoIterator<Item = (&'a Queue, &'a Sifted)>,
+    publishes: impl IntoIterator<Item = (&'a Queue, &'a Deduplicated)>,
 ) -> Result<(), BrokerError> {
-    let CallerShares { ids, delays, .. } = &core.shares;
+    let CallerUsage { deduplication_ids: ids, scheduled: delays, .. } = &core.shares;
     let limit = core.settings.deduplication_ids_max;
     let mut kept_ids = Kept { limit, all: core.replica.engine.deduplication_ids(), own: ids.held_by(caller) };
     let limit = core.settings.delayed_messages_max;
-    let mut kept_delays = Kept { limit, all: core.replica.engine.postponed(), own: delays.held_by(caller) };
-    for (queue, Sifted { new, delays: waiting, .. }) in publishes {
+    let mut kept_delays =
+        Kept { limit, all: core.replica.engine.scheduled_count(), own: delays.held_by(caller) };
+    for (queue, Deduplicated { new_ids: new, delays: waiting, .. }) in publishes {
         let (id, name) = (queue.record().id, || queue.record().name.clone());
         let Kept { limit, all: held, .. } = kept_ids;
         if !new.is_empty()
@@ -77,7 +80,7 @@ pub(crate) fn has_memory<'a>(
         }
         let Kept { limit, all: held, .. } = kept_delays;
         if !waiting.is_empty()
-            && let Err(own) = kept_delays.take(queue.postponed(), delays.held_in(id), waiting.len())
+            && let Err(own) = kept_delays.take(queue.scheduled_count(), delays.held_in(id), waiting.len())
         {
             return Err(BrokerError::TooManyDelayed { queue: name(), own, held, limit });
         }
@@ -89,15 +92,15 @@ pub(crate) fn has_memory<'a>(
 pub(crate) fn may_make_queue(core: &Core, caller: &CallerName) -> Result<(), BrokerError> {
     let (limit, held) = (core.settings.queues_max, core.replica.engine.queue_count());
     let own = core.shares.queues.held_by(caller);
-    let has_room = room(limit as u64, held as u64, own) > 0;
+    let has_room = remaining_share(limit as u64, held as u64, own) > 0;
     has_room.then_some(()).ok_or(BrokerError::TooManyQueues { own, held, limit })
 }
 
 /// Whether a caller may make this topic, or add a binding to it.
 pub(crate) fn may_add_to(core: &Core, topic: &TopicName, caller: &CallerName) -> Result<(), BrokerError> {
     let (limit, held) = (core.settings.bindings_max, core.replica.engine.topic_entries());
-    let own = core.shares.topics.held_by(core.shares.topics.name_of(topic).unwrap_or(caller));
-    let has_room = room(limit as u64, held as u64, own) > 0;
+    let own = core.shares.topics.held_by(core.shares.topics.caller_of(topic).unwrap_or(caller));
+    let has_room = remaining_share(limit as u64, held as u64, own) > 0;
     has_room.then_some(()).ok_or(BrokerError::TooManyTopics { own, held, limit })
 }
 
@@ -114,8 +117,8 @@ pub(crate) fn stop_tracking(core: &mut Core, id: QueueId, now: Timestamp) {
         tracing::warn!(
             queue = %queue.record().name,
             messages = queue.tracked_count(),
-            token = core.shares.tracked.name_of(&id).map_or("", |name| &**name),
-            of_all_queues = core.replica.engine.tracked(),
+            token = core.shares.tracked.caller_of(&id).map_or("", |name| &**name),
+            of_all_queues = core.replica.engine.tracked_count(),
             limit = core.settings.tracked_messages_max,
             "this queue gets no other messages delivered: so many messages are leased, given back, delayed or dead that its token \
              name has its share; let consumers settle what they hold, or raise broker.tracked_messages_max"
@@ -129,8 +132,8 @@ pub(crate) fn stop_blocking(core: &mut Core, id: QueueId, now: Timestamp) {
     if core.no_room.to_block.stop(id, now) {
         tracing::warn!(
             queue = %queue.record().name,
-            messages = queue.blocked(),
-            of_all_queues = core.replica.engine.blocked(),
+            messages = queue.blocked_count(),
+            of_all_queues = core.replica.engine.blocked_count(),
             limit = core.settings.blocked_messages_max,
             "this queue waits for one ordering key: so many messages wait behind others of their key that its token name has its \
              share; let consumers settle what they hold, or raise broker.blocked_messages_max"

@@ -55,7 +55,7 @@ impl Census {
                 Some(depth) => self.known.insert(id, depth),
                 None => self.known.remove(&id),
             };
-            self.total = self.total.less(before.unwrap_or_default()).plus(depth.unwrap_or_default());
+            self.total = self.total.minus(before.unwrap_or_default()).plus(depth.unwrap_or_default());
         }
         self.under_way = !self.changed.is_empty();
         !self.under_way

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bbq_types::{Consumer as Who, Credit, Duration, Holder, HolderId, Offer, QueueId, SessionId};
+use bbq_types::{
+    Consumer as Who, Credit, Duration, LeaseOwner, LeaseOwnerId, LeaseTerms, QueueId, SessionId,
+};
 use tokio::sync::mpsc;
 
 use super::unsettled::Unsettled;
@@ -13,7 +15,7 @@ use crate::leader::calls::parcel::Parcel;
 use crate::leader::calls::request::{Feed, Reply};
 use crate::leader::dispatch::{Dispatch, Unsent};
 use crate::leader::prefetch::read_ahead::{ReadAhead, Total};
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// One consumer.
 pub(crate) struct ConnectedConsumer {
@@ -41,16 +43,16 @@ pub(crate) struct QueueConsumers {
     /// How many of its consumers are streams.
     pub(crate) streams: usize,
     /// Receive calls that want an answer now, even an empty one, and how many reads had begun when they said so.
-    pub(crate) last_calls: Vec<(HolderId, u64)>,
+    pub(crate) last_calls: Vec<(LeaseOwnerId, u64)>,
 }
 
 /// All consumers, by queue. Always true: a queue is known here if and only if it has a consumer.
 #[derive(Default)]
 pub(crate) struct Consumers {
-    all: HashMap<HolderId, ConnectedConsumer>,
+    all: HashMap<LeaseOwnerId, ConnectedConsumer>,
     by_queue: HashMap<QueueId, QueueConsumers>,
     /// The stream of each session.
-    sessions: HashMap<(QueueId, SessionId), HolderId>,
+    sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
     /// The total that is read ahead for all queues.
     fetched: Total,
 }
@@ -67,7 +69,13 @@ impl DeliveryChannel {
 
 impl Consumers {
     /// A consumer comes, holding something already if it came back.
-    pub(crate) fn join(&mut self, id: HolderId, credit: Credit, held: Credit, consumer: ConnectedConsumer) {
+    pub(crate) fn join(
+        &mut self,
+        id: LeaseOwnerId,
+        credit: Credit,
+        held: Credit,
+        consumer: ConnectedConsumer,
+    ) {
         let group = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
             dispatch: Dispatch::default(),
@@ -87,7 +95,7 @@ impl Consumers {
     }
 
     /// Takes a consumer out of its queue.
-    pub(crate) fn leave(&mut self, id: HolderId) -> Option<ConnectedConsumer> {
+    pub(crate) fn leave(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.all.remove(&id)?;
         if let Some(session) = consumer.who.session {
             self.sessions.remove(&(consumer.queue, session));
@@ -103,26 +111,26 @@ impl Consumers {
     }
 
     /// The offer for a consumer. It uses the queue's lease duration unless the consumer asked for its own.
-    pub(crate) fn offer(&self, id: HolderId, standard: Duration) -> Option<Offer> {
+    pub(crate) fn offer(&self, id: LeaseOwnerId, standard: Duration) -> Option<LeaseTerms> {
         let consumer = self.all.get(&id)?;
-        let holder = match consumer.line {
-            DeliveryChannel::Stream(_) => Holder::Stream(id),
-            DeliveryChannel::Receive { .. } => Holder::Receive(id),
+        let lease_owner = match consumer.line {
+            DeliveryChannel::Stream(_) => LeaseOwner::Stream(id),
+            DeliveryChannel::Receive { .. } => LeaseOwner::Receive(id),
         };
         let duration = consumer.lease_duration.unwrap_or(standard);
-        Some(Offer { holder, duration, consumer: Arc::clone(&consumer.who) })
+        Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.who) })
     }
 
-    pub(crate) fn consumer(&self, id: HolderId) -> Option<&ConnectedConsumer> {
+    pub(crate) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
         self.all.get(&id)
     }
 
-    pub(crate) fn consumer_mut(&mut self, id: HolderId) -> Option<&mut ConnectedConsumer> {
+    pub(crate) fn consumer_mut(&mut self, id: LeaseOwnerId) -> Option<&mut ConnectedConsumer> {
         self.all.get_mut(&id)
     }
 
     /// The stream of a session, if one stands.
-    pub(crate) fn of_session(&self, queue: QueueId, session: SessionId) -> Option<HolderId> {
+    pub(crate) fn of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
         self.sessions.get(&(queue, session)).copied()
     }
 
@@ -134,11 +142,11 @@ impl Consumers {
         self.by_queue.get_mut(&queue)
     }
 
-    pub(crate) fn at(&self, queue: QueueId) -> Vec<HolderId> {
+    pub(crate) fn at(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
         self.by_queue.get(&queue).map(|group| group.dispatch.holders().collect()).unwrap_or_default()
     }
 
-    pub(crate) fn ids(&self) -> Vec<HolderId> {
+    pub(crate) fn ids(&self) -> Vec<LeaseOwnerId> {
         self.all.keys().copied().collect()
     }
 

@@ -15,10 +15,10 @@ pub(crate) mod unsettled;
 
 use std::collections::BTreeMap;
 
-use bbq_engine::{Effects, Freed, LeaseEnd, Outcome, Queue};
+use bbq_engine::{Effects, EndedLease, LeaseEnd, Outcome, Queue};
 use bbq_store::{DiskRoom, Lookup};
 use bbq_types::{
-    Change, Command, HolderId, LaneId, QueueId, QueueName, ReceiptFailure, Sequence, TrackState,
+    Change, Command, DeliveryStatus, LeaseOwnerId, QueueId, QueueName, ReceiptFailure, Sequence, SubQueueId,
 };
 use census::Census;
 use consumers::{Consumers, DeliveryChannel};
@@ -34,9 +34,9 @@ use super::settings::BrokerSettings;
 use crate::leader::calls::error::{BrokerError, Stopped};
 use crate::leader::calls::request::{Feed, QueueView};
 use crate::leader::prefetch::read_ahead::{Loaded, ReadKind};
-use crate::limits::caller_shares::CallerShares;
-use crate::limits::quotas::NamespaceUse;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
+use crate::limits::CallerUsage;
+use crate::limits::NamespaceUsage;
 use crate::raft::replica::Replica;
 use crate::raft::{FEATURE_VERSION, PeerDiskSpace};
 
@@ -49,8 +49,8 @@ pub(crate) struct Core {
     pub(crate) no_room: StoppedQueues,
     /// Queues with dead letters to move.
     pub(crate) dead: Turns,
-    pub(crate) shares: CallerShares,
-    pub(crate) quotas: NamespaceUse,
+    pub(crate) shares: CallerUsage,
+    pub(crate) quotas: NamespaceUsage,
     pub(crate) census: Census,
     pub(crate) stats: Activities,
     pub(crate) others: PeerDiskSpace,
@@ -62,14 +62,14 @@ impl Core {
     pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
         Self {
             replica,
-            quotas: NamespaceUse::new(settings.quotas.clone()),
+            quotas: NamespaceUsage::new(settings.quotas.clone()),
             settings,
             consumers: Consumers::default(),
             parcels: Parcels::default(),
             to_dispatch: ToDispatch::default(),
             no_room: StoppedQueues::default(),
             dead: Turns::default(),
-            shares: CallerShares::default(),
+            shares: CallerUsage::default(),
             census: Census::default(),
             stats: Activities::default(),
             others: PeerDiskSpace::NoAlternative,
@@ -86,24 +86,25 @@ impl Core {
     pub(crate) fn act_for(&mut self, batch: &mut Batch, publisher: &CallerName, command: Command) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
-        let blocked = self.replica.engine.blocked();
+        let blocked = self.replica.engine.blocked_count();
         let outcome = batch.act(&mut self.replica.engine, command, &mut effects);
-        self.credit(batch, &effects.freed);
+        self.credit(batch, &effects.ended_leases);
         let (mut counted, mut in_quota) = (None, None);
         for change in &effects.changes {
             self.census.note(change.queue());
             if in_quota.replace(change.queue()) != Some(change.queue()) {
-                self.quotas.count(&self.replica.engine, change.queue());
+                self.quotas.refresh(&self.replica.engine, change.queue());
             }
             if !matches!(change, Change::Stored { .. }) && counted != Some(change.queue()) {
                 counted = Some(change.queue());
                 self.count_queue(change.queue());
             }
-            self.shares.note(change, publisher);
+            self.shares.record_change(change, publisher);
             match change {
-                Change::Tracked { track, .. }
-                    if track.lease().is_some() || matches!(track.state, TrackState::Blocked) => {}
-                Change::Tracked { queue, track, .. } if track.is_dead() => {
+                Change::Tracked { delivery_state, .. }
+                    if delivery_state.lease().is_some()
+                        || matches!(delivery_state.status, DeliveryStatus::Blocked) => {}
+                Change::Tracked { queue, delivery_state, .. } if delivery_state.is_dead() => {
                     self.dead.insert(*queue);
                     self.is_settled(*queue);
                 }
@@ -125,13 +126,13 @@ impl Core {
                     self.is_settled(*queue);
                 }
                 Change::Deleted { queue } => self.is_settled(*queue),
-                Change::Purged { .. } | Change::Remembered { .. } => {}
+                Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
             }
         }
-        for queue in effects.forgetful {
-            self.shares.forgot(&self.replica.engine, queue);
+        for queue in effects.pruned_queues {
+            self.shares.record_pruning(&self.replica.engine, queue);
         }
-        if self.replica.engine.blocked() < blocked {
+        if self.replica.engine.blocked_count() < blocked {
             self.no_room.to_block.look_again();
         }
         if effects.dropped > 0 {
@@ -142,40 +143,40 @@ impl Core {
     }
 
     /// Leases ended: their consumers may get others. Those that still work on the messages are told.
-    fn credit(&mut self, batch: &mut Batch, ended: &[Freed]) {
-        let mut lost: BTreeMap<HolderId, Vec<_>> = BTreeMap::new();
-        for &Freed { receipt, holder, end, size } in ended {
+    fn credit(&mut self, batch: &mut Batch, ended: &[EndedLease]) {
+        let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
+        for &EndedLease { receipt, lease_owner, end, size } in ended {
             let Some(group) = self.consumers.of_queue_mut(receipt.queue) else { continue };
             match end {
                 LeaseEnd::Settled => {
-                    if group.dispatch.settled(holder, size)
-                        && let Some(consumer) = self.consumers.consumer_mut(holder)
+                    if group.dispatch.settled(lease_owner, size)
+                        && let Some(consumer) = self.consumers.consumer_mut(lease_owner)
                     {
                         consumer.unsettled.settled_one();
                     }
                 }
                 LeaseEnd::Expired => {
-                    group.dispatch.ran_out(holder, (receipt.sequence, size), batch.now);
-                    if let Some(consumer) = self.consumers.consumer_mut(holder) {
+                    group.dispatch.ran_out(lease_owner, (receipt.sequence, size), batch.now);
+                    if let Some(consumer) = self.consumers.consumer_mut(lease_owner) {
                         consumer.unsettled.lease_ran_out();
                     }
                 }
-                LeaseEnd::Unstarted | LeaseEnd::Overtaken | LeaseEnd::Released | LeaseEnd::Deleted => {
-                    group.dispatch.freed(holder, size);
+                LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {
+                    group.dispatch.freed(lease_owner, size);
                 }
             }
             self.to_dispatch.insert(receipt.queue);
             let why = match end {
                 LeaseEnd::Expired => ReceiptFailure::Expired,
-                LeaseEnd::Overtaken => ReceiptFailure::Superseded,
+                LeaseEnd::Revoked => ReceiptFailure::Superseded,
                 LeaseEnd::Deleted => ReceiptFailure::Gone,
                 LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
             };
-            lost.entry(holder).or_default().push((receipt, why));
+            lost.entry(lease_owner).or_default().push((receipt, why));
         }
-        for (holder, receipts) in lost {
+        for (lease_owner, receipts) in lost {
             if let Some(DeliveryChannel::Stream(line)) =
-                self.consumers.consumer(holder).map(|consumer| &consumer.line)
+                self.consumers.consumer(lease_owner).map(|consumer| &consumer.line)
             {
                 batch.outgoing.push(Outgoing::ToStream(line.clone(), Feed::Lost(receipts)));
             }
@@ -184,9 +185,9 @@ impl Core {
 
     /// A message is acked. If its lease was over, its consumer is slow, not dead, and may get more.
     fn is_acked(&mut self, queue: QueueId, sequence: Sequence) {
-        let holder = self.consumers.of_queue_mut(queue).and_then(|group| group.dispatch.acked(sequence));
-        let Some(holder) = holder else { return };
-        if let Some(consumer) = self.consumers.consumer_mut(holder) {
+        let lease_owner = self.consumers.of_queue_mut(queue).and_then(|group| group.dispatch.acked(sequence));
+        let Some(lease_owner) = lease_owner else { return };
+        if let Some(consumer) = self.consumers.consumer_mut(lease_owner) {
             consumer.unsettled.settled_one();
         }
         self.to_dispatch.insert(queue);
@@ -206,7 +207,7 @@ impl Core {
     fn count_queue(&mut self, id: QueueId) {
         let queue = self.replica.engine.queue(id);
         let (known, blocked) =
-            queue.map_or((0, 0), |queue| (crate::limits::caller_shares::tracked(queue), queue.blocked()));
+            queue.map_or((0, 0), |queue| (crate::limits::tracked_unscheduled(queue), queue.blocked_count()));
         let caller = || self.consumers.of_queue(id).map(|group| group.caller.clone()).unwrap_or_default();
         self.shares.tracked.set(id, known, caller);
         self.shares.blocked.set(id, blocked, caller);
@@ -214,37 +215,37 @@ impl Core {
 
     /// Where consumers wait for each other, one that has got something or left may have made room for the next.
     pub(crate) fn took_turns(&mut self, id: QueueId) {
-        let turns = |queue: &Queue| queue.in_order() || queue.settings().single_active_consumer;
+        let turns = |queue: &Queue| queue.is_fifo() || queue.settings().single_active_consumer;
         if self.replica.engine.queue(id).is_some_and(turns) {
             self.to_dispatch.insert(id);
         }
     }
 
     /// A consumer that got nothing more, because too much of it was unsent, has sent something.
-    pub(crate) fn is_taken(&mut self, holder: HolderId) {
-        if let Some(queue) = self.consumers.consumer(holder).map(|consumer| consumer.queue)
+    pub(crate) fn is_taken(&mut self, lease_owner: LeaseOwnerId) {
+        if let Some(queue) = self.consumers.consumer(lease_owner).map(|consumer| consumer.queue)
             && let Some(group) = self.consumers.of_queue_mut(queue)
         {
-            group.dispatch.again(holder);
+            group.dispatch.again(lease_owner);
             self.to_dispatch.insert(queue);
         }
     }
 
     /// Stops if what was to be read is not there, or could not be read.
     pub(crate) fn check_found(&self, loaded: &Loaded) -> Result<(), Stopped> {
-        let Loaded { queue: id, lane, first, kind, messages } = loaded;
+        let Loaded { queue: id, sub_queue, first, kind, messages } = loaded;
         let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;
         let found = match kind {
             ReadKind::Returned => messages.first().is_some_and(|message| message.sequence == *first),
             ReadKind::Untracked => !messages.is_empty(),
         };
         let ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
-            ReadKind::Returned => queue.is_ready(*lane, *first),
-            ReadKind::Untracked => queue.is_untracked(*lane, *first),
+            ReadKind::Returned => queue.is_ready(*sub_queue, *first),
+            ReadKind::Untracked => queue.is_untracked(*sub_queue, *first),
         });
         if !found
             && ready
-            && matches!(self.replica.store.lookup(LaneId::new(*id, *lane), *first), Lookup::Cold)
+            && matches!(self.replica.store.lookup(SubQueueId::new(*id, *sub_queue), *first), Lookup::Cold)
         {
             return Err(Stopped::Store(
                 format!("message {first} of queue {} is in no state file", id.0).into(),
@@ -254,7 +255,7 @@ impl Core {
     }
 
     pub(crate) fn named(&self, name: &QueueName) -> Result<&Queue, BrokerError> {
-        self.replica.engine.named(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
+        self.replica.engine.queue_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
     }
 
     pub(crate) fn id(&self, name: &QueueName) -> Result<QueueId, BrokerError> {
@@ -284,9 +285,9 @@ impl Core {
     }
 
     /// The server ends a consumer's stream or call, and says why. What it held has not gone back yet.
-    pub(crate) fn end_consumer(&mut self, batch: &mut Batch, holder: HolderId, why: BrokerError) {
-        self.parcels.end(holder);
-        match self.consumers.leave(holder).map(|consumer| consumer.line) {
+    pub(crate) fn end_consumer(&mut self, batch: &mut Batch, lease_owner: LeaseOwnerId, why: BrokerError) {
+        self.parcels.end(lease_owner);
+        match self.consumers.leave(lease_owner).map(|consumer| consumer.line) {
             Some(DeliveryChannel::Stream(line)) => {
                 batch.outgoing.push(Outgoing::ToStream(line, Feed::End(why)));
             }
@@ -299,8 +300,8 @@ impl Core {
 
     /// Dead letters that wait for this queue, or in it, may go now.
     pub(crate) fn dead_letters_may_go(&mut self, name: &QueueName) {
-        let waiting = self.replica.engine.dead_letters_into(name).map(|queue| queue.record().id);
-        let own = self.replica.engine.named(name).map(|queue| queue.record().id);
+        let waiting = self.replica.engine.dead_letter_sources(name).map(|queue| queue.record().id);
+        let own = self.replica.engine.queue_by_name(name).map(|queue| queue.record().id);
         self.dead.extend(waiting.chain(own));
     }
 }

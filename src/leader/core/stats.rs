@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use bbq_engine::{Depth, Queue};
 use bbq_store::{Lookup, Store};
-use bbq_types::{Lane, LaneId, QueueId, QueueName, Sequence, Timestamp};
+use bbq_types::{QueueId, QueueName, Sequence, SubQueue, SubQueueId, Timestamp};
 
 use super::consumers::Consumers;
 
@@ -73,17 +73,18 @@ fn oldest(queue: &Queue, store: &Store) -> Option<Timestamp> {
     }
     let mut oldest = None;
     if let Some((blocked, ..)) = queue.blocked_from(Sequence(0)).next() {
-        match store.lookup(LaneId::from(queue.record().id), blocked) {
+        match store.lookup(SubQueueId::from(queue.record().id), blocked) {
             Lookup::Hot(message) => oldest = Some((blocked, message.published_at)),
             Lookup::Cold | Lookup::Gone => return None,
         }
     }
-    for (priority, lane) in queue.record().lanes.waiting() {
-        let id = LaneId::new(queue.record().id, Lane::of(priority));
-        if lane.frontier < store.cold_until(id) {
+    for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
+        let id = SubQueueId::new(queue.record().id, SubQueue::of(priority));
+        if sub_queue.cursor < store.cold_until(id) {
             return None;
         }
-        let first = store.hot_from(id, lane.frontier).find(|it| !queue.is_deleted(priority, it.sequence))?;
+        let first =
+            store.hot_from(id, sub_queue.cursor).find(|it| !queue.is_deleted(priority, it.sequence))?;
         oldest = oldest.into_iter().chain([(first.sequence, first.published_at)]).min();
     }
     oldest.map(|(_, at)| at)

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use bbq_engine::{Engine, Queue};
-use bbq_types::{Attempt, Charged, HolderId, QueueId, Sequence};
+use bbq_types::{Attempt, CountedAttempts, LeaseOwnerId, QueueId, Sequence};
 
 /// Messages below which nobody looks for those that are settled.
 const KNOWN_MIN: usize = 64;
@@ -48,7 +48,7 @@ impl Unsettled {
     pub(crate) fn add(
         &mut self,
         queue: Option<&Queue>,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         messages: impl IntoIterator<Item = (Sequence, Attempt)>,
     ) {
         if self.concurrency == 0 {
@@ -56,26 +56,34 @@ impl Unsettled {
         }
         self.sent.extend(messages);
         if self.sent.len() > self.most {
-            self.sent.retain(|&sent| queue.is_some_and(|queue| holds(queue, holder, sent)));
+            self.sent.retain(|&sent| queue.is_some_and(|queue| holds(queue, lease_owner, sent)));
             self.most = KNOWN_MIN.max(2 * self.sent.len());
         }
     }
 
     /// The attempts that count if the consumer is gone.
-    pub(crate) fn charged(&self, engine: &Engine, queue: QueueId, holder: HolderId) -> Charged {
+    pub(crate) fn charged(
+        &self,
+        engine: &Engine,
+        queue: QueueId,
+        lease_owner: LeaseOwnerId,
+    ) -> CountedAttempts {
         if self.concurrency == 0 {
-            return Charged::All;
+            return CountedAttempts::All;
         }
-        let Some(queue) = engine.queue(queue) else { return Charged::None };
-        let held = self.sent.iter().filter(|&&sent| holds(queue, holder, sent));
+        let Some(queue) = engine.queue(queue) else { return CountedAttempts::None };
+        let held = self.sent.iter().filter(|&&sent| holds(queue, lease_owner, sent));
         let busy = self.concurrency.saturating_sub(self.ran_out);
         let mut begun: Vec<_> = held.take(busy).map(|&(sequence, _)| sequence).collect();
         begun.sort_unstable();
-        Charged::Only(begun.into())
+        CountedAttempts::Only(begun.into())
     }
 }
 
-fn holds(queue: &Queue, holder: HolderId, (sequence, attempt): (Sequence, Attempt)) -> bool {
-    let track = queue.track(sequence).filter(|track| track.attempt == attempt);
-    track.and_then(|track| track.lease()).is_some_and(|lease| lease.holder.id() == holder)
+fn holds(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (Sequence, Attempt)) -> bool {
+    let delivery_state =
+        queue.delivery_state(sequence).filter(|delivery_state| delivery_state.attempt == attempt);
+    delivery_state
+        .and_then(|delivery_state| delivery_state.lease())
+        .is_some_and(|lease| lease.lease_owner.id() == lease_owner)
 }

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 
 use bbq_engine::Queue;
 use bbq_store::Store;
-use bbq_types::{Dropped, Epoch, HolderId, Lane, OrderingKey, Pick, StoredMessage, Timestamp};
+use bbq_types::{
+    Epoch, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, StoredMessage, SubQueue, Timestamp,
+};
 
 use crate::leader::core::consumers::QueueConsumers;
 use crate::leader::dispatch::Dealer;
@@ -18,13 +20,13 @@ pub(crate) const PICKS_MAX: usize = 2048;
 #[derive(Default)]
 pub(crate) struct Deal {
     /// The consumers that get messages.
-    pub(crate) takers: Vec<HolderId>,
-    places: HashMap<HolderId, u32>,
+    pub(crate) takers: Vec<LeaseOwnerId>,
+    places: HashMap<LeaseOwnerId, u32>,
     /// The messages in order, each with the index of its consumer in `takers`.
-    pub(crate) picks: Vec<Pick>,
+    pub(crate) candidates: Vec<LeaseCandidate>,
     pub(crate) messages: Vec<StoredMessage>,
     /// Expired messages that were found before the first pick.
-    pub(crate) over: Vec<Dropped>,
+    pub(crate) over: Vec<MessageRef>,
     /// An expired message was found behind others, which have to go first.
     pub(crate) again: bool,
     /// How many deleted messages were met behind others.
@@ -40,7 +42,7 @@ pub(crate) struct Deal {
 
 impl Deal {
     pub(crate) fn len(&self) -> usize {
-        self.picks.len()
+        self.candidates.len()
     }
 
     /// Whether there is no room for one more message that is known one by one.
@@ -50,8 +52,8 @@ impl Deal {
     }
 
     /// A message is not handed out, because its time is over. It can go only once those before it have.
-    pub(crate) fn expire(&mut self, pick: Dropped) -> Go {
-        if !self.picks.is_empty() || self.over.len() >= PICKS_MAX {
+    pub(crate) fn expire(&mut self, pick: MessageRef) -> Go {
+        if !self.candidates.is_empty() || self.over.len() >= PICKS_MAX {
             self.again = true;
             return Go::Stop;
         }
@@ -60,8 +62,8 @@ impl Deal {
     }
 
     /// A deleted message is not handed out. It goes by itself if it is in front, or else with the next one that is handed out.
-    pub(crate) fn pass(&mut self, pick: Dropped) -> Go {
-        if self.picks.is_empty() {
+    pub(crate) fn pass(&mut self, pick: MessageRef) -> Go {
+        if self.candidates.is_empty() {
             return self.expire(pick);
         }
         self.deleted += 1;
@@ -72,21 +74,21 @@ impl Deal {
     /// To a holder, or to nobody: then it is blocked.
     pub(crate) fn give(
         &mut self,
-        holder: Option<HolderId>,
-        lane: Lane,
+        lease_owner: Option<LeaseOwnerId>,
+        sub_queue: SubQueue,
         key: Option<OrderingKey>,
         message: StoredMessage,
     ) {
-        let offer = holder.map(|holder| {
+        let offer = lease_owner.map(|lease_owner| {
             let next = u32::try_from(self.takers.len()).expect("no more takers than picks");
-            let offer = *self.places.entry(holder).or_insert(next);
+            let offer = *self.places.entry(lease_owner).or_insert(next);
             if offer == next {
-                self.takers.push(holder);
+                self.takers.push(lease_owner);
             }
             offer
         });
-        let (sequence, size, priority) = (message.sequence, message.content.size(), lane.priority());
-        self.picks.push(Pick { sequence, size, offer, priority, key });
+        let (sequence, size, priority) = (message.sequence, message.content.size(), sub_queue.priority());
+        self.candidates.push(LeaseCandidate { sequence, size, terms_index: offer, priority, key });
         self.messages.push(message);
     }
 }
@@ -103,14 +105,14 @@ pub(crate) fn deal(
     let lasts = !queue.at_most_once();
     let QueueConsumers { dispatch, ahead, .. } = group;
     let mut dealer = Dealer::new(queue, epoch);
-    let (barrier, expires) = (queue.barrier(), queue.may_expire());
+    let (barrier, expires) = (queue.fifo_barrier(), queue.may_expire());
     for priority in queue.ready_priorities() {
         let go = walk::through((store, queue, priority), ahead, |step| {
-            if deal.picks.len() >= PICKS_MAX || !dealer.hungry(dispatch) {
+            if deal.candidates.len() >= PICKS_MAX || !dealer.hungry(dispatch) {
                 return Go::Stop;
             }
-            let (lane, message) = match step {
-                Step::Ready(lane, message) => (lane, message),
+            let (sub_queue, message) = match step {
+                Step::Ready(sub_queue, message) => (sub_queue, message),
                 Step::Alone if dealer.has_idle(dispatch, now) => return Go::On,
                 Step::Alone => return Go::Past,
                 Step::Cold => {
@@ -123,24 +125,24 @@ pub(crate) fn deal(
             }
             let size = message.content.size();
             if queue.is_deleted(priority, message.sequence) {
-                return deal.pass(Dropped { sequence: message.sequence, size, priority });
+                return deal.pass(MessageRef { sequence: message.sequence, size, priority });
             }
-            let fresh = lasts && queue.is_untracked(lane, message.sequence);
+            let fresh = lasts && queue.is_untracked(sub_queue, message.sequence);
             if fresh && deal.has_no_room(most) {
                 return Go::Stop;
             }
             if expires && is_over(queue, &message, now) {
                 deal.fresh += usize::from(fresh);
-                return deal.expire(Dropped { sequence: message.sequence, size, priority });
+                return deal.expire(MessageRef { sequence: message.sequence, size, priority });
             }
-            let holder = if queue.goes_alone(message.sequence) {
+            let lease_owner = if queue.needs_isolation(message.sequence) {
                 dealer.deal_alone(dispatch, size)
             } else {
                 dealer.deal(dispatch, size)
             };
-            let Some(holder) = holder else { return Go::Stop };
+            let Some(lease_owner) = lease_owner else { return Go::Stop };
             deal.fresh += usize::from(fresh);
-            deal.give(Some(holder), lane, None, message);
+            deal.give(Some(lease_owner), sub_queue, None, message);
             Go::On
         });
         if go == Go::Stop {

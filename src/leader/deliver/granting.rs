@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use bbq_engine::{Granted, Outcome};
+use bbq_engine::{GrantedLease, Outcome};
 use bbq_store::Pressure;
-use bbq_types::{Attempt, Command, HolderId, Lane, Offer, QueueId, Receipt, Sequence, Track};
+use bbq_types::{
+    Attempt, Command, DeliveryState, LeaseOwnerId, LeaseTerms, QueueId, Receipt, Sequence, SubQueue,
+};
 
 use super::deal::{self, Deal, PICKS_MAX};
 use super::keyed;
@@ -102,23 +104,23 @@ impl Granting {
     fn answer_last_calls(&mut self, core: &mut Core, batch: &mut Batch, id: QueueId) {
         let Some(group) = core.consumers.of_queue_mut(id) else { return };
         let (loading, reads) = (group.ahead.is_loading(), group.ahead.reads());
-        let due = |&mut (_, begun): &mut (HolderId, u64)| !loading || reads > begun + LAST_READS;
+        let due = |&mut (_, begun): &mut (LeaseOwnerId, u64)| !loading || reads > begun + LAST_READS;
         let due: Vec<_> = group.last_calls.extract_if(.., due).collect();
         if group.last_calls.is_empty() {
             self.last_calls.remove(&id);
         } else {
             self.last_calls.insert(id);
         }
-        for (holder, _) in due {
-            hand_over(core, batch, holder, Vec::new());
+        for (lease_owner, _) in due {
+            hand_over(core, batch, lease_owner, Vec::new());
         }
     }
 
     /// A Receive call has waited long enough.
-    pub(crate) fn last_call(&mut self, core: &mut Core, holder: HolderId) {
-        let Some(queue) = core.consumers.consumer(holder).map(|consumer| consumer.queue) else { return };
+    pub(crate) fn last_call(&mut self, core: &mut Core, lease_owner: LeaseOwnerId) {
+        let Some(queue) = core.consumers.consumer(lease_owner).map(|consumer| consumer.queue) else { return };
         if let Some(group) = core.consumers.of_queue_mut(queue) {
-            group.last_calls.push((holder, group.ahead.reads()));
+            group.last_calls.push((lease_owner, group.ahead.reads()));
             core.to_dispatch.insert(queue);
             self.last_calls.insert(queue);
         }
@@ -140,23 +142,23 @@ fn deal_round(core: &mut Core, batch: &mut Batch, id: QueueId) -> Option<Round> 
     let group = core.consumers.of_queue_mut(id)?;
     group.dispatch.pass_time(now);
     if queue.settings().single_active_consumer {
-        group.dispatch.keep_active(core.replica.engine.session_at_work(id), epoch);
+        group.dispatch.keep_active(core.replica.engine.any_session_owner(id), epoch);
     }
-    let mut deal = if queue.by_key() {
+    let mut deal = if queue.is_by_key() {
         keyed::deal(&core.replica.store, queue, (epoch, now), (blocked, most), group)
     } else {
         deal::deal(&core.replica.store, queue, (epoch, now), most, group)
     };
     let (no_room_to_track, no_room_to_block) = (deal.no_room_to_track, deal.no_room_to_block);
-    if deal.picks.len() >= PICKS_MAX {
+    if deal.candidates.len() >= PICKS_MAX {
         core.to_dispatch.insert(id);
     }
-    let blocked = deal.picks.iter().any(|pick| pick.offer.is_none());
+    let blocked = deal.candidates.iter().any(|pick| pick.terms_index.is_none());
     let round = Round { cold: deal.cold, again: deal.again, blocked };
     if !deal.over.is_empty() {
         expire(core, batch, id, std::mem::take(&mut deal.over));
     }
-    if !deal.picks.is_empty() {
+    if !deal.candidates.is_empty() {
         grant(core, batch, id, deal);
         core.took_turns(id);
     }
@@ -170,27 +172,28 @@ fn deal_round(core: &mut Core, batch: &mut Batch, id: QueueId) -> Option<Round> 
 }
 
 fn grant(core: &mut Core, batch: &mut Batch, id: QueueId, deal: Deal) {
-    let Deal { takers, picks, messages, .. } = deal;
+    let Deal { takers, candidates, messages, .. } = deal;
     let Some(queue) = core.replica.engine.queue(id) else { return };
     let (standard, leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
     let attempts_max = queue.settings().max_attempts;
-    let offers: Vec<Offer> =
+    let offers: Vec<LeaseTerms> =
         takers.iter().filter_map(|&taker| core.consumers.offer(taker, standard)).collect();
     debug_assert_eq!(offers.len(), takers.len(), "whoever was dealt to is there");
     let ends: Vec<_> = offers.iter().map(|offer| leases.then(|| batch.now.after(offer.duration))).collect();
-    let outcome = core.act(batch, Command::Grant { queue: id, offers, picks: picks.clone() });
+    let outcome =
+        core.act(batch, Command::Lease { queue: id, terms: offers, candidates: candidates.clone() });
     let mut granted = match outcome {
-        Outcome::Granted(granted) => granted.into_iter().peekable(),
+        Outcome::Leased(granted) => granted.into_iter().peekable(),
         _ => Vec::new().into_iter().peekable(),
     };
     let epoch = core.replica.engine.record().epoch;
     let (mut delivered, mut again) = (0, 0);
     let mut hands: Vec<Vec<Delivery>> = takers.iter().map(|_| Vec::new()).collect();
-    for (pick, message) in picks.into_iter().zip(messages) {
-        let Some(place) = pick.offer else { continue };
+    for (pick, message) in candidates.into_iter().zip(messages) {
+        let Some(place) = pick.terms_index else { continue };
         let place = usize::try_from(place).unwrap_or(usize::MAX);
         let (Some(&taker), Some(hand)) = (takers.get(place), hands.get_mut(place)) else { continue };
-        let Some(Granted { attempt, sequence, counted }) =
+        let Some(GrantedLease { attempt, sequence, counted }) =
             granted.next_if(|granted| granted.sequence == pick.sequence)
         else {
             if let Some(group) = core.consumers.of_queue_mut(id) {
@@ -220,22 +223,23 @@ fn grant(core: &mut Core, batch: &mut Batch, id: QueueId, deal: Deal) {
     }
 }
 
-fn hand_over(core: &mut Core, batch: &mut Batch, holder: HolderId, deliveries: Vec<Delivery>) {
-    let Some(ConnectedConsumer { line, unsent, unsettled, queue, .. }) = core.consumers.consumer_mut(holder)
+fn hand_over(core: &mut Core, batch: &mut Batch, lease_owner: LeaseOwnerId, deliveries: Vec<Delivery>) {
+    let Some(ConnectedConsumer { line, unsent, unsettled, queue, .. }) =
+        core.consumers.consumer_mut(lease_owner)
     else {
         return;
     };
     let sent = deliveries.iter().map(|delivery| (delivery.receipt.sequence, delivery.receipt.attempt));
-    unsettled.add(core.replica.engine.queue(*queue), holder, sent);
+    unsettled.add(core.replica.engine.queue(*queue), lease_owner, sent);
     match line {
         DeliveryChannel::Stream(line) => {
-            let parcels = core.parcels.pack(holder, unsent, deliveries);
+            let parcels = core.parcels.pack(lease_owner, unsent, deliveries);
             batch.outgoing.extend(parcels.map(|it| Outgoing::ToStream(line.clone(), Feed::Parcel(it))));
         }
         DeliveryChannel::Receive { .. } => {
-            let parcel = core.parcels.pack_one(holder, unsent, deliveries);
+            let parcel = core.parcels.pack_one(lease_owner, unsent, deliveries);
             if let Some(DeliveryChannel::Receive { reply }) =
-                core.consumers.leave(holder).map(|gone| gone.line)
+                core.consumers.leave(lease_owner).map(|gone| gone.line)
             {
                 batch.outgoing.push(Outgoing::answer(reply, Ok(parcel)));
             }
@@ -249,12 +253,13 @@ fn read_ahead(core: &mut Core, batch: &mut Batch, id: QueueId, cold: bool, block
     let Some(group) = core.consumers.of_queue_mut(id) else { return };
     if group.ahead.bytes() > 0 {
         let within = group.ahead.bytes() <= core.settings.read_ahead_bytes;
-        let first = |lane: Lane| match lane.is_delayed() {
+        let first = |sub_queue: SubQueue| match sub_queue.is_delayed() {
             true => Sequence(u64::MAX),
-            false => queue.lane(lane.priority()).frontier,
+            false => queue.sub_queue(sub_queue.priority()).cursor,
         };
         group.ahead.forget(first, |sequence| {
-            queue.track(sequence).is_some_and(Track::is_ready) || (within && queue.is_blocked(sequence))
+            queue.delivery_state(sequence).is_some_and(DeliveryState::is_ready)
+                || (within && queue.is_blocked(sequence))
         });
     }
     if group.ahead.is_loading() || (!cold && group.ahead.bytes() == 0) {
@@ -276,10 +281,10 @@ fn read_ahead(core: &mut Core, batch: &mut Batch, id: QueueId, cold: bool, block
 /// go on would hide it.
 pub(crate) fn on_loaded(core: &mut Core, loaded: Loaded) -> Result<(), Stopped> {
     core.check_found(&loaded)?;
-    let Loaded { queue: id, lane, first, kind, messages } = loaded;
+    let Loaded { queue: id, sub_queue, first, kind, messages } = loaded;
     let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
     if let Some(group) = core.consumers.of_queue_mut(id) {
-        group.ahead.finished(lane, first, kind, messages);
+        group.ahead.finished(sub_queue, first, kind, messages);
         core.to_dispatch.insert(id);
     }
     Ok(())

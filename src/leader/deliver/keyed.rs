@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 
-use bbq_engine::{Queue, Turn};
+use bbq_engine::{Eligibility, Queue};
 use bbq_store::{Lookup, Store};
 use bbq_types::{
-    Dropped, Epoch, HolderId, Lane, LaneId, OrderingKey, Priority, Sequence, StoredMessage, Timestamp,
+    Epoch, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use super::deal::{Deal, PICKS_MAX};
@@ -31,7 +32,7 @@ struct Pass<'a> {
     expires: bool,
     dealer: Dealer,
     /// Whom the latest message of a key went to in this pass; nobody, if one was blocked.
-    dealt: HashMap<OrderingKey, Option<HolderId>>,
+    dealt: HashMap<OrderingKey, Option<LeaseOwnerId>>,
     /// How many messages may be blocked, and how many more may be known one by one besides.
     room: u64,
     most: usize,
@@ -93,12 +94,12 @@ impl Pass<'_> {
                 self.dealt.extend(self.queue.key_of(head).map(|key| (key, None)));
                 continue;
             }
-            let Some(holder) = self.dealer.deal(&mut group.dispatch, size) else { return Go::Stop };
+            let Some(lease_owner) = self.dealer.deal(&mut group.dispatch, size) else { return Go::Stop };
             let key = self.queue.key_of(head);
-            self.give(group, holder, key, message);
+            self.give(group, lease_owner, key, message);
             if let Some(key) = key {
-                let all = self.follow(group, holder, key, head);
-                self.dealt.insert(key, all.then_some(holder));
+                let all = self.follow(group, lease_owner, key, head);
+                self.dealt.insert(key, all.then_some(lease_owner));
             }
         }
         Go::On
@@ -108,20 +109,20 @@ impl Pass<'_> {
     fn follow(
         &mut self,
         group: &mut QueueConsumers,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         key: OrderingKey,
         head: Sequence,
     ) -> bool {
-        let (run, more) = self.queue.run_behind(head, RUN_MAX);
+        let (run, more) = self.queue.followers(head, RUN_MAX);
         for next in run {
             let message = if self.deal.len() < PICKS_MAX { self.find(group, next) } else { None };
             let Some(message) = message.filter(|message| !self.has_expired(message)) else { return false };
             if !self.has_room(next)
-                || !self.dealer.deal_to(&mut group.dispatch, holder, message.content.size())
+                || !self.dealer.deal_to(&mut group.dispatch, lease_owner, message.content.size())
             {
                 return false;
             }
-            self.give(group, holder, Some(key), message);
+            self.give(group, lease_owner, Some(key), message);
         }
         !more
     }
@@ -129,7 +130,7 @@ impl Pass<'_> {
     /// Whether a message may be known one by one, if it is not.
     fn has_room(&mut self, sequence: Sequence) -> bool {
         let lasts = !self.queue.at_most_once();
-        self.queue.track(sequence).is_some() || !lasts || !self.deal.has_no_room(self.most)
+        self.queue.delivery_state(sequence).is_some() || !lasts || !self.deal.has_no_room(self.most)
     }
 
     /// Whether the time of a message is over.
@@ -139,26 +140,26 @@ impl Pass<'_> {
 
     fn expire(&mut self, message: &StoredMessage) -> Go {
         let (sequence, size) = (message.sequence, message.content.size());
-        self.deal.expire(Dropped { sequence, size, priority: Priority::default() })
+        self.deal.expire(MessageRef { sequence, size, priority: Priority::default() })
     }
 
     fn give(
         &mut self,
         group: &mut QueueConsumers,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         key: Option<OrderingKey>,
         message: StoredMessage,
     ) {
-        group.ahead.take(Lane::default(), message.sequence);
-        self.deal.fresh += usize::from(self.queue.track(message.sequence).is_none());
-        self.deal.give(Some(holder), Lane::default(), key, message);
+        group.ahead.take(SubQueue::default(), message.sequence);
+        self.deal.fresh += usize::from(self.queue.delivery_state(message.sequence).is_none());
+        self.deal.give(Some(lease_owner), SubQueue::default(), key, message);
     }
 
     fn find(&self, group: &QueueConsumers, sequence: Sequence) -> Option<StoredMessage> {
-        let lane = Lane::default();
-        match self.store.lookup(LaneId::new(self.queue.record().id, lane), sequence) {
+        let sub_queue = SubQueue::default();
+        match self.store.lookup(SubQueueId::new(self.queue.record().id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
-            Lookup::Cold => group.ahead.get(lane, sequence).cloned(),
+            Lookup::Cold => group.ahead.get(sub_queue, sequence).cloned(),
             Lookup::Gone => unreachable!("a ready message is in the store"),
         }
     }
@@ -171,7 +172,7 @@ impl Pass<'_> {
         let priority = Priority::default();
         if self.queue.is_deleted(priority, message.sequence) {
             let (sequence, size) = (message.sequence, message.content.size());
-            return self.deal.pass(Dropped { sequence, size, priority });
+            return self.deal.pass(MessageRef { sequence, size, priority });
         }
         if !self.has_room(message.sequence) {
             return Go::Stop;
@@ -181,39 +182,39 @@ impl Pass<'_> {
         }
         let key = message.content.envelope().and_then(|envelope| envelope.key);
         let size = message.content.size();
-        let holder = match self.turn(key, message.sequence) {
-            Turn::Anyone => match self.dealer.deal(dispatch, size) {
+        let lease_owner = match self.turn(key, message.sequence) {
+            Eligibility::Anyone => match self.dealer.deal(dispatch, size) {
                 None => return Go::Stop,
-                holder => holder,
+                lease_owner => lease_owner,
             },
-            Turn::Only(epoch, holder) => {
-                let may = epoch == self.epoch && self.dealer.deal_to(dispatch, holder, size);
-                may.then_some(holder)
+            Eligibility::Only(epoch, lease_owner) => {
+                let may = epoch == self.epoch && self.dealer.deal_to(dispatch, lease_owner, size);
+                may.then_some(lease_owner)
             }
-            Turn::Nobody => None,
+            Eligibility::Nobody => None,
         };
         // At most once, nothing is blocked, as nothing is in anybody's hands for long.
-        if holder.is_none() && (self.queue.at_most_once() || self.room == 0) {
+        if lease_owner.is_none() && (self.queue.at_most_once() || self.room == 0) {
             self.deal.no_room_to_block = !self.queue.at_most_once();
             return Go::Stop;
         }
-        self.room -= u64::from(holder.is_none());
-        self.deal.fresh += usize::from(holder.is_some());
+        self.room -= u64::from(lease_owner.is_none());
+        self.deal.fresh += usize::from(lease_owner.is_some());
         if let Some(key) = key {
-            self.dealt.insert(key, holder);
+            self.dealt.insert(key, lease_owner);
         }
-        self.deal.give(holder, Lane::default(), key, message);
+        self.deal.give(lease_owner, SubQueue::default(), key, message);
         Go::On
     }
 
     /// Decides which consumer may get an untracked message, given everything dealt in this pass.
-    fn turn(&self, key: Option<OrderingKey>, sequence: Sequence) -> Turn {
-        let Some(key) = key else { return Turn::Anyone };
+    fn turn(&self, key: Option<OrderingKey>, sequence: Sequence) -> Eligibility {
+        let Some(key) = key else { return Eligibility::Anyone };
         match self.dealt.get(&key) {
-            Some(Some(_)) if self.queue.at_most_once() => Turn::Anyone,
-            Some(Some(holder)) => Turn::Only(self.epoch, *holder),
-            Some(None) => Turn::Nobody,
-            None => self.queue.turn_of(key, sequence),
+            Some(Some(_)) if self.queue.at_most_once() => Eligibility::Anyone,
+            Some(Some(lease_owner)) => Eligibility::Only(self.epoch, *lease_owner),
+            Some(None) => Eligibility::Nobody,
+            None => self.queue.key_eligibility(key, sequence),
         }
     }
 }

@@ -5,7 +5,9 @@
 use std::collections::{BTreeSet, HashSet};
 
 use bbq_engine::{Outcome, Queue, Resumed};
-use bbq_types::{Attempt, Command, Consumer, Credit, Holder, HolderId, Offer, QueueId, Sequence, Timestamp};
+use bbq_types::{
+    Attempt, Command, Consumer, Credit, LeaseOwner, LeaseOwnerId, LeaseTerms, QueueId, Sequence, Timestamp,
+};
 
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
@@ -16,20 +18,20 @@ use crate::leader::core::Core;
 /// Streams that the server ended, and until when their messages wait.
 #[derive(Debug, Default)]
 pub(crate) struct Absent {
-    until: BTreeSet<(Timestamp, HolderId)>,
-    holders: HashSet<HolderId>,
+    until: BTreeSet<(Timestamp, LeaseOwnerId)>,
+    holders: HashSet<LeaseOwnerId>,
 }
 
 impl Absent {
     /// Whether the messages of a stream that has ended wait for its consumer.
-    pub(crate) fn contains(&self, holder: HolderId) -> bool {
-        self.holders.contains(&holder)
+    pub(crate) fn contains(&self, lease_owner: LeaseOwnerId) -> bool {
+        self.holders.contains(&lease_owner)
     }
 
     /// The server ended a stream whose consumer may come back until then.
-    pub(crate) fn wait_for(&mut self, holder: HolderId, until: Timestamp) {
-        if self.holders.insert(holder) {
-            self.until.insert((until, holder));
+    pub(crate) fn wait_for(&mut self, lease_owner: LeaseOwnerId, until: Timestamp) {
+        if self.holders.insert(lease_owner) {
+            self.until.insert((until, lease_owner));
         }
     }
 
@@ -39,11 +41,11 @@ impl Absent {
     }
 
     /// A consumer that did not come back in time.
-    pub(crate) fn next_late(&mut self, now: Timestamp) -> Option<HolderId> {
-        let (at, holder) = *self.until.first().filter(|&&(at, _)| at <= now)?;
-        self.until.remove(&(at, holder));
-        self.holders.remove(&holder);
-        Some(holder)
+    pub(crate) fn next_late(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+        let (at, lease_owner) = *self.until.first().filter(|&&(at, _)| at <= now)?;
+        self.until.remove(&(at, lease_owner));
+        self.holders.remove(&lease_owner);
+        Some(lease_owner)
     }
 }
 
@@ -60,7 +62,7 @@ pub(crate) fn resume(
     core: &mut Core,
     batch: &mut Batch,
     queue: QueueId,
-    holder: HolderId,
+    lease_owner: LeaseOwnerId,
     terms: &Terms,
 ) -> ResumedLeases {
     let Some(session) = terms.consumer.session else { return ResumedLeases::default() };
@@ -71,17 +73,21 @@ pub(crate) fn resume(
     let Some(settings) = core.replica.engine.queue(queue).map(Queue::settings) else {
         return ResumedLeases::default();
     };
-    if sorted.claims.is_empty() && !core.replica.engine.has_session(queue, session) {
+    if sorted.lease_refs.is_empty() && !core.replica.engine.has_session(queue, session) {
         return ResumedLeases { refused: sorted.refused(Vec::new()), ..ResumedLeases::default() };
     }
     let duration = terms.lease_duration.unwrap_or(settings.lease_duration);
-    let offer = Offer { holder: Holder::Stream(holder), duration, consumer: terms.consumer.clone() };
-    let command = Command::Resume { queue, offer, claims: sorted.claims.clone() };
+    let offer = LeaseTerms {
+        lease_owner: LeaseOwner::Stream(lease_owner),
+        duration,
+        consumer: terms.consumer.clone(),
+    };
+    let command = Command::Resume { queue, terms: offer, lease_refs: sorted.lease_refs.clone() };
     let Outcome::Resumed(Resumed { held, kept, failures }) = core.act(batch, command) else {
         return ResumedLeases::default();
     };
-    let kept = kept.into_iter().filter_map(|at| sorted.claims.get(at));
-    let messages = kept.map(|claim| (claim.sequence, claim.attempt)).collect();
+    let kept = kept.into_iter().filter_map(|at| sorted.lease_refs.get(at));
+    let messages = kept.map(|lease_ref| (lease_ref.sequence, lease_ref.attempt)).collect();
     ResumedLeases { held, messages, refused: sorted.refused(failures) }
 }
 

@@ -6,7 +6,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bbq_engine::Queue;
-use bbq_types::{Charged, Command, Duration, Holder, HolderId, QueueId, QueueName, Retry, Timestamp};
+use bbq_types::{
+    Command, CountedAttempts, Duration, LeaseOwner, LeaseOwnerId, QueueId, QueueName, Retry, Timestamp,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use super::sessions::{Absent, ResumedLeases, may_return, resume};
@@ -20,7 +22,7 @@ use crate::leader::core::parcels::Withdrawn;
 use crate::leader::core::unsettled::Unsettled;
 use crate::leader::dispatch::UnsentShares;
 use crate::leader::outbox::Outgoing;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// The most streams that are looked at in one step: most of them have sent everything.
 const LOOKS_MAX: usize = 8192;
@@ -31,7 +33,7 @@ pub(crate) struct Streams {
     unsent: UnsentShares,
     absent: Absent,
     /// The unsettled deliveries of streams that have ended. They stay here until their messages have gone back.
-    departed: HashMap<HolderId, Unsettled>,
+    departed: HashMap<LeaseOwnerId, Unsettled>,
     /// Holders that are gone and still have messages.
     leaving: VecDeque<GoneHolder>,
     /// Nobody may come any more.
@@ -43,8 +45,8 @@ pub(crate) struct Streams {
 /// A holder that is gone.
 struct GoneHolder {
     queue: QueueId,
-    holder: HolderId,
-    charged: Charged,
+    lease_owner: LeaseOwnerId,
+    charged: CountedAttempts,
 }
 
 impl Streams {
@@ -74,16 +76,16 @@ impl Streams {
         batch: &mut Batch,
         name: &QueueName,
         caller: &CallerName,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         terms: Terms,
     ) -> Result<OpenedStream, BrokerError> {
         if self.draining {
             return Err(BrokerError::Draining);
         }
-        let mut kept = resume(core, batch, core.id(name)?, holder, &terms);
+        let mut kept = resume(core, batch, core.id(name)?, lease_owner, &terms);
         let refused = std::mem::take(&mut kept.refused);
         let (line, feed) = mpsc::unbounded_channel();
-        self.join(core, name, (caller, holder), terms, DeliveryChannel::Stream(line), kept)
+        self.join(core, name, (caller, lease_owner), terms, DeliveryChannel::Stream(line), kept)
             .map_err(|(error, _)| error)?;
         Ok(OpenedStream { feed, refused })
     }
@@ -94,14 +96,14 @@ impl Streams {
         core: &mut Core,
         name: &QueueName,
         caller: &CallerName,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         terms: Terms,
         reply: Reply<Parcel>,
     ) -> Option<Outgoing> {
         match self.join(
             core,
             name,
-            (caller, holder),
+            (caller, lease_owner),
             terms,
             DeliveryChannel::Receive { reply },
             ResumedLeases::default(),
@@ -115,7 +117,7 @@ impl Streams {
         &mut self,
         core: &mut Core,
         name: &QueueName,
-        (caller, holder): (&CallerName, HolderId),
+        (caller, lease_owner): (&CallerName, LeaseOwnerId),
         terms: Terms,
         line: DeliveryChannel,
         kept: ResumedLeases,
@@ -130,36 +132,36 @@ impl Streams {
         let Terms { credit, lease_duration, consumer: who, concurrency, receipts: _ } = terms;
         let (unsent, caller) = (self.unsent.join(caller), Arc::clone(caller));
         let mut unsettled = Unsettled::new(concurrency);
-        unsettled.add(core.replica.engine.queue(queue), holder, kept.messages);
+        unsettled.add(core.replica.engine.queue(queue), lease_owner, kept.messages);
         let consumer = ConnectedConsumer { queue, caller, lease_duration, who, unsent, unsettled, line };
-        core.consumers.join(holder, credit, kept.held, consumer);
+        core.consumers.join(lease_owner, credit, kept.held, consumer);
         core.to_dispatch.insert(queue);
         Ok(())
     }
 
     /// A stream or call is gone.
-    pub(crate) fn left(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId) {
-        if self.absent.contains(holder) {
+    pub(crate) fn left(&mut self, core: &mut Core, batch: &mut Batch, lease_owner: LeaseOwnerId) {
+        if self.absent.contains(lease_owner) {
             // It did not leave: the server ended its stream.
             return;
         }
-        if let Some(gone) = core.consumers.leave(holder) {
+        if let Some(gone) = core.consumers.leave(lease_owner) {
             core.took_turns(gone.queue);
-            self.departed.insert(holder, gone.unsettled);
+            self.departed.insert(lease_owner, gone.unsettled);
         }
-        if core.parcels.leave(holder) {
+        if core.parcels.leave(lease_owner) {
             self.take_back_unsent(core, batch);
         } else {
-            self.release(core, batch, holder, true);
+            self.release(core, batch, lease_owner, true);
         }
     }
 
     /// The server ended a stream.
-    pub(crate) fn ended(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId) {
-        let Some(gone) = core.consumers.leave(holder) else { return };
+    pub(crate) fn ended(&mut self, core: &mut Core, batch: &mut Batch, lease_owner: LeaseOwnerId) {
+        let Some(gone) = core.consumers.leave(lease_owner) else { return };
         core.took_turns(gone.queue);
-        core.parcels.end(holder);
-        self.release_unless_back(core, batch, holder, may_return(core, &gone.who));
+        core.parcels.end(lease_owner);
+        self.release_unless_back(core, batch, lease_owner, may_return(core, &gone.who));
     }
 
     /// Gives back what the consumer of a stream had that the server ended, at once or if it does not come back.
@@ -167,38 +169,38 @@ impl Streams {
         &mut self,
         core: &mut Core,
         batch: &mut Batch,
-        holder: HolderId,
+        lease_owner: LeaseOwnerId,
         may_return: bool,
     ) {
         if may_return {
-            self.absent.wait_for(holder, batch.now.after(Duration(core.settings.session_grace_ms)));
+            self.absent.wait_for(lease_owner, batch.now.after(Duration(core.settings.session_grace_ms)));
         } else {
-            self.release(core, batch, holder, false);
+            self.release(core, batch, lease_owner, false);
         }
     }
 
     /// Ends all streams and refuses what comes. `done` hears when everything has gone back.
     pub(crate) fn drain(&mut self, core: &mut Core, batch: &mut Batch, done: oneshot::Sender<()>) {
         self.draining = true;
-        for holder in core.consumers.ids() {
-            let who = core.consumers.consumer(holder).map(|consumer| &consumer.who);
+        for lease_owner in core.consumers.ids() {
+            let who = core.consumers.consumer(lease_owner).map(|consumer| &consumer.who);
             let back = who.is_some_and(|who| may_return(core, who));
-            core.end_consumer(batch, holder, BrokerError::Draining);
-            self.release_unless_back(core, batch, holder, back);
+            core.end_consumer(batch, lease_owner, BrokerError::Draining);
+            self.release_unless_back(core, batch, lease_owner, back);
         }
         self.drained.push(done);
     }
 
     /// Gives back what a holder that is gone holds. Attempts of streams count, unless the server ended them; those of
     /// Receive never do, because only calls whose answer was not handed over give anything back.
-    fn release(&mut self, core: &mut Core, batch: &mut Batch, holder: HolderId, counted: bool) {
-        let unsettled = self.departed.remove(&holder).unwrap_or_default();
-        let Some((queue, kind)) = core.replica.engine.holding(holder) else { return };
+    fn release(&mut self, core: &mut Core, batch: &mut Batch, lease_owner: LeaseOwnerId, counted: bool) {
+        let unsettled = self.departed.remove(&lease_owner).unwrap_or_default();
+        let Some((queue, kind)) = core.replica.engine.find_lease_owner(lease_owner) else { return };
         let charged = match kind {
-            Holder::Stream(_) if counted => unsettled.charged(&core.replica.engine, queue, holder),
-            Holder::Stream(_) | Holder::Receive(_) => Charged::None,
+            LeaseOwner::Stream(_) if counted => unsettled.charged(&core.replica.engine, queue, lease_owner),
+            LeaseOwner::Stream(_) | LeaseOwner::Receive(_) => CountedAttempts::None,
         };
-        self.give_back(core, batch, queue, holder, charged);
+        self.give_back(core, batch, queue, lease_owner, charged);
     }
 
     /// Gives back what a holder has that is gone: the first part at once, the rest with the next entries.
@@ -207,21 +209,21 @@ impl Streams {
         core: &mut Core,
         batch: &mut Batch,
         queue: QueueId,
-        holder: HolderId,
-        charged: Charged,
+        lease_owner: LeaseOwnerId,
+        charged: CountedAttempts,
     ) {
         if batch.has_room() {
-            self.give_back_part(core, batch, GoneHolder { queue, holder, charged });
+            self.give_back_part(core, batch, GoneHolder { queue, lease_owner, charged });
         } else {
-            self.leaving.push_back(GoneHolder { queue, holder, charged });
+            self.leaving.push_back(GoneHolder { queue, lease_owner, charged });
         }
     }
 
     fn give_back_part(&mut self, core: &mut Core, batch: &mut Batch, leaving: GoneHolder) {
-        let GoneHolder { queue, holder, charged } = &leaving;
-        let (queue, holder, charged) = (*queue, *holder, charged.clone());
-        core.act(batch, Command::Release { queue, holder, charged, limit: PART });
-        if core.replica.engine.holding(holder).is_some() {
+        let GoneHolder { queue, lease_owner, charged } = &leaving;
+        let (queue, lease_owner, charged) = (*queue, *lease_owner, charged.clone());
+        core.act(batch, Command::Release { queue, lease_owner, counted: charged, limit: PART });
+        if core.replica.engine.find_lease_owner(lease_owner).is_some() {
             self.leaving.push_back(leaving);
         }
     }
@@ -250,13 +252,13 @@ impl Streams {
             let Some(withdrawn) = core.parcels.withdraw(batch.now, PART, is_ordered) else {
                 return true;
             };
-            let Withdrawn { queue, claims, left } = withdrawn;
-            if !claims.is_empty() {
+            let Withdrawn { queue, lease_refs, left } = withdrawn;
+            if !lease_refs.is_empty() {
                 let (retry, reason) = (Retry::Unstarted, "".into());
-                core.act(batch, Command::Nack { queue, claims, retry, reason });
+                core.act(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
-            if let Some(holder) = left {
-                self.release(core, batch, holder, true);
+            if let Some(lease_owner) = left {
+                self.release(core, batch, lease_owner, true);
             }
         }
         core.parcels.next().is_none_or(|at| at > batch.now)
@@ -272,13 +274,13 @@ impl Streams {
     /// Gives back the messages of those that did not come back in time.
     pub(crate) fn give_up_absent(&mut self, core: &mut Core, batch: &mut Batch) {
         while batch.has_room()
-            && let Some(holder) = self.absent.next_late(batch.now)
+            && let Some(lease_owner) = self.absent.next_late(batch.now)
         {
-            self.release(core, batch, holder, false);
+            self.release(core, batch, lease_owner, false);
         }
         let over = core.replica.engine.record().sessions_until <= batch.now;
         if over && batch.has_room() && core.replica.engine.has_old_sessions() {
-            core.act(batch, Command::EndStreams { limit: PART, sessions: true });
+            core.act(batch, Command::ReleaseOldStreams { limit: PART, sessions: true });
         }
     }
 }

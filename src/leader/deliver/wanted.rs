@@ -4,7 +4,7 @@
 
 use bbq_engine::Queue;
 use bbq_store::{Lookup, Store};
-use bbq_types::{Lane, LaneId, Priority, Sequence};
+use bbq_types::{Priority, Sequence, SubQueue, SubQueueId};
 
 use super::keyed;
 use crate::leader::core::consumers::QueueConsumers;
@@ -25,7 +25,7 @@ pub(crate) fn wanted(
     blocked: bool,
 ) -> Option<Wanted> {
     let QueueConsumers { ahead, dispatch, streams, .. } = group;
-    if queue.by_key()
+    if queue.is_by_key()
         && let Some(heads) = heads(store, queue, ahead, bytes)
     {
         return Some(heads);
@@ -35,13 +35,13 @@ pub(crate) fn wanted(
             return Some(returned);
         }
         if let Some(from) = walk::unread(store, queue, priority, ahead) {
-            let lane = Lane::of(priority);
-            let until = store.cold_until(LaneId::new(queue.record().id, lane));
+            let sub_queue = SubQueue::of(priority);
+            let until = store.cold_until(SubQueueId::new(queue.record().id, sub_queue));
             // Streams go on and on; a Receive takes what it wants and is gone, and what was read beyond that with it. What is
             // stepped over it does not get.
             let many = *streams > 0 || blocked;
             let messages = if many { READ_MAX } else { dispatch.free_messages().min(READ_MAX) };
-            return Some(Wanted::Untracked { lane, from, until, messages, bytes });
+            return Some(Wanted::Untracked { sub_queue, from, until, messages, bytes });
         }
     }
     None
@@ -49,16 +49,16 @@ pub(crate) fn wanted(
 
 /// In a BY_KEY queue: the messages on disk that may go, each with those of its key that may go with it.
 fn heads(store: &Store, queue: &Queue, ahead: &ReadAhead, bytes: usize) -> Option<Wanted> {
-    let (id, lane) = (LaneId::from(queue.record().id), Lane::default());
+    let (id, sub_queue) = (SubQueueId::from(queue.record().id), SubQueue::default());
     let cold = |&sequence: &Sequence| {
-        matches!(store.lookup(id, sequence), Lookup::Cold) && ahead.get(lane, sequence).is_none()
+        matches!(store.lookup(id, sequence), Lookup::Cold) && ahead.get(sub_queue, sequence).is_none()
     };
     let mut sequences: Vec<_> = Vec::new();
     let mut size = 0;
     for head in queue.heads().filter(cold).take(keyed::COLD_MAX) {
-        let (run, _) = queue.run_behind(head, keyed::RUN_MAX);
+        let (run, _) = queue.followers(head, keyed::RUN_MAX);
         for sequence in std::iter::once(head).chain(run.into_iter().filter(cold)) {
-            let tracked = queue.track(sequence).map(|track| track.size);
+            let tracked = queue.delivery_state(sequence).map(|delivery_state| delivery_state.size);
             let own = tracked.or_else(|| queue.blocked_from(sequence).next().map(|(_, size, _)| size));
             size += usize::try_from(own.unwrap_or(0)).unwrap_or(usize::MAX);
             // One in any case, however large.
@@ -69,7 +69,7 @@ fn heads(store: &Store, queue: &Queue, ahead: &ReadAhead, bytes: usize) -> Optio
         }
     }
     sequences.sort_unstable();
-    (!sequences.is_empty()).then_some(Wanted::Returned { lane, sequences })
+    (!sequences.is_empty()).then_some(Wanted::Returned { sub_queue, sequences })
 }
 
 /// Of one priority, what came back and is on disk: the first, and its neighbours in its lane.
@@ -83,27 +83,29 @@ fn returned(
     let QueueConsumers { ahead, dispatch, .. } = group;
     let id = queue.record().id;
     // A message that goes alone is read only once a consumer is idle.
-    let may_go = |sequence: &Sequence| !queue.goes_alone(*sequence) || dispatch.is_one_idle();
+    let may_go = |sequence: &Sequence| !queue.needs_isolation(*sequence) || dispatch.is_one_idle();
     let tracks = queue
-        .returned_of(priority)
+        .requeued_of(priority)
         .take_while(may_go)
-        .filter_map(|sequence| Some((sequence, queue.track(sequence)?)));
+        .filter_map(|sequence| Some((sequence, queue.delivery_state(sequence)?)));
     let mut cold = tracks
-        .filter(|&(sequence, track)| {
-            matches!(store.lookup(LaneId::new(id, track.lane), sequence), Lookup::Cold)
-                && ahead.get(track.lane, sequence).is_none()
+        .filter(|&(sequence, delivery_state)| {
+            matches!(store.lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence), Lookup::Cold)
+                && ahead.get(delivery_state.sub_queue, sequence).is_none()
         })
         .peekable();
-    let lane = cold.peek()?.1.lane;
+    let sub_queue = cold.peek()?.1.sub_queue;
     let mut size = 0;
     let mut sequences = Vec::new();
-    for (sequence, track) in cold.take_while(|(_, track)| track.lane == lane).take(RETURNED_MAX) {
-        size += usize::try_from(track.size).unwrap_or(usize::MAX);
+    for (sequence, delivery_state) in
+        cold.take_while(|(_, delivery_state)| delivery_state.sub_queue == sub_queue).take(RETURNED_MAX)
+    {
+        size += usize::try_from(delivery_state.size).unwrap_or(usize::MAX);
         // One in any case, however large.
         if size > bytes && !sequences.is_empty() {
             break;
         }
         sequences.push(sequence);
     }
-    Some(Wanted::Returned { lane, sequences })
+    Some(Wanted::Returned { sub_queue, sequences })
 }

@@ -1,7 +1,7 @@
 //! Dealing: one pass over a queue, whose order may leave the next message to one consumer alone.
 
-use bbq_engine::{Queue, Turn};
-use bbq_types::{Epoch, HolderId, Timestamp};
+use bbq_engine::{Eligibility, Queue};
+use bbq_types::{Epoch, LeaseOwnerId, Timestamp};
 
 use super::{Among, Dispatch};
 
@@ -19,14 +19,14 @@ impl Dealer {
     /// For a pass over `queue` in `epoch`.
     #[must_use]
     pub fn new(queue: &Queue, epoch: Epoch) -> Self {
-        let among = match queue.turn() {
-            Turn::Anyone if queue.settings().single_active_consumer => Some(Among::Oldest),
-            Turn::Anyone => Some(Among::All),
-            Turn::Only(of, holder) if of == epoch => Some(Among::Holder(holder)),
-            Turn::Only(..) | Turn::Nobody => None,
+        let among = match queue.eligibility() {
+            Eligibility::Anyone if queue.settings().single_active_consumer => Some(Among::Oldest),
+            Eligibility::Anyone => Some(Among::All),
+            Eligibility::Only(of, lease_owner) if of == epoch => Some(Among::Holder(lease_owner)),
+            Eligibility::Only(..) | Eligibility::Nobody => None,
         };
         let gone = queue.at_most_once();
-        Self { among, in_order: queue.in_order() && !gone, gone }
+        Self { among, in_order: queue.is_fifo() && !gone, gone }
     }
 
     /// Whether there is anyone to deal to.
@@ -37,8 +37,8 @@ impl Dealer {
 
     /// Whether this holder gets a message of `size` bytes that nobody else may get; then it counts as held from now on.
     #[must_use]
-    pub fn deal_to(self, dispatch: &mut Dispatch, holder: HolderId, size: u32) -> bool {
-        self.among.is_some() && self.take(dispatch, Among::Holder(holder), size).is_some()
+    pub fn deal_to(self, dispatch: &mut Dispatch, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        self.among.is_some() && self.take(dispatch, Among::Holder(lease_owner), size).is_some()
     }
 
     /// Whether there is anyone who can take a message that goes alone.
@@ -47,24 +47,24 @@ impl Dealer {
     }
 
     /// Picks the consumer for a message of `size` bytes that goes alone.
-    pub fn deal_alone(&self, dispatch: &mut Dispatch, size: u32) -> Option<HolderId> {
+    pub fn deal_alone(&self, dispatch: &mut Dispatch, size: u32) -> Option<LeaseOwnerId> {
         dispatch.take_alone(self.among?, size)
     }
 
     /// Picks the consumer for the next message, of `size` bytes. The message counts as held from now on.
-    pub fn deal(&mut self, dispatch: &mut Dispatch, size: u32) -> Option<HolderId> {
-        let holder = self.take(dispatch, self.among?, size)?;
+    pub fn deal(&mut self, dispatch: &mut Dispatch, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = self.take(dispatch, self.among?, size)?;
         if self.in_order {
-            self.among = Some(Among::Holder(holder));
+            self.among = Some(Among::Holder(lease_owner));
         }
-        Some(holder)
+        Some(lease_owner)
     }
 
-    fn take(self, dispatch: &mut Dispatch, among: Among, size: u32) -> Option<HolderId> {
-        let holder = dispatch.take_among(among, size)?;
+    fn take(self, dispatch: &mut Dispatch, among: Among, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = dispatch.take_among(among, size)?;
         if self.gone {
-            dispatch.freed(holder, size);
+            dispatch.freed(lease_owner, size);
         }
-        Some(holder)
+        Some(lease_owner)
     }
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-use bbq_types::{Credit, room};
+use bbq_types::{Credit, remaining_share};
 
 /// Messages and bytes that were dealt to a consumer and that its transport has not taken.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl UnsentOfOwner {
     }
 
     fn has_room(&self, size: u32) -> bool {
-        u64::from(size) <= room(self.limit, self.all.load(SeqCst), self.bytes.load(SeqCst))
+        u64::from(size) <= remaining_share(self.limit, self.all.load(SeqCst), self.bytes.load(SeqCst))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use super::{Unsent, UnsentOfOwner};
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// Callers below which nobody looks for those that are gone.
 const CALLERS_MIN: usize = 64;

@@ -11,8 +11,8 @@ use crate::leader::calls::publish_call::{Address, PublishCall, Target};
 use crate::leader::core::Core;
 use crate::leader::publish::publishing::Publishing;
 use crate::leader::publish::routes::copies;
-use crate::limits::room::CallerName;
-use crate::limits::unsaved::Unsaved;
+use crate::limits::CallerName;
+use crate::limits::MemtableUsage;
 
 /// A publish that stores more copies than this is large.
 const SMALL_MAX: u64 = 4096;
@@ -29,7 +29,7 @@ struct Large {
 #[derive(Default)]
 pub(crate) struct Admission {
     large: Option<Large>,
-    pub(crate) unsaved: Unsaved,
+    pub(crate) unsaved: MemtableUsage,
 }
 
 impl Admission {
@@ -73,7 +73,7 @@ impl Admission {
         publishing.waiting() < core.settings.inbox_calls
             && free > 0
             && core.replica.store.disk_room() != DiskRoom::Unknown
-            && (!much || self.unsaved.of(caller) <= free)
+            && (!much || self.unsaved.held_by(caller) <= free)
     }
 }
 

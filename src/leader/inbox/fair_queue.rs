@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::limits::room::{CallerName, Closed};
+use crate::limits::{CallerName, Closed};
 
 /// The queue.
 pub(crate) struct FairQueue<T> {

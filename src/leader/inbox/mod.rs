@@ -7,24 +7,25 @@ pub(crate) mod fair_queue;
 
 use std::sync::Arc;
 
+use bbq_types::FairShare;
 use fair_queue::FairQueue;
 use tokio::sync::mpsc;
 
 use crate::leader::calls::notice::Notice;
 use crate::leader::calls::publish_call::PublishCall;
 use crate::leader::calls::request::Request;
-use crate::limits::room::{CallerName, Closed, Room, Rooms};
+use crate::limits::{CallerName, Closed, FairSemaphore, Permit};
 
 /// The callers' side of the inbox, with the room for their calls.
 pub(crate) struct Entrance {
     /// Room in bytes.
-    publish_room: Arc<Rooms>,
+    publish_room: FairSemaphore<CallerName>,
     /// The least that a publish takes of it, so that there can't be too many small ones.
     publish_least: u64,
     /// Room in calls.
-    request_room: Arc<Rooms>,
+    request_room: FairSemaphore<CallerName>,
     publishes: FairQueue<PublishCall>,
-    requests: FairQueue<(Room, Request)>,
+    requests: FairQueue<(Permit<CallerName>, Request)>,
 }
 
 /// The broker's side of the inbox.
@@ -41,17 +42,17 @@ impl Entrance {
     pub(crate) fn new(calls: usize, bytes: u32) -> Arc<Self> {
         let calls = u64::try_from(calls).unwrap_or(u64::MAX).max(1);
         Arc::new(Self {
-            publish_room: Rooms::new(u64::from(bytes)),
+            publish_room: FairSemaphore::new(FairShare::new(u64::from(bytes).max(1))),
             publish_least: u64::from(bytes) / calls,
-            request_room: Rooms::new(calls),
+            request_room: FairSemaphore::new(FairShare::new(calls.max(1))),
             publishes: FairQueue::default(),
             requests: FairQueue::default(),
         })
     }
 
     /// Room for so many bytes of messages, once there is some for this caller.
-    pub(crate) async fn room(&self, caller: &CallerName, bytes: u64) -> Result<Room, Closed> {
-        self.publish_room.take(caller, bytes.max(self.publish_least).max(1)).await
+    pub(crate) async fn room(&self, caller: &CallerName, bytes: u64) -> Result<Permit<CallerName>, Closed> {
+        self.publish_room.acquire(caller, bytes.max(self.publish_least).max(1)).await
     }
 
     /// Sends what brings its room along.
@@ -61,7 +62,7 @@ impl Entrance {
 
     /// Sends a request once there is room for it.
     pub(crate) async fn ask(&self, caller: &CallerName, request: Request) -> Result<(), Closed> {
-        let room = self.request_room.take(caller, 1).await?;
+        let room = self.request_room.acquire(caller, 1).await?;
         // In one line: some requests follow others.
         self.requests.send(caller, 0, (room, request))
     }

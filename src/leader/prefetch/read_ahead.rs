@@ -10,16 +10,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbq_types::{Lane, QueueId, Sequence, StoredMessage};
+use bbq_types::{QueueId, Sequence, StoredMessage, SubQueue};
 
 /// Bytes that all queues together have fetched or are fetching.
 pub(crate) type Total = Arc<AtomicUsize>;
 
 /// The messages that were read ahead for one queue.
 pub(crate) struct ReadAhead {
-    fetched: BTreeMap<(Lane, Sequence), StoredMessage>,
+    fetched: BTreeMap<(SubQueue, Sequence), StoredMessage>,
     /// From where to where everything untracked of a lane was fetched.
-    runs: BTreeMap<Lane, Range<Sequence>>,
+    runs: BTreeMap<SubQueue, Range<Sequence>>,
     bytes: usize,
     /// How many reads have begun.
     reads: u64,
@@ -32,16 +32,16 @@ pub(crate) struct ReadAhead {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// These messages of a lane, which were leased before; at least one.
-    Returned { lane: Lane, sequences: Vec<Sequence> },
+    Returned { sub_queue: SubQueue, sequences: Vec<Sequence> },
     /// Messages of a lane that were never leased, from here on, as far as checkpoints have stored them.
-    Untracked { lane: Lane, from: Sequence, until: Sequence, messages: usize, bytes: usize },
+    Untracked { sub_queue: SubQueue, from: Sequence, until: Sequence, messages: usize, bytes: usize },
 }
 
 /// The result of a read.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) queue: QueueId,
-    pub(crate) lane: Lane,
+    pub(crate) sub_queue: SubQueue,
     /// The first message that was wanted.
     pub(crate) first: Sequence,
     pub(crate) kind: ReadKind,
@@ -60,28 +60,28 @@ impl ReadAhead {
     }
 
     /// Takes a message that was fetched.
-    pub(crate) fn take(&mut self, lane: Lane, sequence: Sequence) -> Option<StoredMessage> {
+    pub(crate) fn take(&mut self, sub_queue: SubQueue, sequence: Sequence) -> Option<StoredMessage> {
         if self.bytes == 0 {
             return None;
         }
-        let message = self.fetched.remove(&(lane, sequence))?;
+        let message = self.fetched.remove(&(sub_queue, sequence))?;
         self.count(self.bytes - message.content.0.len());
         // Should it be wanted again, it has to be read again.
-        if let Some(run) = self.runs.get_mut(&lane).filter(|run| run.contains(&sequence)) {
+        if let Some(run) = self.runs.get_mut(&sub_queue).filter(|run| run.contains(&sequence)) {
             run.start = sequence.next();
         }
         Some(message)
     }
 
     /// Looks at a message that was fetched.
-    pub(crate) fn get(&self, lane: Lane, sequence: Sequence) -> Option<&StoredMessage> {
-        self.fetched.get(&(lane, sequence))
+    pub(crate) fn get(&self, sub_queue: SubQueue, sequence: Sequence) -> Option<&StoredMessage> {
+        self.fetched.get(&(sub_queue, sequence))
     }
 
     /// The first untracked message of a lane from `from` on, if it was fetched.
-    pub(crate) fn next(&self, lane: Lane, from: Sequence) -> Option<&StoredMessage> {
-        let run = self.runs.get(&lane).filter(|run| run.contains(&from))?;
-        self.fetched.range((lane, from)..(lane, run.end)).next().map(|(_, message)| message)
+    pub(crate) fn next(&self, sub_queue: SubQueue, from: Sequence) -> Option<&StoredMessage> {
+        let run = self.runs.get(&sub_queue).filter(|run| run.contains(&from))?;
+        self.fetched.range((sub_queue, from)..(sub_queue, run.end)).next().map(|(_, message)| message)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -93,8 +93,8 @@ impl ReadAhead {
     }
 
     /// Where what was fetched of a lane ends, if everything from `from` up to there was; else `from`.
-    pub(crate) fn end_of_run(&self, lane: Lane, from: Sequence) -> Sequence {
-        self.runs.get(&lane).filter(|run| run.contains(&from)).map_or(from, |run| run.end)
+    pub(crate) fn end_of_run(&self, sub_queue: SubQueue, from: Sequence) -> Sequence {
+        self.runs.get(&sub_queue).filter(|run| run.contains(&from)).map_or(from, |run| run.end)
     }
 
     /// How many reads have begun.
@@ -112,7 +112,7 @@ impl ReadAhead {
     /// A read of a lane from `first` on has ended.
     pub(crate) fn finished(
         &mut self,
-        lane: Lane,
+        sub_queue: SubQueue,
         first: Sequence,
         kind: ReadKind,
         messages: Vec<StoredMessage>,
@@ -120,26 +120,26 @@ impl ReadAhead {
         self.give_up_reserve();
         if let (ReadKind::Untracked, Some(last)) = (kind, messages.last()) {
             let end = last.sequence.next();
-            match self.runs.get_mut(&lane) {
+            match self.runs.get_mut(&sub_queue) {
                 Some(run) if run.end == first && run.start <= first => run.end = end,
-                Some(_) | None => _ = self.runs.insert(lane, first..end),
+                Some(_) | None => _ = self.runs.insert(sub_queue, first..end),
             }
         }
         for message in messages {
             let size = message.content.0.len();
-            let old = self.fetched.insert((lane, message.sequence), message);
+            let old = self.fetched.insert((sub_queue, message.sequence), message);
             self.count(self.bytes + size - old.map_or(0, |old| old.content.0.len()));
         }
     }
 
     /// Forgets what is no longer wanted: what was fetched of a lane before `first` of it, but for what is in `keep`.
-    pub(crate) fn forget(&mut self, first: impl Fn(Lane) -> Sequence, keep: impl Fn(Sequence) -> bool) {
-        for lane in Lane::all() {
-            let range = (lane, Sequence(0))..(lane, first(lane));
+    pub(crate) fn forget(&mut self, first: impl Fn(SubQueue) -> Sequence, keep: impl Fn(Sequence) -> bool) {
+        for sub_queue in SubQueue::all() {
+            let range = (sub_queue, Sequence(0))..(sub_queue, first(sub_queue));
             let stale = self.fetched.range(range).map(|(&(_, sequence), _)| sequence);
             let stale: Vec<_> = stale.filter(|&sequence| !keep(sequence)).collect();
             for sequence in stale {
-                self.take(lane, sequence);
+                self.take(sub_queue, sequence);
             }
         }
     }
@@ -164,12 +164,12 @@ impl Drop for ReadAhead {
 
 impl Wanted {
     /// Where the read starts.
-    pub(crate) fn start(&self) -> (Lane, Sequence, ReadKind) {
+    pub(crate) fn start(&self) -> (SubQueue, Sequence, ReadKind) {
         match self {
-            Self::Returned { lane, sequences } => {
-                (*lane, sequences.first().copied().unwrap_or_default(), ReadKind::Returned)
+            Self::Returned { sub_queue, sequences } => {
+                (*sub_queue, sequences.first().copied().unwrap_or_default(), ReadKind::Returned)
             }
-            Self::Untracked { lane, from, .. } => (*lane, *from, ReadKind::Untracked),
+            Self::Untracked { sub_queue, from, .. } => (*sub_queue, *from, ReadKind::Untracked),
         }
     }
 }

@@ -5,14 +5,14 @@
 
 use bbq_engine::Queue;
 use bbq_store::{Lookup, Store};
-use bbq_types::{Lane, LaneId, Priority, Sequence, StoredMessage};
+use bbq_types::{Priority, Sequence, StoredMessage, SubQueue, SubQueueId};
 
 use super::read_ahead::ReadAhead;
 
 /// One step of a walk over a queue.
 pub(crate) enum Step {
     /// A message that is ready.
-    Ready(Lane, StoredMessage),
+    Ready(SubQueue, StoredMessage),
     /// A message that was not read yet.
     Cold,
     /// The next message goes alone.
@@ -35,8 +35,8 @@ pub(crate) fn through(
     mut step: impl FnMut(Step) -> Go,
 ) -> Go {
     let id = queue.record().id;
-    for sequence in queue.returned_of(priority) {
-        if queue.goes_alone(sequence) {
+    for sequence in queue.requeued_of(priority) {
+        if queue.needs_isolation(sequence) {
             match step(Step::Alone) {
                 Go::On => {}
                 Go::Stop => return Go::Stop,
@@ -44,17 +44,19 @@ pub(crate) fn through(
                 Go::Past => break,
             }
         }
-        let lane = queue.track(sequence).map_or(Lane::of(priority), |track| track.lane);
-        let found = match store.lookup(LaneId::new(id, lane), sequence) {
+        let sub_queue = queue
+            .delivery_state(sequence)
+            .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
+        let found = match store.lookup(SubQueueId::new(id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
-            Lookup::Cold => ahead.get(lane, sequence).cloned(),
+            Lookup::Cold => ahead.get(sub_queue, sequence).cloned(),
             Lookup::Gone => unreachable!("a ready message is in the store"),
         };
         let Some(message) = found else { return step(Step::Cold) };
-        if step(Step::Ready(lane, message)) == Go::Stop {
+        if step(Step::Ready(sub_queue, message)) == Go::Stop {
             return Go::Stop;
         }
-        ahead.take(lane, sequence);
+        ahead.take(sub_queue, sequence);
     }
     untracked((store, queue, priority), ahead, step)
 }
@@ -65,17 +67,17 @@ pub(crate) fn untracked(
     ahead: &mut ReadAhead,
     mut step: impl FnMut(Step) -> Go,
 ) -> Go {
-    let record = queue.lane(priority);
-    let (lane, mut left, mut from) = (Lane::of(priority), record.messages, record.frontier);
-    let id = LaneId::new(queue.record().id, lane);
+    let record = queue.sub_queue(priority);
+    let (sub_queue, mut left, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
+    let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_until = store.cold_until(id);
     while left > 0 && from < cold_until {
-        let Some(message) = ahead.next(lane, from).cloned() else { return step(Step::Cold) };
+        let Some(message) = ahead.next(sub_queue, from).cloned() else { return step(Step::Cold) };
         let sequence = message.sequence;
-        if step(Step::Ready(lane, message)) == Go::Stop {
+        if step(Step::Ready(sub_queue, message)) == Go::Stop {
             return Go::Stop;
         }
-        ahead.take(lane, sequence);
+        ahead.take(sub_queue, sequence);
         from = sequence.next();
         left -= 1;
     }
@@ -83,7 +85,7 @@ pub(crate) fn untracked(
         return Go::On;
     }
     for message in store.hot_from(id, from) {
-        if step(Step::Ready(lane, message)) == Go::Stop {
+        if step(Step::Ready(sub_queue, message)) == Go::Stop {
             return Go::Stop;
         }
         left -= 1;
@@ -99,9 +101,9 @@ pub(crate) fn unread(
     priority: Priority,
     ahead: &ReadAhead,
 ) -> Option<Sequence> {
-    let record = queue.lane(priority);
-    let lane = Lane::of(priority);
-    let from = ahead.end_of_run(lane, record.frontier);
-    let cold_until = store.cold_until(LaneId::new(queue.record().id, lane));
+    let record = queue.sub_queue(priority);
+    let sub_queue = SubQueue::of(priority);
+    let from = ahead.end_of_run(sub_queue, record.cursor);
+    let cold_until = store.cold_until(SubQueueId::new(queue.record().id, sub_queue));
     (record.messages > 0 && from < cold_until).then_some(from)
 }

@@ -1,7 +1,7 @@
 //! Says what became of a call that published: in the order in which it asked, and with the names that it used.
 
-use bbq_engine::{Recalled, Stale, Unpublished};
-use bbq_types::{CallId, Copies, Durability, Few, Published};
+use bbq_engine::{PriorResult, PublishError, StaleAck};
+use bbq_types::{Durability, Fanout, IdempotencyKey, Published, SmallList};
 
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::publish_call::{
@@ -10,8 +10,8 @@ use crate::leader::calls::publish_call::{
 use crate::leader::core::Core;
 
 /// The durability that the call's confirm promises: the strictest among its queues.
-pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Copies]) -> Durability {
-    let is_buffered = |copies: &Copies| {
+pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Fanout]) -> Durability {
+    let is_buffered = |copies: &Fanout| {
         let queue = core.replica.engine.queue(copies.queue);
         queue.is_some_and(|queue| queue.settings().durability == Durability::Buffered)
     };
@@ -22,10 +22,10 @@ pub(crate) fn durability(core: &Core, call: &PublishCall, copies: &[Copies]) -> 
 /// The result of each part. The copies of one part are adjacent in `copies`.
 pub(crate) fn results(
     core: &Core,
-    copies: &[Copies],
+    copies: &[Fanout],
     published: impl IntoIterator<Item = Published>,
     addresses: &[Address],
-) -> Few<PartResult> {
+) -> SmallList<PartResult> {
     let mut stored = copies.iter().zip(published).peekable();
     let result = |Address { target, from, count, .. }: &Address| {
         let mut own =
@@ -44,7 +44,7 @@ pub(crate) fn results(
 /// For each of `count` messages the queues that took it, or had it already.
 fn routed<'a>(
     core: &Core,
-    stored: impl Iterator<Item = (&'a Copies, Published)>,
+    stored: impl Iterator<Item = (&'a Fanout, Published)>,
     first: u32,
     count: u32,
 ) -> Vec<TopicResult> {
@@ -63,41 +63,44 @@ fn routed<'a>(
 }
 
 /// Why nothing of it happened.
-pub(crate) fn refusal(core: &Core, call: &PublishCall, why: Unpublished) -> BrokerError {
+pub(crate) fn refusal(core: &Core, call: &PublishCall, why: PublishError) -> BrokerError {
     match why {
-        Unpublished::Full(id, full) => match core.replica.engine.queue(id) {
+        PublishError::Full(id, full) => match core.replica.engine.queue(id) {
             Some(queue) => BrokerError::Full(queue.record().name.clone(), full),
             None => unreachable!("a queue that is full is there"),
         },
-        Unpublished::Stale(stale) => stale_receipt(&call.acks, stale),
-        Unpublished::Recalled(recalled) => match &call.id {
+        PublishError::Stale(stale) => stale_receipt(&call.acks, stale),
+        PublishError::Repeated(recalled) => match &call.id {
             Some(id) => not_again(id, &recalled),
             None => unreachable!("only what has an id is remembered"),
         },
-        Unpublished::NoQueue => unreachable!("queues were just chosen among those that are there"),
+        PublishError::NoQueue => unreachable!("queues were just chosen among those that are there"),
     }
 }
 
 /// Why a call is neither carried out nor gets an earlier outcome.
-pub(crate) fn not_again(id: &CallId, recalled: &Recalled) -> BrokerError {
+pub(crate) fn not_again(id: &IdempotencyKey, recalled: &PriorResult) -> BrokerError {
     let call = match id {
-        CallId::Transaction(id) => return BrokerError::OtherTransaction(id.name.id.clone()),
-        CallId::Producer(call) => call,
+        IdempotencyKey::Transaction(id) => return BrokerError::OtherTransaction(id.name.id.clone()),
+        IdempotencyKey::Producer(call) => call,
     };
     match recalled {
-        Recalled::Before(_) | Recalled::OtherRequest => BrokerError::OtherCall(call.number),
-        Recalled::Over => BrokerError::CallOver(call.number),
-        Recalled::Forgotten => BrokerError::CallForgotten(call.number),
-        Recalled::TooManyProducers(producers) => {
+        PriorResult::Completed(_) | PriorResult::IdReused => BrokerError::OtherCall(call.request_sequence),
+        PriorResult::SequenceTooOld => BrokerError::CallOver(call.request_sequence),
+        PriorResult::OutcomeUnknown => BrokerError::CallForgotten(call.request_sequence),
+        PriorResult::TooManyProducers(producers) => {
             let owner = call.producer.owner.as_ref().into();
             BrokerError::TooManyProducers { owner, producers: *producers }
         }
     }
 }
 
-pub(crate) fn stale_receipt(acks: &[Receipts], Stale { ack, claim, why }: Stale) -> BrokerError {
+pub(crate) fn stale_receipt(
+    acks: &[Receipts],
+    StaleAck { queue_index: ack, ref_index: lease_ref, reason: why }: StaleAck,
+) -> BrokerError {
     match acks.get(ack) {
-        Some((queue, _)) => BrokerError::Stale { queue: queue.clone(), ack, receipt: claim, why },
+        Some((queue, _)) => BrokerError::Stale { queue: queue.clone(), ack, receipt: lease_ref, why },
         None => unreachable!("a stale receipt is one of those that were sent"),
     }
 }

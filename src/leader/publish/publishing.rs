@@ -4,12 +4,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use bbq_engine::{Outcome, Recalled};
-use bbq_types::{CallId, Command, Copies, Durability, Few, Publication, Published, QueueId};
+use bbq_engine::{Outcome, PriorResult};
+use bbq_types::{Command, Durability, Fanout, IdempotencyKey, Publication, Published, QueueId, SmallList};
 
 use super::making_room::{Unready, make_room};
 use super::outcomes::{durability, not_again, refusal, results, stale_receipt};
-use super::routes::{claims, copies};
+use super::routes::{copies, lease_refs};
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::{BrokerError, Stopped};
 use crate::leader::calls::publish_call::{PartResult, PublishCall};
@@ -61,18 +61,18 @@ impl Publishing {
         batch: &mut Batch,
         read: SizesRead,
     ) -> Result<(), Stopped> {
-        let SizesRead { lane, from, sizes } = read;
+        let SizesRead { sub_queue, from, sizes } = read;
         let sizes = sizes.map_err(|error| Stopped::Store(error.into()))?;
-        let queue = core.replica.engine.queue(lane.queue);
-        if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(lane.lane, from)) {
+        let queue = core.replica.engine.queue(sub_queue.queue);
+        if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(sub_queue.sub_queue, from)) {
             return Err(Stopped::Store(
-                format!("message {from} of queue {} is in no state file", lane.queue.0).into(),
+                format!("message {from} of queue {} is in no state file", sub_queue.queue.0).into(),
             ));
         }
         if queue.is_some() {
-            self.sizes.learn(lane, from, sizes);
+            self.sizes.learn(sub_queue, from, sizes);
         }
-        self.try_waiting(core, batch, lane.queue);
+        self.try_waiting(core, batch, sub_queue.queue);
         self.sizes.tidy(&core.replica.engine);
         Ok(())
     }
@@ -101,9 +101,9 @@ impl Publishing {
 /// first one, which was appended before, so it promises as much.
 fn unless_repeated(core: &Core, batch: &mut Batch, call: PublishCall) -> Option<PublishCall> {
     let Some(id) = &call.id else { return Some(call) };
-    let Some(recalled) = core.replica.engine.recall(id, batch.now) else { return Some(call) };
+    let Some(recalled) = core.replica.engine.prior_result(id, batch.now) else { return Some(call) };
     let (result, durability) = match recalled {
-        Recalled::Before(stored) => {
+        PriorResult::Completed(stored) => {
             let (copies, published) = stored.unpack();
             let results = results(core, &copies, published, &call.addresses);
             (Ok(results), durability(core, &call, &copies))
@@ -136,7 +136,7 @@ fn attempt(
 fn answer(
     batch: &mut Batch,
     call: PublishCall,
-    result: Result<Few<PartResult>, BrokerError>,
+    result: Result<SmallList<PartResult>, BrokerError>,
     durability: Durability,
 ) {
     let answer = Outgoing::answer(call.reply, result);
@@ -153,25 +153,25 @@ fn publish(
     sizes: &Sizes,
     batch: &mut Batch,
     call: &mut PublishCall,
-) -> Result<(Few<Copies>, Few<Published>), Unready> {
-    let acks = claims(core, call)?;
+) -> Result<(SmallList<Fanout>, SmallList<Published>), Unready> {
+    let acks = lease_refs(core, call)?;
     let copies = copies(core, call)?;
-    if let Some(stale) = core.replica.engine.stale(&acks) {
+    if let Some(stale) = core.replica.engine.find_stale_ack(&acks) {
         return Err(stale_receipt(&call.acks, stale).into());
     }
-    let is_transaction = matches!(call.id, Some(CallId::Transaction(_)));
+    let is_transaction = matches!(call.id, Some(IdempotencyKey::Transaction(_)));
     if copies.is_empty() && acks.is_empty() && !is_transaction {
-        return Ok((copies, Few::new()));
+        return Ok((copies, SmallList::new()));
     }
     let messages = std::mem::take(&mut call.messages);
-    let publication = Publication { id: call.id.clone(), acks, messages, copies: copies.clone() };
-    if let Err(unready) = make_room(core, sizes, batch, call.room.caller(), &publication) {
+    let publication = Publication { id: call.id.clone(), acks, messages, fanouts: copies.clone() };
+    if let Err(unready) = make_room(core, sizes, batch, call.room.owner(), &publication) {
         call.messages = publication.messages;
         return Err(unready);
     }
     let settled: Vec<_> =
-        publication.acks.iter().map(|(queue, claims)| (*queue, claims.len() as u64)).collect();
-    match core.act_for(batch, call.room.caller(), Command::Publish(publication)) {
+        publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
+    match core.act_for(batch, call.room.owner(), Command::Publish(publication)) {
         Outcome::Published(published) => {
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
@@ -182,7 +182,7 @@ fn publish(
             metrics::counter!("bbq_messages_published_total").increment(stored.sum());
             Ok((copies, published))
         }
-        Outcome::Unpublished(why) => Err(refusal(core, call, why).into()),
+        Outcome::PublishFailed(why) => Err(refusal(core, call, why).into()),
         other => unreachable!("a publication has an outcome of its own: {other:?}"),
     }
 }

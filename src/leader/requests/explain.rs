@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bbq_engine::Queue;
 use bbq_store::Pressure;
-use bbq_types::{Priority, QueueName, Sequence, TrackState};
+use bbq_types::{DeliveryStatus, Priority, QueueName, Sequence};
 
 use crate::leader::calls::error::BrokerError;
 use crate::leader::calls::obstacle::{Asked, Obstacle};
@@ -26,29 +26,29 @@ pub(crate) fn explain(
 
 fn of_message(core: &Core, queue: &Queue, asked: Asked) -> Obstacle {
     let Asked { sequence, priority, key } = asked;
-    let track = queue.track(sequence);
-    match track.map(|track| (&track.state, track.counted())) {
-        Some((TrackState::Leased(lease), attempt)) => {
+    let delivery_state = queue.delivery_state(sequence);
+    match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
+        Some((DeliveryStatus::Leased(lease), attempt)) => {
             return Obstacle::Leased { lease: lease.clone(), attempt };
         }
-        Some((TrackState::Delayed { until }, attempts)) => {
+        Some((DeliveryStatus::Delayed { until }, attempts)) => {
             return Obstacle::Delayed { until: *until, attempts };
         }
-        Some((TrackState::Dead { reason }, _)) => {
+        Some((DeliveryStatus::Dead { reason }, _)) => {
             let named = queue.settings().dead_letter_queue.clone();
-            let to = named.map(|name| (name.clone(), core.replica.engine.named(&name).is_some()));
+            let to = named.map(|name| (name.clone(), core.replica.engine.queue_by_name(&name).is_some()));
             return Obstacle::Dead { reason: Arc::clone(reason), to };
         }
-        Some((TrackState::Ready | TrackState::Blocked | TrackState::Deleted, _)) | None => {}
+        Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
     }
     if queue.settings().paused {
         return Obstacle::Paused;
     }
-    if let Some(first) = queue.in_front_of(sequence, key) {
+    if let Some(first) = queue.blocked_by(sequence, key) {
         let why = Box::new(of_message(core, queue, Asked { sequence: first, ..asked }));
         return Obstacle::Order { first, why };
     }
-    let before = if track.is_some() { 0 } else { before(queue, priority, sequence) };
+    let before = if delivery_state.is_some() { 0 } else { before(queue, priority, sequence) };
     of_consumers(core, queue).unwrap_or(Obstacle::Nothing { before })
 }
 
@@ -68,8 +68,8 @@ fn of_queue(core: &Core, queue: &Queue) -> Obstacle {
         return Obstacle::NoneReady(depth);
     }
     let last = Sequence(u64::MAX);
-    let is_stuck = queue.in_order() && queue.first().is_none() || !has_taker(core, queue);
-    if let Some(first) = queue.in_front_of(last, None).filter(|_| is_stuck) {
+    let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_taker(core, queue);
+    if let Some(first) = queue.blocked_by(last, None).filter(|_| is_stuck) {
         return of_message(core, queue, Asked { sequence: last, priority: Priority::default(), key: None })
             .or_order(first);
     }
@@ -82,7 +82,7 @@ fn of_consumers(core: &Core, queue: &Queue) -> Option<Obstacle> {
     let consumers = core.consumers.of_queue(id).map_or(0, |group| group.dispatch.len() as u64);
     if consumers == 0 {
         return Some(Obstacle::NoConsumer {
-            has_dead_letters: core.replica.engine.takes_dead_letters(&queue.record().name),
+            has_dead_letters: core.replica.engine.is_dead_letter_queue(&queue.record().name),
         });
     }
     if matches!(store.pressure(), Pressure::Grants) || !store.may_grant(id) {
@@ -110,8 +110,9 @@ fn has_taker(core: &Core, queue: &Queue) -> bool {
 
 /// How many messages go before one that nobody ever got, at most.
 fn before(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
-    let lanes = queue.record().lanes.waiting();
-    let urgent: u64 = lanes.filter(|(other, _)| *other > priority).map(|(_, lane)| lane.messages).sum();
-    let own = queue.lane(priority);
-    urgent + own.messages.min(sequence.0.saturating_sub(own.frontier.0))
+    let sub_queues = queue.record().sub_queues.non_empty();
+    let urgent: u64 =
+        sub_queues.filter(|(other, _)| *other > priority).map(|(_, sub_queue)| sub_queue.messages).sum();
+    let own = queue.sub_queue(priority);
+    urgent + own.messages.min(sequence.0.saturating_sub(own.cursor.0))
 }

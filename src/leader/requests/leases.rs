@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bbq_engine::Outcome;
 use bbq_types::{
-    Charged, Claim, Command, HolderId, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp,
+    Command, CountedAttempts, LeaseOwnerId, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry,
+    Timestamp,
 };
 
 use crate::leader::batch::{Batch, PART};
@@ -26,19 +27,21 @@ pub(crate) fn settle(
     let queue = core.named(name)?;
     let (id, standard) = (queue.record().id, queue.record().settings.lease_duration);
     let mut sorted = Sorted::new(id, receipts);
-    let claims = std::mem::take(&mut sorted.claims);
+    let lease_refs = std::mem::take(&mut sorted.lease_refs);
     let acked = what == Settlement::Ack;
-    let asked = claims.len();
+    let asked = lease_refs.len();
     let (name, command) = match what {
-        Settlement::Ack => ("ack", Command::Ack { queue: id, claims }),
-        Settlement::Nack { retry, reason } => ("nack", Command::Nack { queue: id, claims, retry, reason }),
+        Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
+        Settlement::Nack { retry, reason } => {
+            ("nack", Command::Nack { queue: id, lease_refs, retry, reason })
+        }
         Settlement::Extend(duration) => {
-            ("extend", Command::Extend { queue: id, claims, duration: duration.unwrap_or(standard) })
+            ("extend", Command::Extend { queue: id, lease_refs, duration: duration.unwrap_or(standard) })
         }
     };
     let mut failures = Vec::new();
     if asked > 0
-        && let Outcome::Claimed(refused) = core.act(batch, command)
+        && let Outcome::ReceiptsApplied(refused) = core.act(batch, command)
     {
         let settled = (asked - refused.len()) as u64;
         metrics::counter!("bbq_messages_settled_total", "outcome" => name).increment(settled);
@@ -59,7 +62,7 @@ pub(crate) fn next_deadline(core: &Core) -> Option<Timestamp> {
 pub(crate) fn end_due(core: &mut Core, batch: &mut Batch, is_awaited: &dyn Fn() -> bool) {
     while next_deadline(core).is_some_and(|at| at <= batch.now) {
         give_back_unbegun(core, batch);
-        core.act(batch, Command::EndTimers { limit: PART });
+        core.act(batch, Command::FireTimers { limit: PART });
         if !batch.has_room() || is_awaited() {
             break;
         }
@@ -68,36 +71,38 @@ pub(crate) fn end_due(core: &mut Core, batch: &mut Batch, is_awaited: &dyn Fn() 
 
 /// Messages whose leases are over, and that their consumers had not begun to work on: their attempts don't count.
 fn give_back_unbegun(core: &mut Core, batch: &mut Batch) {
-    let mut due: BTreeMap<(QueueId, HolderId), Vec<Claim>> = BTreeMap::new();
-    for (id, sequence) in core.replica.engine.due(batch.now).take(PART as usize) {
+    let mut due: BTreeMap<(QueueId, LeaseOwnerId), Vec<LeaseRef>> = BTreeMap::new();
+    for (id, sequence) in core.replica.engine.due_timers(batch.now).take(PART as usize) {
         // Where there is an order, what goes back takes along what was leased after it.
         let Some(queue) = core.replica.engine.queue(id).filter(|queue| !queue.is_ordered()) else {
             continue;
         };
-        let Some(track) = queue.track(sequence) else { continue };
-        let Some(lease) = track.lease() else { continue };
-        let holder = lease.holder.id();
-        if core.consumers.consumer(holder).is_some_and(|consumer| consumer.unsettled.is_known()) {
-            let claim = Claim { sequence, attempt: track.attempt, epoch: lease.epoch };
-            due.entry((id, holder)).or_default().push(claim);
+        let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
+        let Some(lease) = delivery_state.lease() else { continue };
+        let lease_owner = lease.lease_owner.id();
+        if core.consumers.consumer(lease_owner).is_some_and(|consumer| consumer.unsettled.is_known()) {
+            let lease_ref = LeaseRef { sequence, attempt: delivery_state.attempt, epoch: lease.epoch };
+            due.entry((id, lease_owner)).or_default().push(lease_ref);
         }
     }
-    for ((queue, holder), mut claims) in due {
-        let Some(consumer) = core.consumers.consumer(holder) else { continue };
-        let Charged::Only(begun) = consumer.unsettled.charged(&core.replica.engine, queue, holder) else {
+    for ((queue, lease_owner), mut lease_refs) in due {
+        let Some(consumer) = core.consumers.consumer(lease_owner) else { continue };
+        let CountedAttempts::Only(begun) =
+            consumer.unsettled.charged(&core.replica.engine, queue, lease_owner)
+        else {
             continue;
         };
-        claims.retain(|claim| begun.binary_search(&claim.sequence).is_err());
-        if claims.is_empty() {
+        lease_refs.retain(|lease_ref| begun.binary_search(&lease_ref.sequence).is_err());
+        if lease_refs.is_empty() {
             continue;
         }
-        let lost = claims.iter().map(|&Claim { sequence, attempt, epoch }| {
+        let lost = lease_refs.iter().map(|&LeaseRef { sequence, attempt, epoch }| {
             (Receipt { queue, sequence, attempt, epoch }, ReceiptFailure::Expired)
         });
         if let DeliveryChannel::Stream(line) = &consumer.line {
             batch.outgoing.push(Outgoing::ToStream(line.clone(), Feed::Lost(lost.collect())));
         }
         let (retry, reason) = (Retry::Unstarted, "".into());
-        core.act(batch, Command::Nack { queue, claims, retry, reason });
+        core.act(batch, Command::Nack { queue, lease_refs, retry, reason });
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bbq_engine::{Created, Depth, Outcome, Queue, Removals, Updated};
 use bbq_store::Pressure;
 use bbq_types::{
-    self, Attributes, Command, Full, Measure, MovedContent, Moving, Overflow, QueueId, QueueName,
+    self, Attributes, Command, LimitExceeded, LimitUnit, MoveKind, MoveTarget, Overflow, QueueId, QueueName,
     QueueRecord, QueueSettings, SettingsField,
 };
 
@@ -19,8 +19,8 @@ use crate::leader::calls::request::{MoveResult, Page, Patch, QueueView, Relocati
 use crate::leader::core::Core;
 use crate::leader::core::allowance::may_make_queue;
 use crate::leader::upkeep::dead_letters::anew;
-use crate::limits::quotas::NamespaceChange;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
+use crate::limits::NamespaceChange;
 
 /// The amount that a move adds to a queue.
 #[derive(Debug, Default)]
@@ -31,17 +31,17 @@ struct Coming {
 
 impl Coming {
     /// Adds a message, or says why it has no room.
-    fn add(&mut self, queue: &Queue, size: u64) -> Option<Full> {
+    fn add(&mut self, queue: &Queue, size: u64) -> Option<LimitExceeded> {
         let Self { messages, bytes } = *self;
         // A queue that drops its oldest messages makes room with the next publish.
         let rejects = queue.settings().overflow == Overflow::Reject;
-        let full = queue.full(&Removals::default(), messages + 1, bytes + size).filter(|_| rejects);
+        let full = queue.exceeded_limit(&Removals::default(), messages + 1, bytes + size).filter(|_| rejects);
         if full.is_none() {
             *self = Self { messages: messages + 1, bytes: bytes + size };
         }
-        full.map(|full| match full.measure {
-            Measure::Messages => Full { held: full.held + messages, more: 1, ..full },
-            Measure::Bytes => Full { held: full.held + bytes, more: size, ..full },
+        full.map(|full| match full.unit {
+            LimitUnit::Messages => LimitExceeded { current: full.current + messages, incoming: 1, ..full },
+            LimitUnit::Bytes => LimitExceeded { current: full.current + bytes, incoming: size, ..full },
         })
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn create(
         None => core.has_disk()?,
     }
     may_make_queue(core, caller)?;
-    core.quotas.allows(&NamespaceChange::new_queue(&name))?;
+    core.quotas.check(&NamespaceChange::new_queue(&name))?;
     match run {
         RunMode::Dry => {
             let record = QueueRecord::new(QueueId(0), name, settings, batch.now);
@@ -73,7 +73,7 @@ pub(crate) fn create(
             let queue = core.named(&name)?;
             let (id, view) = (queue.record().id, core.view(queue));
             core.shares.queues.set(id, 1, || Arc::clone(caller));
-            core.quotas.enter(&core.replica.engine, id, &name);
+            core.quotas.delivery_state(&core.replica.engine, id, &name);
             Ok(view)
         }
     }
@@ -137,8 +137,8 @@ pub(crate) fn relocate(
     let mut moves = Vec::with_capacity(messages.len());
     let mut coming: HashMap<QueueId, Coming> = HashMap::new();
     let mut full = None;
-    for Relocation { sequence, size, lane, to: (target, content) } in messages {
-        if !core.replica.engine.queue(queue).is_some_and(|queue| is_there(queue, lane, sequence)) {
+    for Relocation { sequence, size, sub_queue, to: (target, content) } in messages {
+        if !core.replica.engine.queue(queue).is_some_and(|queue| is_there(queue, sub_queue, sequence)) {
             continue;
         }
         let queue = core.named(&target)?;
@@ -147,13 +147,19 @@ pub(crate) fn relocate(
             full = Some(BrokerError::Full(target, why));
             break;
         }
-        let to = Some(MovedContent { queue: id, content });
-        moves.push(bbq_types::Moved { sequence, size, priority: lane.priority(), key: None, to });
+        let to = Some(MoveTarget { queue: id, content });
+        moves.push(bbq_types::MoveEntry {
+            sequence,
+            size,
+            priority: sub_queue.priority(),
+            key: None,
+            target: to,
+        });
     }
     if moves.is_empty() {
         return Ok(MoveResult { messages: 0, full });
     }
-    let outcome = core.act(batch, Command::Move { queue, which: Moving::Chosen, messages: moves });
+    let outcome = core.act(batch, Command::Move { queue, kind: MoveKind::Selected, messages: moves });
     // The messages behind the moved ones may be in front now.
     core.to_dispatch.insert(queue);
     match outcome {
@@ -169,7 +175,7 @@ pub(crate) fn delete(core: &mut Core, batch: &mut Batch, name: QueueName) -> Res
     let queue = core.id(&name)?;
     let holders = core.consumers.at(queue);
     let outcome = core.act(batch, Command::DeleteQueue { queue });
-    if let Outcome::Named(by) = outcome {
+    if let Outcome::DeadLetterQueueOf(by) = outcome {
         return Err(BrokerError::InUse { queue: name, by });
     }
     if let Outcome::QueueBound { topic, binding } = outcome {
@@ -179,8 +185,8 @@ pub(crate) fn delete(core: &mut Core, batch: &mut Batch, name: QueueName) -> Res
     core.stats.remove(queue);
     // Callers that wait for the queue learn that it is gone.
     core.to_dispatch.insert(queue);
-    for holder in holders {
-        core.end_consumer(batch, holder, BrokerError::NoQueue(name.clone()));
+    for lease_owner in holders {
+        core.end_consumer(batch, lease_owner, BrokerError::NoQueue(name.clone()));
     }
     match outcome {
         Outcome::Deleted { messages } => Ok(messages),

@@ -4,7 +4,7 @@
 //! limit, which it shares with messages that are leased or delayed.
 
 use bbq_engine::{Outcome, Queue};
-use bbq_types::{Command, Dropped, Lane, QueueName, Sequence};
+use bbq_types::{Command, MessageRef, QueueName, Sequence, SubQueue};
 
 use crate::leader::batch::Batch;
 use crate::leader::calls::error::BrokerError;
@@ -30,8 +30,10 @@ pub(crate) fn may_choose(core: &Core, name: &QueueName) -> Result<(), BrokerErro
 
 /// Whether a message that somebody found is still there. The engine can't tell that of one that nobody knows by itself: it would take another one
 /// for it.
-pub(crate) fn is_there(queue: &Queue, lane: Lane, sequence: Sequence) -> bool {
-    queue.track(sequence).is_some() || queue.is_blocked(sequence) || queue.is_untracked(lane, sequence)
+pub(crate) fn is_there(queue: &Queue, sub_queue: SubQueue, sequence: Sequence) -> bool {
+    queue.delivery_state(sequence).is_some()
+        || queue.is_blocked(sequence)
+        || queue.is_untracked(sub_queue, sequence)
 }
 
 /// Deletes those that are still there, and says how many that were.
@@ -39,16 +41,17 @@ pub(crate) fn delete_messages(
     core: &mut Core,
     batch: &mut Batch,
     name: &QueueName,
-    mut picks: Vec<Chosen>,
+    mut candidates: Vec<Chosen>,
 ) -> Result<u64, BrokerError> {
     may_choose(core, name)?;
     let queue = core.named(name)?;
-    picks.sort_unstable_by_key(|pick| pick.sequence);
-    picks.dedup_by_key(|pick| pick.sequence);
-    picks.retain(|pick| is_there(queue, pick.lane, pick.sequence));
-    let pick = |Chosen { sequence, size, lane }| Dropped { sequence, size, priority: lane.priority() };
-    let (queue, picks) = (queue.record().id, picks.into_iter().map(pick).collect());
-    match core.act(batch, Command::DeleteMessages { queue, picks }) {
+    candidates.sort_unstable_by_key(|pick| pick.sequence);
+    candidates.dedup_by_key(|pick| pick.sequence);
+    candidates.retain(|pick| is_there(queue, pick.sub_queue, pick.sequence));
+    let pick =
+        |Chosen { sequence, size, sub_queue }| MessageRef { sequence, size, priority: sub_queue.priority() };
+    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(pick).collect());
+    match core.act(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);
             Ok(messages)
@@ -66,8 +69,8 @@ pub(crate) fn bring_forward(
 ) -> Result<u64, BrokerError> {
     may_choose(core, name)?;
     let queue = core.id(name)?;
-    match core.act(batch, Command::BringForward { queue, sequences }) {
-        Outcome::Returned { messages } => Ok(messages),
+    match core.act(batch, Command::Promote { queue, sequences }) {
+        Outcome::Requeued { messages } => Ok(messages),
         _ => Err(BrokerError::NoQueue(name.clone())),
     }
 }

@@ -9,7 +9,7 @@ use crate::leader::calls::request::{NamedBinding, Page, TopicRequest, TopicView,
 use crate::leader::core::Core;
 use crate::leader::core::allowance::{count_topic, may_add_to};
 use crate::leader::outbox::Outgoing;
-use crate::limits::room::CallerName;
+use crate::limits::CallerName;
 
 /// A page of topics ends once its bindings are so many bytes.
 const LISTED_BYTES: usize = 1 << 20;
@@ -72,7 +72,8 @@ fn resolve(core: &Core, topic: &TopicName, binding: &NamedBinding) -> Result<Bin
     if core.replica.engine.topic(topic).is_none() {
         return Err(BrokerError::NoTopic(topic.clone()));
     }
-    let found = core.replica.engine.named(queue).ok_or_else(|| BrokerError::NoQueue(queue.clone()))?;
+    let found =
+        core.replica.engine.queue_by_name(queue).ok_or_else(|| BrokerError::NoQueue(queue.clone()))?;
     let queue = found.record().id;
     Ok(Binding { queue, pattern: pattern.clone(), attributes: attributes.clone() })
 }
@@ -89,7 +90,7 @@ fn change_topic(
     };
     let topic = topic.clone();
     match (outcome, binding) {
-        (TopicOutcome::Done | TopicOutcome::Already, _) => Ok(()),
+        (TopicOutcome::Done | TopicOutcome::Unchanged, _) => Ok(()),
         (TopicOutcome::NoQueue, Some(binding)) => Err(BrokerError::NoQueue(binding.queue)),
         (TopicOutcome::NoBinding, Some(binding)) => {
             let NamedBinding { queue, pattern, attributes } = binding;

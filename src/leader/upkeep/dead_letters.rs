@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use bbq_engine::{Outcome, Queue};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Attributes, Command, Content, Envelope, Lane, LaneId, Moved, MovedContent, Moving, QueueId, QueueName,
-    Sequence, StoredMessage, Track, TrackState,
+    Attributes, Command, Content, DeliveryState, DeliveryStatus, Envelope, MoveEntry, MoveKind, MoveTarget,
+    QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
 };
 
 use crate::leader::attributes;
@@ -72,10 +72,10 @@ impl DeadLetters {
                 more = true;
                 break;
             }
-            let Some(track) = queue.track(sequence) else { continue };
-            match core.replica.store.lookup(LaneId::new(id, track.lane), sequence) {
+            let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
+            match core.replica.store.lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
                 Lookup::Hot(message) => {
-                    bytes += usize::try_from(track.size).unwrap_or(0);
+                    bytes += usize::try_from(delivery_state.size).unwrap_or(0);
                     letters.push(letter(queue, &message, target));
                 }
                 Lookup::Cold if cold == READ_MAX => break,
@@ -99,17 +99,17 @@ impl DeadLetters {
         while !self.reading && matches!(core.replica.store.pressure(), Pressure::None) {
             let Some(id) = self.unread.next() else { return };
             let wanted = core.replica.engine.queue(id).map(|queue| cold_dead(core, queue));
-            if let Some((lane, sequences)) = wanted.filter(|(_, sequences)| !sequences.is_empty()) {
+            if let Some((sub_queue, sequences)) = wanted.filter(|(_, sequences)| !sequences.is_empty()) {
                 self.reading = true;
-                let wanted = Wanted::Returned { lane, sequences };
+                let wanted = Wanted::Returned { sub_queue, sequences };
                 batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: Notice::DeadRead });
             }
         }
     }
 
-    fn post(&mut self, core: &mut Core, batch: &mut Batch, queue: QueueId, messages: Vec<Moved>) {
+    fn post(&mut self, core: &mut Core, batch: &mut Batch, queue: QueueId, messages: Vec<MoveEntry>) {
         self.missing.remove(&queue);
-        let outcome = core.act(batch, Command::Move { queue, which: Moving::Dead, messages });
+        let outcome = core.act(batch, Command::Move { queue, kind: MoveKind::Dead, messages });
         if let Outcome::Moved { messages } = outcome {
             metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
             core.stats.of(queue).dead_lettered += messages;
@@ -129,14 +129,14 @@ impl DeadLetters {
         loaded: Loaded,
     ) -> Result<(), Stopped> {
         self.reading = false;
-        let Loaded { queue: id, lane, first, messages, .. } = loaded;
+        let Loaded { queue: id, sub_queue, first, messages, .. } = loaded;
         let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
         let Some(queue) = core.replica.engine.queue(id) else { return Ok(()) };
-        let is_dead = |sequence| queue.track(sequence).is_some_and(Track::is_dead);
+        let is_dead = |sequence| queue.delivery_state(sequence).is_some_and(DeliveryState::is_dead);
         let found = messages.first().is_some_and(|message| message.sequence == first);
         if !found
             && is_dead(first)
-            && matches!(core.replica.store.lookup(LaneId::new(id, lane), first), Lookup::Cold)
+            && matches!(core.replica.store.lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
         {
             return Err(Stopped::Store(
                 format!("message {first} of queue {} is in no state file", id.0).into(),
@@ -180,38 +180,39 @@ pub(crate) fn note_all_dead(core: &mut Core) {
 }
 
 /// The first dead of a queue that are on disk only, of one lane.
-fn cold_dead(core: &Core, queue: &Queue) -> (Lane, Vec<Sequence>) {
-    let (mut lane, mut cold, mut bytes) = (None, Vec::new(), 0);
+fn cold_dead(core: &Core, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
+    let (mut sub_queue, mut cold, mut bytes) = (None, Vec::new(), 0);
     for sequence in queue.dead() {
-        let Some(track) = queue.track(sequence) else { continue };
-        let id = LaneId::new(queue.record().id, track.lane);
+        let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
+        let id = SubQueueId::new(queue.record().id, delivery_state.sub_queue);
         if !matches!(core.replica.store.lookup(id, sequence), Lookup::Cold) {
             continue;
         }
-        bytes += usize::try_from(track.size).unwrap_or(0);
+        bytes += usize::try_from(delivery_state.size).unwrap_or(0);
         let fits = cold.is_empty() || (bytes <= core.settings.read_ahead_bytes && cold.len() < READ_MAX);
-        if !fits || lane.is_some_and(|lane| lane != track.lane) {
+        if !fits || sub_queue.is_some_and(|sub_queue| sub_queue != delivery_state.sub_queue) {
             break;
         }
-        lane = Some(track.lane);
+        sub_queue = Some(delivery_state.sub_queue);
         cold.push(sequence);
     }
-    (lane.unwrap_or_default(), cold)
+    (sub_queue.unwrap_or_default(), cold)
 }
 
 /// Where the dead of a queue go, if that is there.
 fn target(core: &Core, queue: &Queue) -> Option<QueueId> {
     let name = queue.settings().dead_letter_queue.as_ref()?;
-    core.replica.engine.named(name).map(|target| target.record().id)
+    core.replica.engine.queue_by_name(name).map(|target| target.record().id)
 }
 
 /// A dead message as it arrives in the dead-letter queue.
-fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> Moved {
+fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
     let StoredMessage { sequence, content, .. } = message;
-    let track = queue.track(*sequence);
-    let attempts = track.map_or(0, |track| track.attempt.0.saturating_sub(track.uncounted));
-    let reason = match track.map(|track| &track.state) {
-        Some(TrackState::Dead { reason }) => reason.to_string(),
+    let delivery_state = queue.delivery_state(*sequence);
+    let attempts = delivery_state
+        .map_or(0, |delivery_state| delivery_state.attempt.0.saturating_sub(delivery_state.uncounted));
+    let reason = match delivery_state.map(|delivery_state| &delivery_state.status) {
+        Some(DeliveryStatus::Dead { reason }) => reason.to_string(),
         Some(_) | None => String::new(),
     };
     let notes = [
@@ -221,9 +222,10 @@ fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> Moved {
         ("sequence", sequence.to_string()),
     ];
     let notes = notes.map(|(key, value)| (format!("{PREFIX}{key}"), value));
-    let to = MovedContent { queue: target, content: anew(content, notes.into()) };
-    let priority = track.map(|track| track.lane.priority()).unwrap_or_default();
-    Moved { sequence: *sequence, size: content.size(), priority, key: None, to: Some(to) }
+    let to = MoveTarget { queue: target, content: anew(content, notes.into()) };
+    let priority =
+        delivery_state.map(|delivery_state| delivery_state.sub_queue.priority()).unwrap_or_default();
+    MoveEntry { sequence: *sequence, size: content.size(), priority, key: None, target: Some(to) }
 }
 
 /// A message as it arrives in another queue, with these notes about its death. Of its envelope only the key still means something there.

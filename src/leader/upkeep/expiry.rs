@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bbq_engine::{Outcome, Queue};
 use bbq_store::{Lookup, Pressure};
 use bbq_types::{
-    Command, Dropped, Duration, Lane, LaneId, Priority, QueueId, Sequence, StoredMessage, Timestamp,
+    Command, Duration, MessageRef, Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use crate::leader::batch::Batch;
@@ -71,7 +72,7 @@ struct Life {
 struct ExpiryCheck {
     /// How many may expire now.
     most: usize,
-    over: Vec<Dropped>,
+    over: Vec<MessageRef>,
     next: Option<Timestamp>,
     fronts: BTreeMap<(Priority, ReadKind), FirstMessage>,
     /// The read that is needed before the check can go on.
@@ -190,10 +191,12 @@ impl Expiry {
         look: &mut ExpiryCheck,
     ) {
         let of = (priority, ReadKind::Returned);
-        for sequence in queue.first_of(priority) {
-            let lane = queue.track(sequence).map_or(Lane::default(), |track| track.lane);
-            let Some(life) = self.life(core, queue, lane, sequence, read) else {
-                return look.wants(|| self.wanted_returned(core, queue, lane, sequence));
+        for sequence in queue.tracked_ready_of(priority) {
+            let sub_queue = queue
+                .delivery_state(sequence)
+                .map_or(SubQueue::default(), |delivery_state| delivery_state.sub_queue);
+            let Some(life) = self.life(core, queue, sub_queue, sequence, read) else {
+                return look.wants(|| self.wanted_returned(core, queue, sub_queue, sequence));
             };
             if !look.passes(queue, now, of, FirstMessage { from: sequence, sequence, life }) {
                 return;
@@ -206,21 +209,21 @@ impl Expiry {
         &self,
         core: &Core,
         queue: &Queue,
-        lane: Lane,
+        sub_queue: SubQueue,
         sequence: Sequence,
         read: Option<&Loaded>,
     ) -> Option<Life> {
         let id = queue.record().id;
-        if let Lookup::Hot(message) = core.replica.store.lookup(LaneId::new(id, lane), sequence) {
+        if let Lookup::Hot(message) = core.replica.store.lookup(SubQueueId::new(id, sub_queue), sequence) {
             return Some(Life::of(queue, &message));
         }
         let fronts = self.watched.get(&id).map(|watch| &watch.fronts);
-        let front = fronts.and_then(|fronts| fronts.get(&(lane.priority(), ReadKind::Returned)));
+        let front = fronts.and_then(|fronts| fronts.get(&(sub_queue.priority(), ReadKind::Returned)));
         if let Some(front) = front.filter(|front| front.sequence == sequence) {
             return Some(front.life);
         }
-        let ahead = core.consumers.of_queue(id).and_then(|group| group.ahead.get(lane, sequence));
-        let read = read.filter(|read| read.lane == lane).and_then(|read| {
+        let ahead = core.consumers.of_queue(id).and_then(|group| group.ahead.get(sub_queue, sequence));
+        let read = read.filter(|read| read.sub_queue == sub_queue).and_then(|read| {
             let messages = read.messages.as_ref().ok()?;
             messages.iter().find(|message| message.sequence == sequence)
         });
@@ -228,20 +231,25 @@ impl Expiry {
     }
 
     /// A message that came back, and those behind it that are on disk, too.
-    fn wanted_returned(&self, core: &Core, queue: &Queue, lane: Lane, first: Sequence) -> Wanted {
-        let id = LaneId::new(queue.record().id, lane);
+    fn wanted_returned(&self, core: &Core, queue: &Queue, sub_queue: SubQueue, first: Sequence) -> Wanted {
+        let id = SubQueueId::new(queue.record().id, sub_queue);
         let is_cold = |sequence: &Sequence| {
-            queue.track(*sequence).map_or(Lane::default(), |track| track.lane) == lane
+            queue
+                .delivery_state(*sequence)
+                .map_or(SubQueue::default(), |delivery_state| delivery_state.sub_queue)
+                == sub_queue
                 && matches!(core.replica.store.lookup(id, *sequence), Lookup::Cold)
         };
-        let behind = queue.first_of(lane.priority()).skip_while(|&sequence| sequence != first);
+        let behind = queue.tracked_ready_of(sub_queue.priority()).skip_while(|&sequence| sequence != first);
         let mut bytes = 0;
         let fits = |sequence: &Sequence| {
-            bytes += queue.track(*sequence).map_or(0, |track| usize::try_from(track.size).unwrap_or(0));
+            bytes += queue
+                .delivery_state(*sequence)
+                .map_or(0, |delivery_state| usize::try_from(delivery_state.size).unwrap_or(0));
             *sequence == first || bytes <= core.settings.read_ahead_bytes
         };
         let sequences = behind.take_while(is_cold).take(RETURNED_MAX).take_while(fits).collect();
-        Wanted::Returned { lane, sequences }
+        Wanted::Returned { sub_queue, sequences }
     }
 
     fn look_at_untracked(
@@ -253,18 +261,24 @@ impl Expiry {
         read: Option<&Loaded>,
         look: &mut ExpiryCheck,
     ) {
-        let (record, of) = (queue.lane(priority), (priority, ReadKind::Untracked));
-        let lane = LaneId::new(queue.record().id, Lane::of(priority));
-        let cold_until = core.replica.store.cold_until(lane);
-        let (mut from, mut left) = (record.frontier, record.messages);
+        let (record, of) = (queue.sub_queue(priority), (priority, ReadKind::Untracked));
+        let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
+        let cold_until = core.replica.store.cold_until(sub_queue);
+        let (mut from, mut left) = (record.cursor, record.messages);
         while left > 0 && from < cold_until {
-            let Some(front) = self.first_from(core, queue, lane, from, read) else {
+            let Some(front) = self.first_from(core, queue, sub_queue, from, read) else {
                 // One tells whether more have to be read.
                 let bulk = read.is_some() && !look.over.is_empty();
                 let (messages, bytes) =
                     if bulk { (READ_MAX, core.settings.read_ahead_bytes) } else { (1, 1) };
                 let until = cold_until;
-                return look.wants(|| Wanted::Untracked { lane: lane.lane, from, until, messages, bytes });
+                return look.wants(|| Wanted::Untracked {
+                    sub_queue: sub_queue.sub_queue,
+                    from,
+                    until,
+                    messages,
+                    bytes,
+                });
             };
             if !look.passes(queue, now, of, front) {
                 return;
@@ -275,7 +289,7 @@ impl Expiry {
         if left == 0 {
             return;
         }
-        for message in core.replica.store.hot_from(lane, from) {
+        for message in core.replica.store.hot_from(sub_queue, from) {
             let (sequence, life) = (message.sequence, Life::of(queue, &message));
             if !look.passes(queue, now, of, FirstMessage { from: sequence, sequence, life }) {
                 return;
@@ -288,19 +302,21 @@ impl Expiry {
         &self,
         core: &Core,
         queue: &Queue,
-        lane: LaneId,
+        sub_queue: SubQueueId,
         from: Sequence,
         read: Option<&Loaded>,
     ) -> Option<FirstMessage> {
-        let fronts = self.watched.get(&lane.queue).map(|watch| &watch.fronts);
-        let known = fronts.and_then(|fronts| fronts.get(&(lane.lane.priority(), ReadKind::Untracked)));
+        let fronts = self.watched.get(&sub_queue.queue).map(|watch| &watch.fronts);
+        let known =
+            fronts.and_then(|fronts| fronts.get(&(sub_queue.sub_queue.priority(), ReadKind::Untracked)));
         if let Some(front) = known.filter(|front| front.from <= from && from <= front.sequence) {
             return Some(FirstMessage { from, ..*front });
         }
-        let group = core.consumers.of_queue(lane.queue);
-        let ahead = group.and_then(|group| group.ahead.next(lane.lane, from));
-        let read =
-            read.filter(|it| it.kind == ReadKind::Untracked && it.lane == lane.lane && it.first <= from);
+        let group = core.consumers.of_queue(sub_queue.queue);
+        let ahead = group.and_then(|group| group.ahead.next(sub_queue.sub_queue, from));
+        let read = read.filter(|it| {
+            it.kind == ReadKind::Untracked && it.sub_queue == sub_queue.sub_queue && it.first <= from
+        });
         let read = read.and_then(|read| {
             let messages = read.messages.as_ref().ok()?;
             messages.get(messages.partition_point(|message| message.sequence < from))
@@ -313,7 +329,7 @@ impl Expiry {
 impl Life {
     fn of(queue: &Queue, message: &StoredMessage) -> Self {
         let StoredMessage { sequence, published_at, content } = message;
-        let may = *sequence < queue.record().expiring_before;
+        let may = *sequence < queue.record().message_ttl_end;
         let own = may.then(|| content.envelope()).flatten().and_then(|envelope| envelope.time_to_live);
         Self { size: content.size(), published_at: *published_at, own }
     }
@@ -328,8 +344,8 @@ fn how_many_may_expire(queue: &Queue) -> usize {
 }
 
 /// Takes messages whose time is over.
-pub(crate) fn expire(core: &mut Core, batch: &mut Batch, queue: QueueId, picks: Vec<Dropped>) {
-    if let Outcome::Expired { messages } = core.act(batch, Command::Expire { queue, picks }) {
+pub(crate) fn expire(core: &mut Core, batch: &mut Batch, queue: QueueId, candidates: Vec<MessageRef>) {
+    if let Outcome::Expired { messages } = core.act(batch, Command::Expire { queue, candidates }) {
         metrics::counter!("bbq_messages_expired_total").increment(messages);
     }
 }
@@ -353,7 +369,7 @@ impl ExpiryCheck {
         let ends = queue.settings().expires_at(published_at, own);
         let over = ends.is_some_and(|at| at <= now) || queue.is_deleted(of.0, sequence);
         if over && self.over.len() < self.most {
-            self.over.push(Dropped { sequence, size, priority: of.0 });
+            self.over.push(MessageRef { sequence, size, priority: of.0 });
             return true;
         }
         // One too many for now is due at once.

@@ -57,7 +57,7 @@ impl Purges {
     pub(crate) fn go_on(&mut self, core: &mut Core, batch: &mut Batch) -> bool {
         let Some(purge) = self.0.pop_front() else { return false };
         let Purge { queue, name, from, until, messages, reply } = purge;
-        let outcome = core.act(batch, Command::PurgeWaiting { queue, from, until, limit: PART });
+        let outcome = core.act(batch, Command::PurgeTracked { queue, from, until, limit: PART });
         let result = match outcome {
             Outcome::PurgedPart { messages: more, next: Some(from) } => {
                 let purge = Purge { queue, name, from, until, messages: messages + more, reply };
@@ -74,5 +74,5 @@ impl Purges {
 
 /// Whether a purge of the queue takes more than one part.
 fn is_large(queue: &Queue) -> bool {
-    queue.tracked_count() as u64 + queue.blocked() > u64::from(PART)
+    queue.tracked_count() as u64 + queue.blocked_count() > u64::from(PART)
 }

@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use bbq_types::{Owner, Shares};
+use bbq_types::{FairShare, Owner};
 use keys::IssuerKey;
 pub use keys::KeySet;
 pub use settings::{JwtSettings, is_safe_url};
@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::identity::Identity;
 use super::refusal::{Refusal, SharedLimit};
-use crate::limits::Pool;
+use crate::limits::FairSemaphore;
 
 /// So many JWTs are remembered besides those of open calls, which `limits.calls` bounds.
 const KNOWN_MAX: usize = 10_000;
@@ -39,7 +39,7 @@ pub type KeyRequests = mpsc::Receiver<oneshot::Sender<()>>;
 pub struct Jwts {
     settings: JwtSettings,
     known: Mutex<KnownJwts>,
-    waiting: Pool<Owner>,
+    waiting: FairSemaphore<Owner>,
     turn: Semaphore,
     requests: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -64,7 +64,7 @@ impl Jwts {
     pub fn new(settings: JwtSettings) -> (Self, KeyRequests) {
         signature::install();
         let (requests, asked) = mpsc::channel(WAITING_MAX);
-        let waiting = Pool::new(Shares::new(WAITING_MAX as u64));
+        let waiting = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
         (Self { settings, known: Mutex::default(), waiting, turn: Semaphore::new(1), requests }, asked)
     }
 
@@ -95,7 +95,7 @@ impl Jwts {
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Refusal> {
         let no_share = |room| Refusal::NoShare { of: SharedLimit::NEW_JWTS, owner: from.clone(), room };
-        let waits = self.waiting.take(from, 1).map_err(no_share)?;
+        let waits = self.waiting.try_acquire(from, 1).map_err(no_share)?;
         match self.in_turn(jwt, clock).await {
             Err(Refusal::UnknownKey) => drop(waits),
             checked => return checked,

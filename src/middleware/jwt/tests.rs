@@ -96,7 +96,7 @@ fn a_flood_of_good_jwts_fills_no_memory_and_ends_no_stream() {
 
 #[tokio::test]
 async fn calls_that_wait_for_a_key_keep_out_no_other_jwt_of_their_address() {
-    let (issuer, from) = (JwtIssuer::new("1"), Owner::at(None));
+    let (issuer, from) = (JwtIssuer::new("1"), Owner::from_address(None));
     let (requests, mut asked) = mpsc::channel(WAITING_MAX);
     let jwts = Arc::new(Jwts { requests, ..trusting(&issuer.jwks()) });
     let mut waiting = Vec::new();

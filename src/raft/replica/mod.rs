@@ -54,7 +54,7 @@ fn restored(snapshot: Snapshot) -> Engine {
         .with_transactions(snapshot.transactions)
         .with_producers(snapshot.producers);
     for (queue, sequence, id, at) in snapshot.remembered {
-        engine.remember(queue, sequence, at, id);
+        engine.restore_deduplication_id(queue, sequence, at, id);
     }
     engine
 }
@@ -103,7 +103,7 @@ impl Replica {
     /// Keeps what a command changed.
     pub fn store_changes(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.store.apply(changes);
-        for remains in self.engine.take_remains() {
+        for remains in self.engine.take_garbage() {
             dispose(remains);
         }
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use bbq_types::{Change, Lane, Priority, Sequence, Track, TrackState};
+use bbq_types::{Change, DeliveryState, DeliveryStatus, Priority, Sequence, SubQueue};
 
 use super::Queue;
 
@@ -45,54 +45,54 @@ impl Queue {
     /// Whether a message of that priority was deleted before anybody got it, and is still in its lane.
     #[must_use]
     pub fn is_deleted(&self, priority: Priority, sequence: Sequence) -> bool {
-        self.deleted.has(priority, sequence)
+        self.tombstones.has(priority, sequence)
     }
 
     /// Such messages of a priority, from `first` on.
     pub fn deleted_from(&self, priority: Priority, first: Sequence) -> impl Iterator<Item = Sequence> {
-        self.deleted.from(priority, first).map(|(sequence, _)| sequence)
+        self.tombstones.from(priority, first).map(|(sequence, _)| sequence)
     }
 
     /// How many there are of all priorities.
     #[must_use]
     pub fn deleted_count(&self) -> usize {
-        self.deleted.len()
+        self.tombstones.len()
     }
 
     /// Their bytes.
     #[must_use]
     pub fn deleted_bytes(&self) -> u64 {
-        self.deleted.bytes
+        self.tombstones.bytes
     }
 
     /// Deletes an untracked message. What is to be kept of it until the queue passes it.
-    pub(crate) fn delete(&mut self, priority: Priority, sequence: Sequence, size: u32) -> Track {
+    pub(crate) fn delete(&mut self, priority: Priority, sequence: Sequence, size: u32) -> DeliveryState {
         self.restore_deleted(priority, sequence, size);
-        self.record.lanes.pass(sequence);
-        Track::unleased(size, Lane::of(priority), TrackState::Deleted)
+        self.record.sub_queues.mark_tracked(sequence);
+        DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Deleted)
     }
 
     /// Takes in what a store kept of a deleted message, unless a purge went past it since.
     pub(super) fn restore_deleted(&mut self, priority: Priority, sequence: Sequence, size: u32) {
-        if sequence >= self.lane(priority).frontier {
-            self.deleted.sizes.insert((priority, sequence), size);
-            self.deleted.bytes += u64::from(size);
+        if sequence >= self.sub_queue(priority).cursor {
+            self.tombstones.sizes.insert((priority, sequence), size);
+            self.tombstones.bytes += u64::from(size);
         }
     }
 
     /// Lets go of the deleted messages of a priority up to one, which may be one of them.
-    pub(crate) fn pass_deleted(&mut self, priority: Priority, last: Sequence) -> Vec<Change> {
-        if self.deleted.sizes.is_empty() {
+    pub(crate) fn skip_tombstones(&mut self, priority: Priority, last: Sequence) -> Vec<Change> {
+        if self.tombstones.sizes.is_empty() {
             return Vec::new();
         }
-        let up_to = self.deleted.from(priority, Sequence(0)).take_while(|&(sequence, _)| sequence <= last);
+        let up_to = self.tombstones.from(priority, Sequence(0)).take_while(|&(sequence, _)| sequence <= last);
         let up_to: Vec<_> = up_to.collect();
         let mut gone = Vec::with_capacity(up_to.len());
         for (sequence, size) in up_to {
-            self.deleted.sizes.remove(&(priority, sequence));
-            self.deleted.bytes -= u64::from(size);
-            self.record.lanes.of_mut(priority).advance(sequence, size);
-            gone.push(Change::Settled { queue: self.record.id, lane: Lane::of(priority), sequence });
+            self.tombstones.sizes.remove(&(priority, sequence));
+            self.tombstones.bytes -= u64::from(size);
+            self.record.sub_queues.get_mut(priority).advance(sequence, size);
+            gone.push(Change::Settled { queue: self.record.id, sub_queue: SubQueue::of(priority), sequence });
         }
         gone
     }
@@ -106,28 +106,28 @@ impl Queue {
 
     /// Lets go of all of them at once. The store does the same when it hears of the purge.
     pub(super) fn purge_deleted(&mut self) {
-        self.deleted = Deleted::default();
+        self.tombstones = Deleted::default();
     }
 
     /// Checks what must always be true of them.
     pub(super) fn verify_deleted(&self) {
-        let Deleted { sizes, bytes } = &self.deleted;
+        let Deleted { sizes, bytes } = &self.tombstones;
         assert_eq!(
             *bytes,
             sizes.values().map(|&size| u64::from(size)).sum::<u64>(),
             "bytes are the sum of sizes"
         );
         for &(priority, sequence) in sizes.keys() {
-            let lane = self.lane(priority);
+            let sub_queue = self.sub_queue(priority);
             assert!(
-                (lane.frontier..self.record.next_sequence).contains(&sequence),
+                (sub_queue.cursor..self.record.next_sequence).contains(&sequence),
                 "{sequence} is not in its lane"
             );
-            assert!(self.track(sequence).is_none(), "{sequence} is deleted and tracked");
+            assert!(self.delivery_state(sequence).is_none(), "{sequence} is deleted and tracked");
         }
         for priority in Priority::descending() {
             let count = self.deleted_from(priority, Sequence(0)).count() as u64;
-            assert!(count <= self.lane(priority).messages, "a lane has what was deleted in it");
+            assert!(count <= self.sub_queue(priority).messages, "a lane has what was deleted in it");
         }
     }
 }

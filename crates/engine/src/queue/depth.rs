@@ -34,7 +34,7 @@ impl Depth {
 
     /// Subtracts `other`, stopping at zero.
     #[must_use]
-    pub fn less(self, other: Self) -> Self {
+    pub fn minus(self, other: Self) -> Self {
         self.each(other, u64::saturating_sub)
     }
 
@@ -55,20 +55,22 @@ impl Queue {
     #[must_use]
     pub fn depth(&self) -> Depth {
         let [tracked, returned, delayed, dead] =
-            [self.tracked.len(), self.returned.len(), self.delayed.len(), self.dead.len()].map(|n| n as u64);
+            [self.tracked.len(), self.requeued.len(), self.delayed.len(), self.dead.len()].map(|n| n as u64);
         let mut leased = tracked - returned - delayed - dead;
-        let (open, mut blocked) = (self.keys.open_count(), self.keys.count() - self.keys.open_count());
-        if self.by_key() {
+        let (open, mut blocked) = (self.keys.head_count(), self.keys.count() - self.keys.head_count());
+        if self.is_by_key() {
             blocked += leased - self.leased.len() as u64;
             leased = self.leased.len() as u64;
         }
         Depth {
-            ready: self.record.lanes.messages() - self.deleted.len() as u64 + returned + open,
+            ready: self.record.sub_queues.messages() - self.tombstones.len() as u64 + returned + open,
             delayed,
             leased,
             blocked,
             dead,
-            bytes: self.record.lanes.bytes() - self.deleted.bytes + self.tracked_bytes + self.keys.bytes(),
+            bytes: self.record.sub_queues.bytes() - self.tombstones.bytes
+                + self.tracked_bytes
+                + self.keys.bytes(),
         }
     }
 }

@@ -14,21 +14,21 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use bbq_types::{OrderingKey, Priority, Sequence, Track};
+use bbq_types::{DeliveryState, OrderingKey, Priority, Sequence};
 
-use super::order::Turn;
+use super::order::Eligibility;
 use super::{Queue, TrackedSet};
-use crate::holders::holder_key;
+use crate::holders::owner_key;
 
 /// All keys of one queue of which something is in flight or blocked.
 #[derive(Debug, Default)]
 pub(super) struct OrderingKeys {
-    lines: BTreeMap<OrderingKey, KeyMessages>,
+    groups: BTreeMap<OrderingKey, KeyMessages>,
     /// The key and size of each blocked message.
     blocked: BTreeMap<Sequence, (OrderingKey, u32)>,
     blocked_bytes: u64,
     /// Blocked messages that are the head of their key.
-    open: BTreeSet<Sequence>,
+    blocked_heads: BTreeSet<Sequence>,
 }
 
 /// The messages of one key that are alive and not untracked.
@@ -60,8 +60,8 @@ impl OrderingKeys {
     }
 
     /// How many of what is blocked may go.
-    pub(crate) fn open_count(&self) -> u64 {
-        self.open.len() as u64
+    pub(crate) fn head_count(&self) -> u64 {
+        self.blocked_heads.len() as u64
     }
 }
 
@@ -76,18 +76,18 @@ impl Queue {
     /// The blocked messages from `first` on, each with its size and whether its turn has come.
     pub fn blocked_from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u32, bool)> {
         let blocked = self.keys.blocked.range(first..);
-        blocked.map(|(&sequence, &(_, size))| (sequence, size, self.keys.open.contains(&sequence)))
+        blocked.map(|(&sequence, &(_, size))| (sequence, size, self.keys.blocked_heads.contains(&sequence)))
     }
 
     /// The blocked messages whose turn has come, each with its size.
-    pub fn open(&self) -> impl Iterator<Item = (Sequence, u32)> {
+    pub fn blocked_heads(&self) -> impl Iterator<Item = (Sequence, u32)> {
         let size = |sequence| self.keys.blocked.get(&sequence).map_or(0, |&(_, size)| size);
-        self.keys.open.iter().map(move |&sequence| (sequence, size(sequence)))
+        self.keys.blocked_heads.iter().map(move |&sequence| (sequence, size(sequence)))
     }
 
     /// How many messages are blocked, those whose turn has come among them.
     #[must_use]
-    pub fn blocked(&self) -> u64 {
+    pub fn blocked_count(&self) -> u64 {
         self.keys.count()
     }
 
@@ -100,8 +100,8 @@ impl Queue {
     /// Up to `max` messages that may follow the head of a key to the same holder.
     /// The flag says whether the key has more messages after those.
     #[must_use]
-    pub fn run_behind(&self, head: Sequence, max: usize) -> (Vec<Sequence>, bool) {
-        let line = self.key_of(head).and_then(|key| self.keys.lines.get(&key));
+    pub fn followers(&self, head: Sequence, max: usize) -> (Vec<Sequence>, bool) {
+        let line = self.key_of(head).and_then(|key| self.keys.groups.get(&key));
         let Some(line) = line else { return (Vec::new(), false) };
         if line.tracked.iter().any(|&other| other != head) {
             return (Vec::new(), true);
@@ -113,8 +113,8 @@ impl Queue {
 
     /// In a BY_KEY queue, the first of each key whose turn has come, and what is ready without a key; by sequence.
     pub fn heads(&self) -> impl Iterator<Item = Sequence> {
-        let mut returned = self.returned_of(Priority::default()).peekable();
-        let mut open = self.keys.open.iter().copied().peekable();
+        let mut returned = self.requeued_of(Priority::default()).peekable();
+        let mut open = self.keys.blocked_heads.iter().copied().peekable();
         std::iter::from_fn(move || match (returned.peek(), open.peek()) {
             (Some(first), Some(other)) if other < first => open.next(),
             (Some(_), _) => returned.next(),
@@ -123,52 +123,58 @@ impl Queue {
     }
 
     /// The ready messages of a priority that come before its untracked ones.
-    pub fn first_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
-        let heads = self.heads().filter(move |_| self.by_key() && priority == Priority::default());
-        heads.chain(self.returned_of(priority).filter(|_| !self.by_key()))
+    pub fn tracked_ready_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
+        let heads = self.heads().filter(move |_| self.is_by_key() && priority == Priority::default());
+        heads.chain(self.requeued_of(priority).filter(|_| !self.is_by_key()))
     }
 
     /// The ordering key of a message that is tracked or blocked.
     #[must_use]
     pub fn key_of(&self, sequence: Sequence) -> Option<OrderingKey> {
         let blocked = || self.keys.blocked.get(&sequence).map(|&(key, _)| key);
-        self.track(sequence).map_or_else(blocked, |track| track.key)
+        self.delivery_state(sequence).map_or_else(blocked, |delivery_state| delivery_state.key)
     }
 
     /// The first message of a key that is tracked or blocked.
     pub(super) fn first_of_key(&self, key: OrderingKey) -> Option<Sequence> {
-        let line = self.keys.lines.get(&key)?;
+        let line = self.keys.groups.get(&key)?;
         line.tracked.first().into_iter().chain(line.blocked.front()).min().copied()
     }
 
     /// Whether a message that is ready has to wait for others of its key.
     #[must_use]
-    pub fn is_behind(&self, sequence: Sequence) -> bool {
-        let line = self.key_of(sequence).and_then(|key| self.keys.lines.get(&key));
+    pub fn waits_for_key(&self, sequence: Sequence) -> bool {
+        let line = self.key_of(sequence).and_then(|key| self.keys.groups.get(&key));
         line.is_some_and(|line| line.head != Some(sequence))
     }
 
     /// Decides who may get a message of a key. An untracked message comes after all others.
     #[must_use]
-    pub fn turn_of(&self, key: OrderingKey, sequence: Sequence) -> Turn {
-        let Some(line) = self.keys.lines.get(&key) else { return Turn::Anyone };
+    pub fn key_eligibility(&self, key: OrderingKey, sequence: Sequence) -> Eligibility {
+        let Some(line) = self.keys.groups.get(&key) else { return Eligibility::Anyone };
         if line.blocked.front().is_some_and(|&first| first < sequence) {
-            return Turn::Nobody;
+            return Eligibility::Nobody;
         }
         match line.tracked_before(sequence).last() {
-            None => Turn::Anyone,
-            Some(&last) => match self.track(last).and_then(|track| track.lease()).map(holder_key) {
-                Some((epoch, holder)) => Turn::Only(epoch, holder),
-                None => Turn::Nobody,
+            None => Eligibility::Anyone,
+            Some(&last) => match self
+                .delivery_state(last)
+                .and_then(|delivery_state| delivery_state.lease())
+                .map(owner_key)
+            {
+                Some((epoch, lease_owner)) => Eligibility::Only(epoch, lease_owner),
+                None => Eligibility::Nobody,
             },
         }
     }
 
     /// The messages of `key` that were leased after `sequence`.
-    pub(crate) fn leased_behind(&self, key: OrderingKey, sequence: Sequence) -> Vec<Sequence> {
-        let Some(line) = self.keys.lines.get(&key) else { return Vec::new() };
+    pub(crate) fn leased_after_in_key(&self, key: OrderingKey, sequence: Sequence) -> Vec<Sequence> {
+        let Some(line) = self.keys.groups.get(&key) else { return Vec::new() };
         let behind = &line.tracked[line.tracked_before(sequence.next()).len()..];
-        let leased = |sequence: &Sequence| self.track(*sequence).is_some_and(|track| track.lease().is_some());
+        let leased = |sequence: &Sequence| {
+            self.delivery_state(*sequence).is_some_and(|delivery_state| delivery_state.lease().is_some())
+        };
         behind.iter().copied().take_while(leased).collect()
     }
 
@@ -176,14 +182,14 @@ impl Queue {
     pub(crate) fn block(&mut self, sequence: Sequence, size: u32, key: OrderingKey) {
         self.keys.blocked.insert(sequence, (key, size));
         self.keys.blocked_bytes += u64::from(size);
-        self.keys.lines.entry(key).or_default().blocked.push_back(sequence);
-        self.follow(key);
+        self.keys.groups.entry(key).or_default().blocked.push_back(sequence);
+        self.update_head(key);
     }
 
     /// Takes a blocked message, the first of its key; its key and its size.
     pub(crate) fn unblock(&mut self, sequence: Sequence) -> Option<(OrderingKey, u32)> {
         let &(key, size) = self.keys.blocked.get(&sequence)?;
-        let line = self.keys.lines.get_mut(&key)?;
+        let line = self.keys.groups.get_mut(&key)?;
         if line.blocked.front() != Some(&sequence) {
             return None;
         }
@@ -193,55 +199,60 @@ impl Queue {
         }
         self.keys.blocked.remove(&sequence);
         self.keys.blocked_bytes -= u64::from(size);
-        self.follow(key);
+        self.update_head(key);
         Some((key, size))
     }
 
     /// Takes a blocked message, wherever it is among those of its key. Whether it was there.
     pub(crate) fn remove_blocked(&mut self, sequence: Sequence) -> bool {
         let Some((key, size)) = self.keys.blocked.remove(&sequence) else { return false };
-        if let Some(line) = self.keys.lines.get_mut(&key)
+        if let Some(line) = self.keys.groups.get_mut(&key)
             && let Ok(at) = line.blocked.binary_search(&sequence)
         {
             line.blocked.remove(at);
         }
         self.keys.blocked_bytes -= u64::from(size);
-        self.follow(key);
+        self.update_head(key);
         true
     }
 
     /// A message of a key is now in another place; nowhere, if it is settled.
-    pub(crate) fn moved_in_line(&mut self, key: OrderingKey, sequence: Sequence, place: Option<TrackedSet>) {
-        let line = self.keys.lines.entry(key).or_default();
+    pub(crate) fn update_key_group(
+        &mut self,
+        key: OrderingKey,
+        sequence: Sequence,
+        place: Option<TrackedSet>,
+    ) {
+        let line = self.keys.groups.entry(key).or_default();
         let at = line.tracked.binary_search(&sequence);
         match (at, place) {
             (Ok(at), None | Some(TrackedSet::Dead)) => _ = line.tracked.remove(at),
-            (Err(at), Some(TrackedSet::Returned | TrackedSet::Delayed | TrackedSet::Leased)) => {
+            (Err(at), Some(TrackedSet::Requeued | TrackedSet::Delayed | TrackedSet::Leased)) => {
                 line.tracked.insert(at, sequence);
             }
             (Ok(_), Some(_)) | (Err(_), None | Some(TrackedSet::Dead)) => {}
         }
-        self.follow(key);
+        self.update_head(key);
     }
 
     /// The first of a key may be another one, or be ready or not.
-    fn follow(&mut self, key: OrderingKey) {
-        let Some(line) = self.keys.lines.get(&key) else { return };
+    fn update_head(&mut self, key: OrderingKey) {
+        let Some(line) = self.keys.groups.get(&key) else { return };
         let head = self.head(line);
         let is_empty = line.is_empty();
-        let was = self.keys.lines.get_mut(&key).and_then(|line| std::mem::replace(&mut line.head, head));
+        let was = self.keys.groups.get_mut(&key).and_then(|line| std::mem::replace(&mut line.head, head));
         if is_empty {
-            self.keys.lines.remove(&key);
+            self.keys.groups.remove(&key);
         }
         if let Some(was) = was.filter(|&was| head != Some(was)) {
-            self.returned.remove(&(Reverse(Priority::default()), 0, was));
-            self.keys.open.remove(&was);
+            self.requeued.remove(&(Reverse(Priority::default()), 0, was));
+            self.keys.blocked_heads.remove(&was);
         }
         if let Some(head) = head {
             if self.keys.blocked.contains_key(&head) {
-                self.keys.open.insert(head);
+                self.keys.blocked_heads.insert(head);
             } else {
-                self.returned.insert((Reverse(Priority::default()), 0, head));
+                self.requeued.insert((Reverse(Priority::default()), 0, head));
             }
         }
     }
@@ -251,25 +262,30 @@ impl Queue {
         let (first, blocked) = (line.tracked.first().copied(), line.blocked.front().copied());
         match (first, blocked) {
             (Some(first), Some(blocked)) if blocked < first => Some(blocked),
-            (Some(first), _) => self.track(first).is_some_and(Track::is_ready).then_some(first),
+            (Some(first), _) => {
+                self.delivery_state(first).is_some_and(DeliveryState::is_ready).then_some(first)
+            }
             (None, blocked) => blocked,
         }
     }
 
     /// Checks what must always be true of ordering keys.
     pub(crate) fn verify_keys(&self) {
-        let OrderingKeys { lines, blocked, blocked_bytes, open } = &self.keys;
+        let OrderingKeys { groups: lines, blocked, blocked_bytes, blocked_heads: open } = &self.keys;
         let mut waiting = 0;
         for (key, line) in lines {
             assert!(!line.is_empty(), "a key is known, but nothing of it");
             assert!(line.tracked.is_sorted_by(|a, b| a < b), "what is tracked of a key is in order");
             assert!(line.blocked.iter().is_sorted_by(|a, b| a < b), "what is blocked of a key is in order");
             assert_eq!(line.head, self.head(line), "the head of a key is the first of it, if that is ready");
-            let holder = |sequence: &Sequence| self.track(*sequence)?.lease().map(holder_key);
-            let first = line.tracked.first().and_then(holder);
-            let mut rest = line.tracked.iter().skip_while(|sequence| holder(sequence).is_some());
-            assert!(rest.all(|sequence| holder(sequence).is_none()), "a message is leased before its turn");
-            let mut holders = line.tracked.iter().filter_map(holder);
+            let lease_owner = |sequence: &Sequence| self.delivery_state(*sequence)?.lease().map(owner_key);
+            let first = line.tracked.first().and_then(lease_owner);
+            let mut rest = line.tracked.iter().skip_while(|sequence| lease_owner(sequence).is_some());
+            assert!(
+                rest.all(|sequence| lease_owner(sequence).is_none()),
+                "a message is leased before its turn"
+            );
+            let mut holders = line.tracked.iter().filter_map(lease_owner);
             assert!(holders.all(|other| Some(other) == first), "two hold messages of one key");
             let known = |sequence: &Sequence| blocked.get(sequence).is_some_and(|(other, _)| other == key);
             assert!(line.blocked.iter().all(known), "what is blocked is known by its key");
@@ -281,16 +297,21 @@ impl Queue {
         let heads: BTreeSet<_> = lines.values().filter_map(|line| line.head).collect();
         assert!(open.iter().all(|head| heads.contains(head) && blocked.contains_key(head)), "{open:?}");
         assert_eq!(heads.iter().filter(|head| blocked.contains_key(head)).count(), open.len());
-        for (sequence, track) in self.tracked() {
-            let alive = track.key.filter(|_| !track.is_dead()).and_then(|key| lines.get(&key));
+        for (sequence, delivery_state) in self.tracked() {
+            let alive =
+                delivery_state.key.filter(|_| !delivery_state.is_dead()).and_then(|key| lines.get(&key));
             let within = alive.is_some_and(|line| line.tracked.binary_search(sequence).is_ok());
-            assert_eq!(within, track.key.is_some() && !track.is_dead(), "{sequence} is in its key's line");
+            assert_eq!(
+                within,
+                delivery_state.key.is_some() && !delivery_state.is_dead(),
+                "{sequence} is in its key's line"
+            );
             assert!(!blocked.contains_key(sequence), "{sequence} is tracked and blocked");
         }
     }
 
     /// Whether a tracked message that is ready is the next of its key, or has none.
     pub(crate) fn is_head(&self, sequence: Sequence, key: Option<OrderingKey>) -> bool {
-        key.is_none_or(|key| self.keys.lines.get(&key).is_some_and(|line| line.head == Some(sequence)))
+        key.is_none_or(|key| self.keys.groups.get(&key).is_some_and(|line| line.head == Some(sequence)))
     }
 }

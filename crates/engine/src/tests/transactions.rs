@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use bbq_types::{
-    CallId, Command, Content, Copies, Few, Publication, Published, QueueId, QueueSettings, Sequence,
-    TRANSACTION_REMEMBERED, TRANSACTIONS_BYTES_MAX, Timestamp, Transaction, TransactionId, TransactionName,
+    Command, Content, Fanout, IdempotencyKey, Publication, Published, QueueId, QueueSettings, Sequence,
+    SmallList, TRANSACTION_RETENTION, TRANSACTIONS_BYTES_MAX, Timestamp, Transaction, TransactionId,
+    TransactionName,
 };
 
 use crate::transactions::Transactions;
-use crate::{Effects, Engine, Outcome, Recalled, Unpublished};
+use crate::{Effects, Engine, Outcome, PriorResult, PublishError};
 
 struct Many {
     engine: Engine,
@@ -30,10 +31,10 @@ impl Many {
     fn transact(&mut self, owner: &str, id: u64, copies: usize) -> Outcome {
         let (namespace, owner) = ("n".to_owned(), owner.to_owned());
         let name = TransactionName { namespace, owner, id: id.to_string() }.into();
-        let id = TransactionId { name, request: [0; 2] };
-        let copies = Few::from_elem(Copies { queue: QueueId(0), from: 0, count: 1 }, copies);
-        let (id, messages) = (Some(CallId::Transaction(id)), vec![Content("x".into())]);
-        self.apply(Command::Publish(Publication { id, acks: Vec::new(), messages, copies }))
+        let id = TransactionId { name, request_hash: [0; 2] };
+        let copies = SmallList::from_elem(Fanout { queue: QueueId(0), from: 0, count: 1 }, copies);
+        let (id, messages) = (Some(IdempotencyKey::Transaction(id)), vec![Content("x".into())]);
+        self.apply(Command::Publish(Publication { id, acks: Vec::new(), messages, fanouts: copies }))
     }
 
     /// How many are remembered.
@@ -47,12 +48,12 @@ impl Many {
 }
 
 fn before(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Unpublished(Unpublished::Recalled(Recalled::Before(_))))
+    matches!(outcome, Outcome::PublishFailed(PublishError::Repeated(PriorResult::Completed(_))))
 }
 
 fn one(owner: &str, id: u64) -> Transaction {
     let name = TransactionName { namespace: "n".into(), owner: owner.into(), id: id.to_string() };
-    Transaction::new(TransactionId { name: name.into(), request: [0; 2] }, Timestamp(1), &[], &[])
+    Transaction::new(TransactionId { name: name.into(), request_hash: [0; 2] }, Timestamp(1), &[], &[])
 }
 
 #[test]
@@ -71,8 +72,8 @@ fn strangers_never_push_out_a_transaction() {
 
 #[test]
 fn an_application_that_is_alone_has_50_000_remembered() {
-    let copies = [Copies { queue: QueueId(1), from: 0, count: 1 }];
-    let Transaction { id, at, .. } = one("a-token-with-a-name", u64::MAX);
+    let copies = [Fanout { queue: QueueId(1), from: 0, count: 1 }];
+    let Transaction { id, committed_at: at, .. } = one("a-token-with-a-name", u64::MAX);
     let each = Transaction::new(id, at, &copies, &[Published { first: Sequence(1), duplicates: Vec::new() }])
         .bytes();
     assert!(TRANSACTIONS_BYTES_MAX / 2 / each >= 50_000, "{each} bytes each");
@@ -91,13 +92,13 @@ fn those_whose_time_is_over_go_though_nobody_makes_another() {
     let mut many = Many::new();
     (0..10).for_each(|id| _ = many.transact("n", id, 1));
     assert_eq!(many.count(), 10);
-    assert!(!many.engine.is_forgetful(Timestamp(many.now)));
-    many.now += TRANSACTION_REMEMBERED.0;
-    assert!(many.engine.is_forgetful(Timestamp(many.now)));
-    many.apply(Command::Forget { limit: 64 });
+    assert!(!many.engine.needs_pruning(Timestamp(many.now)));
+    many.now += TRANSACTION_RETENTION.0;
+    assert!(many.engine.needs_pruning(Timestamp(many.now)));
+    many.apply(Command::Prune { limit: 64 });
     assert_eq!(many.count(), 6, "a command forgets only so many");
-    many.apply(Command::Forget { limit: 1000 });
+    many.apply(Command::Prune { limit: 1000 });
     assert_eq!(many.count(), 0);
-    assert!(!many.engine.is_forgetful(Timestamp(many.now)));
+    assert!(!many.engine.needs_pruning(Timestamp(many.now)));
     many.engine.verify();
 }

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bbq_types::{Lane, LaneId, LogId, Sequence, WallTime};
+use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
 use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{adopt, insert};
@@ -75,14 +75,14 @@ fn read(state: Arc<State>) -> Result<usize, ReadError> {
     let reader = Reader::new(Arc::new(Current::new(state)));
     let mut messages = 0;
     for queue in &queues {
-        for lane in Lane::all() {
-            let (lane, all) = (LaneId::new(queue.id, lane), (Sequence(0), queue.next_sequence));
-            messages += reader.untracked(lane, all, 1000, 1 << 20)?.len();
-            reader.sizes(lane, all, 1000)?;
+        for sub_queue in SubQueue::all() {
+            let (sub_queue, all) = (SubQueueId::new(queue.id, sub_queue), (Sequence(0), queue.next_sequence));
+            messages += reader.untracked(sub_queue, all, 1000, 1 << 20)?.len();
+            reader.sizes(sub_queue, all, 1000)?;
         }
     }
-    for (queue, sequence, track) in tracked {
-        reader.messages(LaneId::new(queue, track.lane), &[sequence])?;
+    for (queue, sequence, delivery_state) in tracked {
+        reader.messages(SubQueueId::new(queue, delivery_state.sub_queue), &[sequence])?;
     }
     Ok(messages)
 }

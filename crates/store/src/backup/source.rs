@@ -148,7 +148,7 @@ impl Backup {
             for row in tree.range(begin..) {
                 let (key, value) = row?;
                 let chunk = chunk_key(&key)?;
-                if self.next.get(&chunk.lane.queue).is_none_or(|&next| chunk.first >= next) {
+                if self.next.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
                     // The rest of this queue's lane came later, or the queue is gone.
                     from = behind(&key);
                     break;
@@ -170,11 +170,11 @@ impl Backup {
 
 /// The first key behind those with the same queue and priority; none if there can be no such key.
 fn behind(key: &[u8]) -> Option<Vec<u8>> {
-    let mut lane = key.get(..5)?.to_vec();
-    while let Some(last) = lane.pop() {
+    let mut sub_queue = key.get(..5)?.to_vec();
+    while let Some(last) = sub_queue.pop() {
         if let Some(more) = last.checked_add(1) {
-            lane.push(more);
-            return Some(lane);
+            sub_queue.push(more);
+            return Some(sub_queue);
         }
     }
     None

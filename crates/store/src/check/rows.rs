@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use bbq_types::{Lane, LaneId, LaneRecord, QueueId, QueueRecord, Sequence, TopicName, Track, TrackState};
+use bbq_types::{
+    DeliveryState, DeliveryStatus, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord,
+    TopicName,
+};
 use bytes::Bytes;
 use sled::IVec;
 
@@ -46,7 +49,7 @@ struct RowCheck<'a, 'b> {
 
 /// The totals over the chunks of a lane.
 struct LaneTally {
-    lane: LaneId,
+    sub_queue: SubQueueId,
     /// Where the last chunk ended.
     end: Sequence,
     messages: u64,
@@ -144,7 +147,7 @@ impl RowCheck<'_, '_> {
 
     /// Chunks, one after the other, each with its record.
     fn messages(&mut self) -> Result<(), ReadError> {
-        let mut tallies: BTreeMap<LaneId, (u64, u64)> = BTreeMap::new();
+        let mut tallies: BTreeMap<SubQueueId, (u64, u64)> = BTreeMap::new();
         let mut tally: Option<LaneTally> = None;
         let (mut unnamed, mut dead) = (0, 0);
         for row in &self.state.chunks {
@@ -153,8 +156,8 @@ impl RowCheck<'_, '_> {
             else {
                 continue;
             };
-            let Some(queue) = self.queues.get(&key.lane.queue).cloned() else {
-                unnamed += u64::from(!self.sweeps.iter().any(|sweep| sweep.is_all_of(key.lane.queue)));
+            let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else {
+                unnamed += u64::from(!self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue)));
                 continue;
             };
             if key.first >= queue.next_sequence {
@@ -165,9 +168,9 @@ impl RowCheck<'_, '_> {
             let place = || place(&queue, key);
             let Some(value) = self.value(&key.encode(), value, place)? else { continue };
             let Some(decoded) = self.sound(place, chunk::decode(&value, key.first)) else { continue };
-            if tally.as_ref().is_none_or(|tally| tally.lane != key.lane) {
+            if tally.as_ref().is_none_or(|tally| tally.sub_queue != key.sub_queue) {
                 close(tally.take(), &mut tallies);
-                tally = Some(LaneTally { lane: key.lane, end: Sequence(0), messages: 0, bytes: 0 });
+                tally = Some(LaneTally { sub_queue: key.sub_queue, end: Sequence(0), messages: 0, bytes: 0 });
             }
             let Some(tally) = &mut tally else { continue };
             if key.first < tally.end {
@@ -179,7 +182,7 @@ impl RowCheck<'_, '_> {
             }
         }
         close(tally, &mut tallies);
-        self.lanes(&tallies);
+        self.sub_queues(&tallies);
         self.left(unnamed, "chunks were written for a checkpoint that was never finished");
         self.left(dead, "chunks hold no message that is alive, and will be removed");
         Ok(())
@@ -195,26 +198,26 @@ impl RowCheck<'_, '_> {
     ) -> Result<bool, ReadError> {
         // A record that can't be read is reported when the records are gone through.
         let tracks = self.state.record(key).map_or_else(|_| Tracks::new(), |(tracks, _)| tracks);
-        let frontier = queue.lanes.of(key.lane.lane.priority()).frontier;
-        for (sequence, track) in &tracks {
+        let cursor = queue.sub_queues.get(key.sub_queue.sub_queue.priority()).cursor;
+        for (sequence, delivery_state) in &tracks {
             match slots.binary_search_by_key(sequence, |slot| slot.sequence) {
                 Err(_) => self.damaged(
                     place(queue, key),
                     format!("its record names message {sequence}, which is not in it"),
                 ),
-                Ok(at) if size(&slots[at]) != u64::from(track.size) => {
+                Ok(at) if size(&slots[at]) != u64::from(delivery_state.size) => {
                     let what = format!(
                         "message {sequence} has {} bytes, its record says {}",
                         size(&slots[at]),
-                        track.size
+                        delivery_state.size
                     );
                     self.damaged(place(queue, key), what);
                 }
                 Ok(_) => {}
             }
         }
-        let untracked = |slot: &&Slot| !key.lane.lane.is_delayed() && slot.sequence >= frontier;
-        let is_deleted = |track: &&Track| track.state == TrackState::Deleted;
+        let untracked = |slot: &&Slot| !key.sub_queue.sub_queue.is_delayed() && slot.sequence >= cursor;
+        let is_deleted = |delivery_state: &&DeliveryState| delivery_state.status == DeliveryStatus::Deleted;
         let deleted = length(tracks.values().filter(is_deleted).count());
         let mut needed = length(tracks.len()) - deleted;
         for slot in slots.iter().filter(untracked) {
@@ -257,11 +260,11 @@ impl RowCheck<'_, '_> {
     }
 
     /// Each lane must hold what its queue's row says.
-    fn lanes(&mut self, tallies: &BTreeMap<LaneId, (u64, u64)>) {
+    fn sub_queues(&mut self, tallies: &BTreeMap<SubQueueId, (u64, u64)>) {
         for queue in self.queues.clone().into_values() {
-            for (priority, LaneRecord { messages, bytes, .. }) in queue.lanes.descending() {
-                let lane = LaneId::new(queue.id, Lane::of(priority));
-                let found = tallies.get(&lane).copied().unwrap_or_default();
+            for (priority, SubQueueRecord { messages, bytes, .. }) in queue.sub_queues.descending() {
+                let sub_queue = SubQueueId::new(queue.id, SubQueue::of(priority));
+                let found = tallies.get(&sub_queue).copied().unwrap_or_default();
                 if found != (messages, bytes) {
                     let place = format!("queue {}, priority {}", queue.name, priority.number());
                     let what = format!(
@@ -279,7 +282,7 @@ impl RowCheck<'_, '_> {
             let (bytes, value) = self.next(row)?;
             let at = || format!("tree records, key {}", hex(&bytes));
             let Some(key) = self.sound(at, ChunkKey::decode(&bytes)) else { continue };
-            let Some(queue) = self.queues.get(&key.lane.queue).cloned() else { continue };
+            let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else { continue };
             let at = || format!("record of the {}", place(&queue, key));
             let Some(pieces) = self.sound(at, record::decode(&value, key, &mut Tracks::new())) else {
                 continue;
@@ -306,7 +309,7 @@ impl RowCheck<'_, '_> {
             if Pointer::decode(&bytes, &value).is_none() {
                 self.sound(at, chunk::verified(&value, key.first));
             }
-            let swept = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.lane.queue));
+            let swept = self.sweeps.iter().any(|sweep| sweep.is_all_of(key.sub_queue.queue));
             unnamed += u64::from(!swept && !self.state.chunks.contains_key(key.encode())?);
         }
         self.left(unnamed, "parts of messages were written for a checkpoint that was never finished");
@@ -335,13 +338,13 @@ impl RowCheck<'_, '_> {
     }
 }
 
-fn close(tally: Option<LaneTally>, tallies: &mut BTreeMap<LaneId, (u64, u64)>) {
-    tallies.extend(tally.map(|LaneTally { lane, messages, bytes, .. }| (lane, (messages, bytes))));
+fn close(tally: Option<LaneTally>, tallies: &mut BTreeMap<SubQueueId, (u64, u64)>) {
+    tallies.extend(tally.map(|LaneTally { sub_queue, messages, bytes, .. }| (sub_queue, (messages, bytes))));
 }
 
 fn place(queue: &QueueRecord, key: ChunkKey) -> String {
-    let (name, lane) = (&queue.name, key.lane.lane.number());
-    format!("chunk of queue {name} (id {}, lane {lane}) at message {}", queue.id.0, key.first)
+    let (name, sub_queue) = (&queue.name, key.sub_queue.sub_queue.number());
+    format!("chunk of queue {name} (id {}, lane {sub_queue}) at message {}", queue.id.0, key.first)
 }
 
 fn size(slot: &Slot) -> u64 {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bbq_types::{Lane, LaneId, QueueRecord, Sequence, TrackState};
+use bbq_types::{DeliveryStatus, QueueRecord, Sequence, SubQueue, SubQueueId};
 
 use super::Stop;
 use super::plan::Plan;
@@ -20,16 +20,16 @@ const LOOK_MAX: u64 = 16 << 10;
 /// Where a lane begins and ends.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LaneBounds {
-    pub(super) frontier: Sequence,
+    pub(super) cursor: Sequence,
     pub(super) next: Sequence,
 }
 
 impl LaneBounds {
     /// In a lane of what was published with a delay nothing is ready but what a record says.
-    pub(super) fn of(record: &QueueRecord, lane: Lane) -> Self {
+    pub(super) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
         let next = record.next_sequence;
-        let frontier = record.lanes.of(lane.priority()).frontier;
-        Self { frontier: if lane.is_delayed() { next } else { frontier }, next }
+        let cursor = record.sub_queues.get(sub_queue.priority()).cursor;
+        Self { cursor: if sub_queue.is_delayed() { next } else { cursor }, next }
     }
 }
 
@@ -37,28 +37,30 @@ impl LaneBounds {
 type ChunksBySequence = BTreeMap<Sequence, Located>;
 
 /// Plans the records and the removal of the older chunks of a lane, which was within `old` and now is within `new`.
-pub(super) fn lane(
+pub(super) fn sub_queue(
     state: &State,
     plan: &mut Plan,
-    id: LaneId,
+    id: SubQueueId,
     changes: &LaneOverlay,
     old: LaneBounds,
     new: LaneBounds,
 ) -> Result<(), Stop> {
     let mut chunks = ChunksBySequence::new();
     tracked(state, id, changes, old, &mut chunks)?;
-    passed(state, plan, id, changes, old.frontier..new.frontier.min(old.next), &mut chunks)?;
+    passed(state, plan, id, changes, old.cursor..new.cursor.min(old.next), &mut chunks)?;
     for chunk in chunks.values() {
         let (mut tracks, pieces) = state.record(chunk.key)?;
         let deltas = changes.deltas.range(chunk.key.first..=chunk.last);
         for (&sequence, delta) in deltas {
             match delta {
-                Delta::Tracked(track) => tracks.insert(sequence, track.clone()),
+                Delta::Tracked(delivery_state) => tracks.insert(sequence, delivery_state.clone()),
                 Delta::Settled => tracks.remove(&sequence),
             };
         }
         // The queue has passed what was deleted before its frontier.
-        tracks.retain(|&sequence, track| sequence >= new.frontier || track.state != TrackState::Deleted);
+        tracks.retain(|&sequence, delivery_state| {
+            sequence >= new.cursor || delivery_state.status != DeliveryStatus::Deleted
+        });
         if !tracks.is_empty() {
             plan.put_record(chunk.key, record::encode(chunk.key.first, &tracks), pieces);
             continue;
@@ -66,7 +68,7 @@ pub(super) fn lane(
         if pieces > 0 {
             plan.put_record(chunk.key, Vec::new(), pieces);
         }
-        if chunk.last < new.frontier {
+        if chunk.last < new.cursor {
             plan.dead.push(*chunk);
         }
     }
@@ -76,7 +78,7 @@ pub(super) fn lane(
 /// Finds the chunks of the messages that were tracked or settled.
 fn tracked(
     state: &State,
-    id: LaneId,
+    id: SubQueueId,
     changes: &LaneOverlay,
     old: LaneBounds,
     chunks: &mut ChunksBySequence,
@@ -106,7 +108,7 @@ fn tracked(
 fn passed(
     state: &State,
     plan: &mut Plan,
-    id: LaneId,
+    id: SubQueueId,
     changes: &LaneOverlay,
     moved: std::ops::Range<Sequence>,
     chunks: &mut ChunksBySequence,
@@ -138,7 +140,7 @@ fn passed(
 
 fn collect(
     state: &State,
-    id: LaneId,
+    id: SubQueueId,
     range: std::ops::Range<Sequence>,
     chunks: &mut ChunksBySequence,
 ) -> Result<(), Stop> {
@@ -149,7 +151,7 @@ fn collect(
     Ok(())
 }
 
-fn before(state: &State, id: LaneId, sequence: Sequence) -> Result<Option<Located>, Stop> {
+fn before(state: &State, id: SubQueueId, sequence: Sequence) -> Result<Option<Located>, Stop> {
     let found = state.chunk_before(id, sequence)?;
     Ok(found.map(|(key, value)| located(key, &value)).transpose()?)
 }

@@ -16,7 +16,7 @@ mod worker;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use bbq_types::{Dirty, EngineRecord, LogId};
+use bbq_types::{DirtyRecords, EngineRecord, LogId};
 pub(super) use recycler::SegmentRecycler;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use worker::CheckpointWorker;
@@ -38,7 +38,7 @@ pub(super) struct Job {
     pub(super) overlay: Arc<Overlay>,
     /// A request for a backup of this checkpoint.
     pub(super) backup: Option<BackupOrder>,
-    pub(super) dirty: Dirty,
+    pub(super) dirty: DirtyRecords,
 }
 
 /// An order for the checkpoint thread.

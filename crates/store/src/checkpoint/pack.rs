@@ -4,7 +4,7 @@
 //! finds them. Each is written by itself: nobody counts on them before the transaction, and single writes don't make readers
 //! wait, as sled's batches do.
 
-use bbq_types::{LaneId, Sequence, StoredMessage};
+use bbq_types::{Sequence, StoredMessage, SubQueueId};
 
 use super::Stop;
 use super::plan::Plan;
@@ -43,8 +43,8 @@ impl<'a> Packer<'a> {
         Ok(self.writer.put(&key.encode(), value)?)
     }
 
-    fn large(&mut self, lane: LaneId, message: &StoredMessage) -> Result<(), Stop> {
-        let key = ChunkKey::new(lane, message.sequence);
+    fn large(&mut self, sub_queue: SubQueueId, message: &StoredMessage) -> Result<(), Stop> {
+        let key = ChunkKey::new(sub_queue, message.sequence);
         let (value, parts) = chunk::encode_large(message);
         for (part, value) in (0_u16..).zip(parts) {
             self.writer.put(&key.part(part), value)?;
@@ -54,10 +54,10 @@ impl<'a> Packer<'a> {
 }
 
 /// Packs what was stored in a lane, whose messages from `next` on are new, and plans the records of the new chunks.
-pub(super) fn lane(
+pub(super) fn sub_queue(
     packer: &mut Packer<'_>,
     plan: &mut Plan,
-    id: LaneId,
+    id: SubQueueId,
     changes: &LaneOverlay,
     next: Sequence,
 ) -> Result<(), Stop> {
@@ -91,7 +91,7 @@ pub(super) fn lane(
 /// The tracked messages among the new ones, handed out chunk by chunk.
 struct Tracked<'a> {
     changes: &'a LaneOverlay,
-    id: LaneId,
+    id: SubQueueId,
     from: Sequence,
 }
 
@@ -108,8 +108,8 @@ impl Tracked<'_> {
         }
         let mut tracks = Tracks::new();
         for (&sequence, delta) in self.changes.deltas.range(self.from..until) {
-            if let Delta::Tracked(track) = delta {
-                tracks.insert(sequence, track.clone());
+            if let Delta::Tracked(delivery_state) = delta {
+                tracks.insert(sequence, delivery_state.clone());
             }
         }
         self.from = until;

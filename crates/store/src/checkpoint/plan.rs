@@ -1,6 +1,6 @@
 //! The rows that a checkpoint's transaction writes.
 
-use bbq_types::{Dirty, EngineRecord, LogId, QueueRecord, Sequence};
+use bbq_types::{DirtyRecords, EngineRecord, LogId, QueueRecord, Sequence};
 use sled::transaction::TransactionError;
 
 use super::Stop;
@@ -30,8 +30,8 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
-    pub(super) fn of(state: &State, dirty: &Dirty) -> Result<Self, ReadError> {
-        let Dirty { queues, topics, bindings, transactions, producers } = dirty;
+    pub(super) fn of(state: &State, dirty: &DirtyRecords) -> Result<Self, ReadError> {
+        let DirtyRecords { queues, topics, bindings, transactions, producers } = dirty;
         let queue =
             |record: &QueueRecord| (keys::queue(record.id).to_vec(), Some(meta::encode_queue(record)));
         Ok(Self {
@@ -59,7 +59,7 @@ impl Plan {
         if held {
             // One sweep a queue, however many checkpoints there are until then.
             for chunk in std::mem::take(&mut self.dead) {
-                sweep::add(&mut self.sweeps, Sweep::new(chunk.key.lane, Sequence(0), chunk.last.next()));
+                sweep::add(&mut self.sweeps, Sweep::new(chunk.key.sub_queue, Sequence(0), chunk.last.next()));
             }
         } else if rows > DRAIN_ROWS {
             self.dead.sort_unstable_by_key(|chunk| chunk.key);

@@ -84,8 +84,8 @@ struct SparseChunk {
 impl SparseChunk {
     fn find(state: &State, key: ChunkKey) -> Result<Option<Self>, ReadError> {
         let Some(row) = state.chunks.get(key.encode())? else { return Ok(None) };
-        let Some(queue) = state.queue(key.lane.queue)? else { return Ok(None) };
-        if located(key, &row)?.last >= LaneBounds::of(&queue, key.lane.lane).frontier {
+        let Some(queue) = state.queue(key.sub_queue.queue)? else { return Ok(None) };
+        if located(key, &row)?.last >= LaneBounds::of(&queue, key.sub_queue.sub_queue).cursor {
             return Ok(None);
         }
         let (count, bytes) = match Pointer::decode(&key.encode(), &row) {
@@ -93,7 +93,7 @@ impl SparseChunk {
             None => (chunk::count(&row), length(row.len())),
         };
         let (tracks, _) = state.record(key)?;
-        let alive_bytes: u64 = tracks.values().map(|track| u64::from(track.size)).sum();
+        let alive_bytes: u64 = tracks.values().map(|delivery_state| u64::from(delivery_state.size)).sum();
         let is_sparse = tracks.len() <= count / 2 || alive_bytes <= bytes / 2;
         Ok(((1..count).contains(&tracks.len()) && is_sparse).then_some(Self { row, tracks }))
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_types::{Lane, LaneId, QueueId, QueueRecord, Sequence};
+use bbq_types::{QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
@@ -266,7 +266,7 @@ impl CheckpointWorker {
         let mut plan = Plan::of(&self.state, &dirty)?;
         let dirty = dirty.queues;
         let mut packer = pack::Packer::new(BodyWriter::new(&self.state, self.options.body_file_bytes()));
-        let changed = overlay.lanes.keys().map(|lane| lane.queue).chain(dirty.keys().copied());
+        let changed = overlay.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
         for id in changed.collect::<BTreeSet<_>>() {
             self.turn().await;
             self.queue(id, &overlay, dirty.get(&id), &mut packer, &mut plan)?;
@@ -334,7 +334,7 @@ impl CheckpointWorker {
             remembered::remove_before(&self.state, id, Sequence(u64::MAX), most)?;
         }
         for record in dirty.values() {
-            remembered::remove_before(&self.state, record.id, record.remembered_from, most)?;
+            remembered::remove_before(&self.state, record.id, record.deduplication_start, most)?;
         }
         Ok(())
     }
@@ -352,18 +352,19 @@ impl CheckpointWorker {
             return Err(Stop::Failed(format!("queue {} has changes but no record", id.0)));
         };
         let nothing = LaneOverlay::default();
-        for lane in Lane::all() {
-            let id = LaneId::new(id, lane);
-            let changes = overlay.lanes.get(&id).unwrap_or(&nothing);
+        for sub_queue in SubQueue::all() {
+            let id = SubQueueId::new(id, sub_queue);
+            let changes = overlay.sub_queues.get(&id).unwrap_or(&nothing);
             if changes.stored_last.is_some_and(|last| last >= record.next_sequence) {
                 let next = record.next_sequence;
                 let what = format!("queue {} has messages past its next sequence {next}", id.queue.0);
                 return Err(Stop::Failed(what));
             }
-            let old =
-                stored.as_ref().map_or(merge::LaneBounds::default(), |old| merge::LaneBounds::of(old, lane));
-            pack::lane(packer, plan, id, changes, old.next)?;
-            merge::lane(&self.state, plan, id, changes, old, merge::LaneBounds::of(record, lane))?;
+            let old = stored
+                .as_ref()
+                .map_or(merge::LaneBounds::default(), |old| merge::LaneBounds::of(old, sub_queue));
+            pack::sub_queue(packer, plan, id, changes, old.next)?;
+            merge::sub_queue(&self.state, plan, id, changes, old, merge::LaneBounds::of(record, sub_queue))?;
         }
         Ok(())
     }

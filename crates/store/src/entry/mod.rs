@@ -11,13 +11,14 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Charged, ClockOffset, Command, Dropped, Duration, HolderId, Offer, QueueId, Retry, Sequence, Timestamp,
+    ClockOffset, Command, CountedAttempts, Duration, LeaseOwnerId, LeaseTerms, MessageRef, QueueId, Retry,
+    Sequence, Timestamp,
 };
 use bytes::Bytes;
 
 use super::codec::{Input, Malformed, length, put_bytes, put_varint};
-use super::fields::{claims, flag, list, name, priority, put_claims, queue};
-use super::holder::{consumer, holder, put_consumer, put_holder};
+use super::fields::{flag, lease_refs, list, name, priority, put_claims, queue};
+use super::holder::{consumer, lease_owner, put_consumer, put_holder};
 use super::moves::{moves, put_moves};
 use super::picks::{pick, put_pick};
 use super::settings::{put_settings, settings};
@@ -142,56 +143,56 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             start(1, None);
             publication::put(out, publication);
         }
-        Command::Grant { queue, offers, picks } => {
+        Command::Lease { queue, terms: offers, candidates } => {
             start(2, Some(*queue));
             put_varint(out, length(offers.len()));
             offers.iter().for_each(|offer| put_offer(out, offer));
-            put_varint(out, length(picks.len()));
-            picks.iter().for_each(|pick| put_pick(out, pick));
+            put_varint(out, length(candidates.len()));
+            candidates.iter().for_each(|pick| put_pick(out, pick));
         }
-        Command::Ack { queue, claims } => {
+        Command::Ack { queue, lease_refs } => {
             start(3, Some(*queue));
-            put_claims(out, claims);
+            put_claims(out, lease_refs);
         }
-        Command::Nack { queue, claims, retry, reason } => {
+        Command::Nack { queue, lease_refs, retry, reason } => {
             start(4, Some(*queue));
-            put_claims(out, claims);
+            put_claims(out, lease_refs);
             put_retry(out, *retry);
             put_bytes(out, reason.as_bytes());
         }
-        Command::Extend { queue, claims, duration } => {
+        Command::Extend { queue, lease_refs, duration } => {
             start(5, Some(*queue));
-            put_claims(out, claims);
+            put_claims(out, lease_refs);
             put_varint(out, duration.0);
         }
-        Command::Release { queue, holder, charged, limit } => {
+        Command::Release { queue, lease_owner, counted: charged, limit } => {
             start(6, Some(*queue));
-            put_varint(out, holder.0);
+            put_varint(out, lease_owner.0);
             put_charged(out, charged);
             put_varint(out, u64::from(*limit));
         }
-        Command::Resume { queue, offer, claims } => {
+        Command::Resume { queue, terms: offer, lease_refs } => {
             start(7, Some(*queue));
             put_offer(out, offer);
-            put_claims(out, claims);
+            put_claims(out, lease_refs);
         }
-        Command::Move { queue, which, messages } => {
+        Command::Move { queue, kind: which, messages } => {
             start(8, Some(*queue));
             put_moves(out, *which, messages);
         }
-        Command::Drop { queue, picks } => {
+        Command::Drop { queue, candidates } => {
             start(9, Some(*queue));
-            put_dropped(out, picks);
+            put_dropped(out, candidates);
         }
-        Command::Expire { queue, picks } => {
+        Command::Expire { queue, candidates } => {
             start(10, Some(*queue));
-            put_dropped(out, picks);
+            put_dropped(out, candidates);
         }
-        Command::DeleteMessages { queue, picks } => {
+        Command::DeleteMessages { queue, candidates } => {
             start(16, Some(*queue));
-            put_dropped(out, picks);
+            put_dropped(out, candidates);
         }
-        Command::BringForward { queue, sequences } => {
+        Command::Promote { queue, sequences } => {
             start(17, Some(*queue));
             put_varint(out, length(sequences.len()));
             sequences.iter().for_each(|sequence| put_varint(out, sequence.0));
@@ -201,16 +202,16 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_varint(out, u64::from(*limit));
             put_varint(out, grace.0);
         }
-        Command::EndStreams { limit, sessions } => {
+        Command::ReleaseOldStreams { limit, sessions } => {
             start(12, None);
             put_varint(out, u64::from(*limit));
             out.push(u8::from(*sessions));
         }
-        Command::EndTimers { limit } => {
+        Command::FireTimers { limit } => {
             start(13, None);
             put_varint(out, u64::from(*limit));
         }
-        Command::Forget { limit } => {
+        Command::Prune { limit } => {
             start(14, None);
             put_varint(out, u64::from(*limit));
         }
@@ -230,7 +231,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
         Command::DeleteQueue { queue } => start(22, Some(*queue)),
         Command::PurgeQueue { queue } => start(23, Some(*queue)),
         Command::PurgeUntracked { queue } => start(24, Some(*queue)),
-        Command::PurgeWaiting { queue, from, until, limit } => {
+        Command::PurgeTracked { queue, from, until, limit } => {
             start(25, Some(*queue));
             put_varint(out, from.0);
             put_varint(out, until.0);
@@ -246,41 +247,41 @@ fn command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed>
         2 => {
             let queue = queue(input)?;
             let offers = list(input, 5, offer)?;
-            let picks = list(input, 4, pick)?;
-            Command::Grant { queue, offers, picks }
+            let candidates = list(input, 4, pick)?;
+            Command::Lease { queue, terms: offers, candidates }
         }
-        3 => Command::Ack { queue: queue(input)?, claims: claims(input)? },
+        3 => Command::Ack { queue: queue(input)?, lease_refs: lease_refs(input)? },
         4 => Command::Nack {
             queue: queue(input)?,
-            claims: claims(input)?,
+            lease_refs: lease_refs(input)?,
             retry: retry(input)?,
             reason: input.text()?.into(),
         },
         5 => Command::Extend {
             queue: queue(input)?,
-            claims: claims(input)?,
+            lease_refs: lease_refs(input)?,
             duration: Duration(input.varint()?),
         },
         6 => Command::Release {
             queue: queue(input)?,
-            holder: HolderId(input.varint()?),
-            charged: charged(input)?,
+            lease_owner: LeaseOwnerId(input.varint()?),
+            counted: charged(input)?,
             limit: input.varint_u32()?,
         },
-        7 => Command::Resume { queue: queue(input)?, offer: offer(input)?, claims: claims(input)? },
+        7 => Command::Resume { queue: queue(input)?, terms: offer(input)?, lease_refs: lease_refs(input)? },
         8 => {
             let (queue, (which, messages)) = (queue(input)?, moves(input, payload)?);
-            Command::Move { queue, which, messages }
+            Command::Move { queue, kind: which, messages }
         }
-        9 => Command::Drop { queue: queue(input)?, picks: list(input, 3, dropped)? },
-        10 => Command::Expire { queue: queue(input)?, picks: list(input, 3, dropped)? },
+        9 => Command::Drop { queue: queue(input)?, candidates: list(input, 3, dropped)? },
+        10 => Command::Expire { queue: queue(input)?, candidates: list(input, 3, dropped)? },
         11 => Command::StartEpoch { limit: input.varint_u32()?, grace: Duration(input.varint()?) },
-        12 => Command::EndStreams { limit: input.varint_u32()?, sessions: flag(input)? },
-        13 => Command::EndTimers { limit: input.varint_u32()? },
-        14 => Command::Forget { limit: input.varint_u32()? },
+        12 => Command::ReleaseOldStreams { limit: input.varint_u32()?, sessions: flag(input)? },
+        13 => Command::FireTimers { limit: input.varint_u32()? },
+        14 => Command::Prune { limit: input.varint_u32()? },
         15 => Command::SetClock { offset: ClockOffset(input.u64()?.cast_signed()) },
-        16 => Command::DeleteMessages { queue: queue(input)?, picks: list(input, 3, dropped)? },
-        17 => Command::BringForward {
+        16 => Command::DeleteMessages { queue: queue(input)?, candidates: list(input, 3, dropped)? },
+        17 => Command::Promote {
             queue: queue(input)?,
             sequences: list(input, 1, |input| input.varint().map(Sequence))?,
         },
@@ -289,7 +290,7 @@ fn command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed>
         22 => Command::DeleteQueue { queue: queue(input)? },
         23 => Command::PurgeQueue { queue: queue(input)? },
         24 => Command::PurgeUntracked { queue: queue(input)? },
-        25 => Command::PurgeWaiting {
+        25 => Command::PurgeTracked {
             queue: queue(input)?,
             from: Sequence(input.varint()?),
             until: Sequence(input.varint()?),
@@ -301,11 +302,11 @@ fn command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed>
 }
 
 /// Whose attempts count is 1 for all, 0 for none, or 2 and the numbers of the messages, each less the one before.
-fn put_charged(out: &mut Vec<u8>, charged: &Charged) {
+fn put_charged(out: &mut Vec<u8>, charged: &CountedAttempts) {
     match charged {
-        Charged::None => out.push(0),
-        Charged::All => out.push(1),
-        Charged::Only(these) => {
+        CountedAttempts::None => out.push(0),
+        CountedAttempts::All => out.push(1),
+        CountedAttempts::Only(these) => {
             out.push(2);
             put_varint(out, length(these.len()));
             let mut last = 0;
@@ -317,44 +318,51 @@ fn put_charged(out: &mut Vec<u8>, charged: &Charged) {
     }
 }
 
-fn charged(input: &mut Input<'_>) -> Result<Charged, Malformed> {
+fn charged(input: &mut Input<'_>) -> Result<CountedAttempts, Malformed> {
     match input.u8()? {
-        0 => Ok(Charged::None),
-        1 => Ok(Charged::All),
+        0 => Ok(CountedAttempts::None),
+        1 => Ok(CountedAttempts::All),
         2 => {
             let (count, mut last) = (input.count(1)?, 0_u64);
             let next = |_| {
                 last = last.checked_add(input.varint()?).ok_or(Malformed("a sequence is too large"))?;
                 Ok(Sequence(last))
             };
-            (0..count).map(next).collect::<Result<Vec<_>, _>>().map(|these| Charged::Only(these.into()))
+            (0..count)
+                .map(next)
+                .collect::<Result<Vec<_>, _>>()
+                .map(|these| CountedAttempts::Only(these.into()))
         }
         _ => Err(Malformed("it does not say whose attempts count")),
     }
 }
 
-fn put_offer(out: &mut Vec<u8>, Offer { holder, duration, consumer }: &Offer) {
-    put_holder(out, *holder);
+fn put_offer(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
+    put_holder(out, *lease_owner);
     put_varint(out, duration.0);
     put_consumer(out, consumer);
 }
 
-fn offer(input: &mut Input<'_>) -> Result<Offer, Malformed> {
-    let (holder, duration) = (holder(input)?, Duration(input.varint()?));
-    Ok(Offer { holder, duration, consumer: Arc::new(consumer(input)?) })
+fn offer(input: &mut Input<'_>) -> Result<LeaseTerms, Malformed> {
+    let (lease_owner, duration) = (lease_owner(input)?, Duration(input.varint()?));
+    Ok(LeaseTerms { lease_owner, duration, consumer: Arc::new(consumer(input)?) })
 }
 
-fn put_dropped(out: &mut Vec<u8>, picks: &[Dropped]) {
-    put_varint(out, length(picks.len()));
-    for Dropped { sequence, size, priority } in picks {
+fn put_dropped(out: &mut Vec<u8>, candidates: &[MessageRef]) {
+    put_varint(out, length(candidates.len()));
+    for MessageRef { sequence, size, priority } in candidates {
         put_varint(out, sequence.0);
         put_varint(out, u64::from(*size));
         out.push(priority.number());
     }
 }
 
-fn dropped(input: &mut Input<'_>) -> Result<Dropped, Malformed> {
-    Ok(Dropped { sequence: Sequence(input.varint()?), size: input.varint_u32()?, priority: priority(input)? })
+fn dropped(input: &mut Input<'_>) -> Result<MessageRef, Malformed> {
+    Ok(MessageRef {
+        sequence: Sequence(input.varint()?),
+        size: input.varint_u32()?,
+        priority: priority(input)?,
+    })
 }
 
 /// A retry is 0 for the queue's backoff, 1 and a delay, 2 for never, or 3 for one that was not begun.

@@ -1,22 +1,22 @@
 use bbq_types::{
-    Attempt, CallId, Claim, Consumer, Content, Copies, Durability, Epoch, Holder, Moved, MovedContent,
-    Moving, OrderingKey, Pick, Priority, ProducerCall, ProducerId, ProducerName, Publication, QueueSettings,
-    SessionId, TopicCommand, TransactionId, TransactionName,
+    Attempt, Consumer, Content, Durability, Epoch, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner,
+    LeaseRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, Priority, ProducerId, ProducerName,
+    ProducerRequest, Publication, QueueSettings, SessionId, TopicCommand, TransactionId, TransactionName,
 };
 
 use super::*;
 
-fn pick(sequence: u64, offer: Option<u32>, priority: Priority, key: Option<OrderingKey>) -> Pick {
-    Pick { sequence: Sequence(sequence), size: 2, offer, priority, key }
+fn pick(sequence: u64, offer: Option<u32>, priority: Priority, key: Option<OrderingKey>) -> LeaseCandidate {
+    LeaseCandidate { sequence: Sequence(sequence), size: 2, terms_index: offer, priority, key }
 }
 
-fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<MovedContent>) -> Moved {
+fn moved(sequence: u64, priority: Priority, key: Option<OrderingKey>, to: Option<MoveTarget>) -> MoveEntry {
     let size = u32::try_from(sequence).unwrap() + 1;
-    Moved { sequence: Sequence(sequence), size, priority, key, to }
+    MoveEntry { sequence: Sequence(sequence), size, priority, key, target: to }
 }
 
-fn claim(sequence: u64) -> Claim {
-    Claim { sequence: Sequence(sequence), attempt: Attempt(2), epoch: Epoch(3) }
+fn lease_ref(sequence: u64) -> LeaseRef {
+    LeaseRef { sequence: Sequence(sequence), attempt: Attempt(2), epoch: Epoch(3) }
 }
 
 /// One of each.
@@ -27,7 +27,7 @@ fn commands() -> Vec<Command> {
         lease_duration: Duration(300),
         ..QueueSettings::default()
     };
-    let arrival = MovedContent { queue: QueueId(8), content: Content(Bytes::from_static(b"yo")) };
+    let arrival = MoveTarget { queue: QueueId(8), content: Content(Bytes::from_static(b"yo")) };
     let consumer = Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None };
     vec![
         Command::StartEpoch { limit: 9, grace: Duration(0) },
@@ -38,49 +38,49 @@ fn commands() -> Vec<Command> {
             queue,
             vec![Content(Bytes::from_static(b"hi")), Content(Bytes::new())],
         )),
-        Command::Grant {
+        Command::Lease {
             queue,
-            offers: vec![Offer {
-                holder: Holder::Receive(HolderId(9)),
+            terms: vec![LeaseTerms {
+                lease_owner: LeaseOwner::Receive(LeaseOwnerId(9)),
                 duration: Duration(1000),
                 consumer: Arc::new(consumer),
             }],
-            picks: vec![pick(300, Some(0), Priority::default(), None)],
+            candidates: vec![pick(300, Some(0), Priority::default(), None)],
         },
-        Command::Ack { queue, claims: vec![claim(1), claim(2)] },
+        Command::Ack { queue, lease_refs: vec![lease_ref(1), lease_ref(2)] },
         Command::Nack {
             queue,
-            claims: vec![claim(u64::MAX)],
+            lease_refs: vec![lease_ref(u64::MAX)],
             retry: Retry::After(Duration(300)),
             reason: "no".into(),
         },
-        Command::Nack { queue, claims: vec![claim(1)], retry: Retry::Unstarted, reason: "".into() },
-        Command::Extend { queue, claims: vec![claim(4)], duration: Duration(5) },
-        Command::Release { queue, holder: HolderId(6), charged: Charged::All, limit: 7 },
-        Command::EndStreams { limit: 3, sessions: false },
+        Command::Nack { queue, lease_refs: vec![lease_ref(1)], retry: Retry::Unstarted, reason: "".into() },
+        Command::Extend { queue, lease_refs: vec![lease_ref(4)], duration: Duration(5) },
+        Command::Release { queue, lease_owner: LeaseOwnerId(6), counted: CountedAttempts::All, limit: 7 },
+        Command::ReleaseOldStreams { limit: 3, sessions: false },
         Command::PurgeUntracked { queue },
-        Command::PurgeWaiting { queue, from: Sequence(2), until: Sequence(9), limit: 5 },
-        Command::EndTimers { limit: 100 },
+        Command::PurgeTracked { queue, from: Sequence(2), until: Sequence(9), limit: 5 },
+        Command::FireTimers { limit: 100 },
         Command::Drop {
             queue,
-            picks: vec![Dropped { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
+            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
         },
         Command::Expire {
             queue,
-            picks: vec![Dropped { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
+            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
         },
         Command::DeleteMessages {
             queue,
-            picks: vec![Dropped { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
+            candidates: vec![MessageRef { sequence: Sequence(300), size: 2, priority: Priority::MAX }],
         },
-        Command::BringForward { queue, sequences: vec![Sequence(1), Sequence(300)] },
-        Command::Forget { limit: 101 },
+        Command::Promote { queue, sequences: vec![Sequence(1), Sequence(300)] },
+        Command::Prune { limit: 101 },
         Command::SetClock { offset: ClockOffset(-2) },
-        Command::Grant { queue, offers: Vec::new(), picks: vec![pick(3, Some(1), Priority::MAX, None)] },
-        Command::Grant {
+        Command::Lease { queue, terms: Vec::new(), candidates: vec![pick(3, Some(1), Priority::MAX, None)] },
+        Command::Lease {
             queue,
-            offers: Vec::new(),
-            picks: vec![
+            terms: Vec::new(),
+            candidates: vec![
                 pick(3, Some(1), Priority::default(), Some(OrderingKey([4, 5]))),
                 pick(4, None, Priority::default(), Some(OrderingKey([6, 7]))),
                 pick(5, Some(0), Priority::MAX, None),
@@ -89,7 +89,7 @@ fn commands() -> Vec<Command> {
         Command::UpdateQueue { queue, settings },
         Command::Move {
             queue,
-            which: Moving::Ready,
+            kind: MoveKind::Ready,
             messages: vec![
                 moved(1, Priority::MAX, None, None),
                 moved(2, Priority::default(), None, Some(arrival.clone())),
@@ -97,7 +97,7 @@ fn commands() -> Vec<Command> {
         },
         Command::Move {
             queue,
-            which: Moving::Ready,
+            kind: MoveKind::Ready,
             messages: vec![
                 moved(1, Priority::default(), Some(OrderingKey([1, 2])), None),
                 moved(2, Priority::default(), None, Some(arrival.clone())),
@@ -105,7 +105,7 @@ fn commands() -> Vec<Command> {
         },
         Command::Move {
             queue,
-            which: Moving::Chosen,
+            kind: MoveKind::Selected,
             messages: vec![moved(2, Priority::default(), None, Some(arrival))],
         },
         Command::Topic(TopicCommand::Create("a/t".parse().unwrap())),
@@ -113,25 +113,28 @@ fn commands() -> Vec<Command> {
         Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding())),
         Command::Topic(TopicCommand::Unbind("t".parse().unwrap(), binding())),
         Command::Publish(Publication {
-            id: Some(CallId::Transaction(transaction())),
-            acks: vec![(queue, vec![claim(1)])],
+            id: Some(IdempotencyKey::Transaction(transaction())),
+            acks: vec![(queue, vec![lease_ref(1)])],
             messages: vec![Content(Bytes::from_static(b"hi")), Content(Bytes::new())],
-            copies: [Copies { queue, from: 0, count: 2 }, Copies { queue: QueueId(8), from: 1, count: 1 }]
+            fanouts: [Fanout { queue, from: 0, count: 2 }, Fanout { queue: QueueId(8), from: 1, count: 1 }]
                 .into_iter()
                 .collect(),
         }),
-        Command::Publish(Publication { id: Some(CallId::Producer(call())), ..Publication::default() }),
+        Command::Publish(Publication {
+            id: Some(IdempotencyKey::Producer(call())),
+            ..Publication::default()
+        }),
     ]
 }
 
-fn call() -> ProducerCall {
+fn call() -> ProducerRequest {
     let producer = ProducerName { owner: "me".into(), id: ProducerId([1, 2]) };
-    ProducerCall { producer, number: 300, first_open: 4, request: 9 }
+    ProducerRequest { producer, request_sequence: 300, first_unconfirmed_sequence: 4, request_hash: 9 }
 }
 
 fn transaction() -> TransactionId {
     let name = TransactionName { namespace: "n".into(), owner: "me".into(), id: "x".into() };
-    TransactionId { name: name.into(), request: [1, 2] }
+    TransactionId { name: name.into(), request_hash: [1, 2] }
 }
 
 fn binding() -> bbq_types::Binding {
@@ -204,16 +207,20 @@ fn every_command_has_known_bytes_and_reads_back() {
 
 #[test]
 fn what_concerns_consumers_that_come_back_has_known_bytes() {
-    let (queue, holder) = (QueueId(7), HolderId(6));
+    let (queue, lease_owner) = (QueueId(7), LeaseOwnerId(6));
     let session = Some(SessionId([1, 2]));
     let consumer = Consumer { transport: "h2".into(), session, ..Consumer::default() };
-    let offer = Offer { holder: Holder::Stream(holder), duration: Duration(3), consumer: consumer.into() };
-    let charged = Charged::Only([Sequence(4), Sequence(9)].into());
+    let offer = LeaseTerms {
+        lease_owner: LeaseOwner::Stream(lease_owner),
+        duration: Duration(3),
+        consumer: consumer.into(),
+    };
+    let charged = CountedAttempts::Only([Sequence(4), Sequence(9)].into());
     let commands = [
         Command::StartEpoch { limit: 9, grace: Duration(5) },
-        Command::EndStreams { limit: 3, sessions: true },
-        Command::Release { queue, holder, charged, limit: 1 },
-        Command::Resume { queue, offer, claims: vec![claim(8)] },
+        Command::ReleaseOldStreams { limit: 3, sessions: true },
+        Command::Release { queue, lease_owner, counted: charged, limit: 1 },
+        Command::Resume { queue, terms: offer, lease_refs: vec![lease_ref(8)] },
     ];
     let bytes = encode(1, &commands);
     let golden: [&[u8]; 5] = [

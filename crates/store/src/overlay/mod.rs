@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{
-    Change, Content, DeduplicationId, Lane, LaneId, QueueId, Sequence, StoredMessage, Timestamp, Track,
+    Change, Content, DeduplicationId, DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use super::codec::length;
@@ -25,7 +26,7 @@ const DISPOSED_MIN: usize = 50_000;
 /// A change to a message that is in this overlay or in an older layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Delta {
-    Tracked(Track),
+    Tracked(DeliveryState),
     Settled,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct LaneOverlay {
 /// All that happened.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
-    pub(super) lanes: BTreeMap<LaneId, LaneOverlay>,
+    pub(super) sub_queues: BTreeMap<SubQueueId, LaneOverlay>,
     /// Queues that are gone. Nothing else is known of them.
     pub(super) deleted: BTreeSet<QueueId>,
     /// Deduplication ids that queues began to remember.
@@ -98,27 +99,29 @@ impl Overlay {
 
     /// The same for one queue.
     pub(super) fn tracked_of(&self, queue: QueueId) -> u64 {
-        let lanes = Lane::all().filter_map(|lane| self.lanes.get(&LaneId::new(queue, lane)));
-        lanes.map(|lane| length(lane.deltas.len())).sum()
+        let sub_queues =
+            SubQueue::all().filter_map(|sub_queue| self.sub_queues.get(&SubQueueId::new(queue, sub_queue)));
+        sub_queues.map(|sub_queue| length(sub_queue.deltas.len())).sum()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.deleted.is_empty()
+        self.sub_queues.is_empty() && self.deleted.is_empty()
     }
 
     pub(super) fn apply(&mut self, change: Change) {
         match change {
-            Change::Stored { queue, first, published_at, messages, lanes } => {
-                self.store(queue, first, published_at, messages, &lanes);
+            Change::Stored { queue, first, published_at, messages, sub_queues } => {
+                self.store(queue, first, published_at, messages, &sub_queues);
             }
-            Change::Tracked { queue, sequence, track } => {
-                let overlay = self.lanes.entry(LaneId::new(queue, track.lane)).or_default();
-                if overlay.deltas.insert(sequence, Delta::Tracked(track)).is_none() {
+            Change::Tracked { queue, sequence, delivery_state } => {
+                let overlay =
+                    self.sub_queues.entry(SubQueueId::new(queue, delivery_state.sub_queue)).or_default();
+                if overlay.deltas.insert(sequence, Delta::Tracked(delivery_state)).is_none() {
                     self.tracked += 1;
                 }
             }
-            Change::Settled { queue, lane, sequence } => {
-                let overlay = self.lanes.entry(LaneId::new(queue, lane)).or_default();
+            Change::Settled { queue, sub_queue, sequence } => {
+                let overlay = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
                 if let Some(freed) = overlay.remove(sequence) {
                     self.bytes -= freed;
                     self.tracked -= u64::from(overlay.deltas.remove(&sequence).is_some());
@@ -126,13 +129,13 @@ impl Overlay {
                     self.tracked += 1;
                 }
             }
-            Change::Purged { queue, lane, from, until } => {
-                let overlay = self.lanes.entry(LaneId::new(queue, lane)).or_default();
+            Change::Purged { queue, sub_queue, from, until } => {
+                let overlay = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
                 let (freed, untracked) = overlay.purge(Span { from, until });
                 self.bytes -= freed;
                 self.tracked -= untracked;
             }
-            Change::Remembered { queue, sequence, id, at } => {
+            Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 self.ids.insert((queue, sequence), (id, at));
             }
             Change::Deleted { queue } => self.delete(queue),
@@ -146,27 +149,27 @@ impl Overlay {
         first: Sequence,
         published_at: Timestamp,
         messages: Vec<Content>,
-        lanes: &[(u32, Lane)],
+        sub_queues: &[(u32, SubQueue)],
     ) {
-        if lanes.is_empty() {
-            let overlay = self.lanes.entry(queue.into()).or_default();
+        if sub_queues.is_empty() {
+            let overlay = self.sub_queues.entry(queue.into()).or_default();
             for (place, content) in (0..).zip(messages) {
                 self.bytes += overlay.store(first.plus(place), published_at, content);
             }
             return;
         }
-        let mut others = lanes.iter().copied().peekable();
+        let mut others = sub_queues.iter().copied().peekable();
         for (place, content) in (0..).zip(messages) {
             let other = others.next_if(|&(at, _)| u64::from(at) == place);
-            let lane = other.map_or(Lane::default(), |(_, lane)| lane);
-            let overlay = self.lanes.entry(LaneId::new(queue, lane)).or_default();
+            let sub_queue = other.map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
+            let overlay = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
             self.bytes += overlay.store(first.plus(place), published_at, content);
         }
     }
 
     fn delete(&mut self, queue: QueueId) {
-        for lane in Lane::all() {
-            let Some(before) = self.lanes.remove(&LaneId::new(queue, lane)) else { continue };
+        for sub_queue in SubQueue::all() {
+            let Some(before) = self.sub_queues.remove(&SubQueueId::new(queue, sub_queue)) else { continue };
             self.bytes -= before.runs.values().map(MessageRun::bytes).sum::<u64>();
             self.tracked -= length(before.deltas.len());
             if before.deltas.len() + before.runs.len() * RUN_MAX > DISPOSED_MIN {
@@ -179,16 +182,20 @@ impl Overlay {
         self.deleted.insert(queue);
     }
 
-    pub(super) fn find(&self, lane: LaneId, sequence: Sequence) -> Found {
-        if self.deleted.contains(&lane.queue) {
+    pub(super) fn find(&self, sub_queue: SubQueueId, sequence: Sequence) -> Found {
+        if self.deleted.contains(&sub_queue.queue) {
             return Found::Gone;
         }
-        self.lanes.get(&lane).map_or(Found::Unknown, |overlay| overlay.find(sequence))
+        self.sub_queues.get(&sub_queue).map_or(Found::Unknown, |overlay| overlay.find(sequence))
     }
 
     /// The messages of a lane that were stored here and are still here, in order from `from` on.
-    pub(super) fn messages_from(&self, lane: LaneId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
-        self.lanes.get(&lane).into_iter().flat_map(move |overlay| overlay.messages_from(from))
+    pub(super) fn messages_from(
+        &self,
+        sub_queue: SubQueueId,
+        from: Sequence,
+    ) -> impl Iterator<Item = StoredMessage> {
+        self.sub_queues.get(&sub_queue).into_iter().flat_map(move |overlay| overlay.messages_from(from))
     }
 }
 

@@ -1,4 +1,4 @@
-use bbq_types::{Attempt, Epoch, TrackState};
+use bbq_types::{Attempt, DeliveryStatus, Epoch};
 use bytes::Bytes;
 
 use super::*;
@@ -12,22 +12,28 @@ fn stored(first: u64, count: usize) -> Change {
         first: Sequence(first),
         published_at: Timestamp(9),
         messages,
-        lanes: Vec::new(),
+        sub_queues: Vec::new(),
     }
 }
 
 fn tracked(sequence: u64) -> Change {
-    let (attempt, epoch, lane) = (Attempt(1), Epoch(1), Lane::default());
-    let track = Track { attempt, epoch, ..Track::unleased(4, lane, TrackState::Ready) };
-    Change::Tracked { queue: QUEUE, sequence: Sequence(sequence), track }
+    let (attempt, epoch, sub_queue) = (Attempt(1), Epoch(1), SubQueue::default());
+    let delivery_state =
+        DeliveryState { attempt, epoch, ..DeliveryState::unleased(4, sub_queue, DeliveryStatus::Ready) };
+    Change::Tracked { queue: QUEUE, sequence: Sequence(sequence), delivery_state }
 }
 
 fn settled(sequence: u64) -> Change {
-    Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(sequence) }
+    Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(sequence) }
 }
 
 fn purged(from: u64, until: u64) -> Change {
-    Change::Purged { queue: QUEUE, lane: Lane::default(), from: Sequence(from), until: Sequence(until) }
+    Change::Purged {
+        queue: QUEUE,
+        sub_queue: SubQueue::default(),
+        from: Sequence(from),
+        until: Sequence(until),
+    }
 }
 
 fn overlay(changes: impl IntoIterator<Item = Change>) -> Overlay {
@@ -59,8 +65,8 @@ fn what_was_stored_is_here_until_it_is_settled() {
 fn what_was_stored_and_settled_leaves_no_trace() {
     let overlay = overlay([stored(3, 2), tracked(3), tracked(4), settled(3), settled(4)]);
     assert_eq!((overlay.bytes(), overlay.tracked()), (0, 0));
-    assert_eq!(overlay.lanes[&QUEUE.into()].messages().count(), 0);
-    assert!(overlay.lanes[&QUEUE.into()].deltas.is_empty());
+    assert_eq!(overlay.sub_queues[&QUEUE.into()].messages().count(), 0);
+    assert!(overlay.sub_queues[&QUEUE.into()].deltas.is_empty());
 }
 
 #[test]
@@ -75,8 +81,8 @@ fn a_purge_hides_its_span_in_every_layer() {
     let overlay = overlay([stored(5, 1000), purged(2, 8), purged(8, 900)]);
     assert_eq!(picture(&overlay, 10), "..gggggggg");
     assert_eq!(picture(&overlay, 901).chars().rev().take(2).collect::<String>(), "hg");
-    assert_eq!(overlay.lanes[&QUEUE.into()].messages().count(), 105);
-    assert_eq!(overlay.lanes[&QUEUE.into()].purged.len(), 1, "spans that touch are one");
+    assert_eq!(overlay.sub_queues[&QUEUE.into()].messages().count(), 105);
+    assert_eq!(overlay.sub_queues[&QUEUE.into()].purged.len(), 1, "spans that touch are one");
 }
 
 #[test]
@@ -96,7 +102,7 @@ fn memory_is_counted_up_and_down() {
     overlay.apply(purged(2, 3));
     assert_eq!(overlay.bytes(), 4 + MESSAGE_COST);
     assert_eq!(
-        overlay.lanes[&QUEUE.into()].messages().map(|message| message.sequence.0).collect::<Vec<_>>(),
+        overlay.sub_queues[&QUEUE.into()].messages().map(|message| message.sequence.0).collect::<Vec<_>>(),
         [3]
     );
 }
@@ -104,19 +110,19 @@ fn memory_is_counted_up_and_down() {
 /// Neighbours in a lane may be far from each other by number.
 #[test]
 fn messages_of_two_lanes_are_found_each_in_its_own() {
-    let lane = Lane::of(bbq_types::Priority::MAX);
+    let sub_queue = SubQueue::of(bbq_types::Priority::MAX);
     let messages = vec![Content(Bytes::from_static(b"body")); 6];
-    let lanes = vec![(1, lane), (4, lane)];
+    let sub_queues = vec![(1, sub_queue), (4, sub_queue)];
     let (first, published_at) = (Sequence(10), Timestamp(9));
-    let mut overlay = overlay([Change::Stored { queue: QUEUE, first, published_at, messages, lanes }]);
-    let of = |overlay: &Overlay, lane: Lane, from| {
-        let found = overlay.messages_from(LaneId::new(QUEUE, lane), Sequence(from));
+    let mut overlay = overlay([Change::Stored { queue: QUEUE, first, published_at, messages, sub_queues }]);
+    let of = |overlay: &Overlay, sub_queue: SubQueue, from| {
+        let found = overlay.messages_from(SubQueueId::new(QUEUE, sub_queue), Sequence(from));
         found.map(|message| message.sequence.0).collect::<Vec<_>>()
     };
-    assert_eq!(of(&overlay, Lane::default(), 0), [10, 12, 13, 15]);
-    assert_eq!((of(&overlay, lane, 0), of(&overlay, lane, 12)), (vec![11, 14], vec![14]));
-    assert!(matches!(overlay.find(LaneId::new(QUEUE, lane), Sequence(14)), Found::Here(_)));
-    overlay.apply(Change::Settled { queue: QUEUE, lane, sequence: Sequence(11) });
+    assert_eq!(of(&overlay, SubQueue::default(), 0), [10, 12, 13, 15]);
+    assert_eq!((of(&overlay, sub_queue, 0), of(&overlay, sub_queue, 12)), (vec![11, 14], vec![14]));
+    assert!(matches!(overlay.find(SubQueueId::new(QUEUE, sub_queue), Sequence(14)), Found::Here(_)));
+    overlay.apply(Change::Settled { queue: QUEUE, sub_queue, sequence: Sequence(11) });
     overlay.apply(purged(10, 13));
-    assert_eq!((of(&overlay, Lane::default(), 0), of(&overlay, lane, 0)), (vec![13, 15], vec![14]));
+    assert_eq!((of(&overlay, SubQueue::default(), 0), of(&overlay, sub_queue, 0)), (vec![13, 15], vec![14]));
 }

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Consumer, Duration, Epoch, Lane, LaneId, Lease, OrderingKey, Sequence, Timestamp, Track,
-    TrackState,
+    Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, Epoch, Lease, OrderingKey, Sequence,
+    SubQueue, SubQueueId, Timestamp,
 };
 
 use super::chunk::{VALUE_BYTES_MAX, checked, verified};
@@ -34,15 +34,15 @@ const KEYED: u8 = 64;
 const SUSPECT: u8 = 32;
 
 /// The tracked messages of a chunk.
-pub(super) type Tracks = BTreeMap<Sequence, Track>;
+pub(super) type Tracks = BTreeMap<Sequence, DeliveryState>;
 
 /// The pieces of a chunk's record, the first of which stands under the chunk's own key.
 pub(super) fn encode(first: Sequence, tracks: &Tracks) -> Vec<Vec<u8>> {
     let mut pieces = vec![RecordPiece::default()];
-    for (sequence, track) in tracks {
-        if !pieces.last_mut().is_some_and(|piece| piece.push(first, *sequence, track)) {
+    for (sequence, delivery_state) in tracks {
+        if !pieces.last_mut().is_some_and(|piece| piece.push(first, *sequence, delivery_state)) {
             let mut piece = RecordPiece::default();
-            piece.push(first, *sequence, track);
+            piece.push(first, *sequence, delivery_state);
             pieces.push(piece);
         }
     }
@@ -60,10 +60,11 @@ struct RecordPiece {
 
 impl RecordPiece {
     /// False if it is full, and unchanged.
-    fn push(&mut self, first: Sequence, sequence: Sequence, track: &Track) -> bool {
+    fn push(&mut self, first: Sequence, sequence: Sequence, delivery_state: &DeliveryState) -> bool {
         let mut bytes = Vec::new();
         let mut consumer = Vec::new();
-        let Track { attempt, uncounted, suspect, epoch, size, lane: _, key, state } = track;
+        let DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue: _, key, status: state } =
+            delivery_state;
         put_varint(&mut bytes, sequence.0 - first.0);
         for number in [attempt.0, *uncounted, epoch.0, *size] {
             put_varint(&mut bytes, u64::from(number));
@@ -74,12 +75,13 @@ impl RecordPiece {
             key.iter().for_each(|half| bytes.extend_from_slice(&half.to_be_bytes()));
         }
         match state {
-            TrackState::Ready | TrackState::Blocked | TrackState::Deleted => {}
-            TrackState::Delayed { until } => put_varint(&mut bytes, until.0),
-            TrackState::Dead { reason } => put_bytes(&mut bytes, reason.as_bytes()),
-            TrackState::Leased(lease) => {
-                put_varint(&mut bytes, lease.holder.id().0);
-                let Lease { holder: _, epoch, since, deadline, duration, consumer: who } = lease;
+            DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {}
+            DeliveryStatus::Delayed { until } => put_varint(&mut bytes, until.0),
+            DeliveryStatus::Dead { reason } => put_bytes(&mut bytes, reason.as_bytes()),
+            DeliveryStatus::Leased(lease) => {
+                put_varint(&mut bytes, lease.lease_owner.id().0);
+                let Lease { lease_owner: _, epoch, granted_at: since, deadline, duration, consumer: who } =
+                    lease;
                 let known = self.known.get(who).copied();
                 let which = known.unwrap_or(length(self.known.len()));
                 for number in [u64::from(epoch.0), since.0, deadline.0, duration.0, which] {
@@ -94,7 +96,7 @@ impl RecordPiece {
         if total > VALUE_BYTES_MAX && self.count > 0 {
             return false;
         }
-        if let Some(lease) = track.lease().filter(|_| !consumer.is_empty()) {
+        if let Some(lease) = delivery_state.lease().filter(|_| !consumer.is_empty()) {
             self.known.insert(lease.consumer.clone(), length(self.known.len()));
         }
         self.consumers.append(&mut consumer);
@@ -115,20 +117,20 @@ impl RecordPiece {
 }
 
 /// The byte that encodes a state.
-fn number(state: &TrackState) -> u8 {
+fn number(state: &DeliveryStatus) -> u8 {
     match state {
-        TrackState::Ready => 0,
-        TrackState::Leased(Lease { holder, .. }) => holder::kind(*holder),
-        TrackState::Delayed { .. } => 3,
-        TrackState::Dead { .. } => 4,
-        TrackState::Blocked => 5,
-        TrackState::Deleted => 6,
+        DeliveryStatus::Ready => 0,
+        DeliveryStatus::Leased(Lease { lease_owner, .. }) => holder::kind(*lease_owner),
+        DeliveryStatus::Delayed { .. } => 3,
+        DeliveryStatus::Dead { .. } => 4,
+        DeliveryStatus::Blocked => 5,
+        DeliveryStatus::Deleted => 6,
     }
 }
 
 /// Reads one piece into `tracks`; how many pieces the record has.
 pub(super) fn decode(value: &[u8], key: ChunkKey, tracks: &mut Tracks) -> Result<u16, Malformed> {
-    let ChunkKey { lane: LaneId { lane, .. }, first } = key;
+    let ChunkKey { sub_queue: SubQueueId { sub_queue, .. }, first } = key;
     let mut input = Input::new(verified(value, first)?);
     if input.u8()? != VERSION {
         return Err(Malformed("a record has a version that this program does not know"));
@@ -140,42 +142,59 @@ pub(super) fn decode(value: &[u8], key: ChunkKey, tracks: &mut Tracks) -> Result
     for _ in 0..input.count(6)? {
         let more = input.varint()?;
         let sequence = Sequence(first.0.checked_add(more).ok_or(Malformed("a sequence is too large"))?);
-        let track = track(&mut input, lane, &consumers)?;
-        tracks.insert(sequence, track);
+        let delivery_state = delivery_state(&mut input, sub_queue, &consumers)?;
+        tracks.insert(sequence, delivery_state);
     }
     input.finish()?;
     Ok(pieces)
 }
 
-fn track(input: &mut Input<'_>, lane: Lane, consumers: &[Arc<Consumer>]) -> Result<Track, Malformed> {
+fn delivery_state(
+    input: &mut Input<'_>,
+    sub_queue: SubQueue,
+    consumers: &[Arc<Consumer>],
+) -> Result<DeliveryState, Malformed> {
     let (attempt, uncounted) = (Attempt(input.varint_u32()?), input.varint_u32()?);
     let (epoch, size) = (Epoch(input.varint_u32()?), input.varint_u32()?);
     let number = input.u8()?;
     let key = if number & KEYED == 0 { None } else { Some(OrderingKey([input.u64()?, input.u64()?])) };
     let state = state(number & !(KEYED | SUSPECT), input, consumers)?;
-    Ok(Track { attempt, uncounted, suspect: number & SUSPECT != 0, epoch, size, lane, key, state })
+    Ok(DeliveryState {
+        attempt,
+        uncounted,
+        suspect: number & SUSPECT != 0,
+        epoch,
+        size,
+        sub_queue,
+        key,
+        status: state,
+    })
 }
 
-fn state(number: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<TrackState, Malformed> {
+fn state(
+    number: u8,
+    input: &mut Input<'_>,
+    consumers: &[Arc<Consumer>],
+) -> Result<DeliveryStatus, Malformed> {
     Ok(match number {
-        0 => TrackState::Ready,
-        3 => TrackState::Delayed { until: Timestamp(input.varint()?) },
-        4 => TrackState::Dead { reason: input.text()?.into() },
-        5 => TrackState::Blocked,
-        6 => TrackState::Deleted,
-        kind => TrackState::Leased(lease(kind, input, consumers)?),
+        0 => DeliveryStatus::Ready,
+        3 => DeliveryStatus::Delayed { until: Timestamp(input.varint()?) },
+        4 => DeliveryStatus::Dead { reason: input.text()?.into() },
+        5 => DeliveryStatus::Blocked,
+        6 => DeliveryStatus::Deleted,
+        kind => DeliveryStatus::Leased(lease(kind, input, consumers)?),
     })
 }
 
 fn lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<Lease, Malformed> {
-    let holder = holder::holder_of(kind, input)?;
+    let lease_owner = holder::holder_of(kind, input)?;
     let epoch = Epoch(input.varint_u32()?);
     let since = Timestamp(input.varint()?);
     let deadline = Timestamp(input.varint()?);
     let duration = Duration(input.varint()?);
     let which = usize::try_from(input.varint()?).unwrap_or(usize::MAX);
     let consumer = consumers.get(which).ok_or(Malformed("a lease names no consumer"))?.clone();
-    Ok(Lease { holder, epoch, since, deadline, duration, consumer })
+    Ok(Lease { lease_owner, epoch, granted_at: since, deadline, duration, consumer })
 }
 
 #[cfg(test)]

@@ -1,24 +1,33 @@
 use bbq_types::QueueId;
-use bbq_types::{Holder, HolderId, TrackState};
+use bbq_types::{DeliveryStatus, LeaseOwner, LeaseOwnerId};
 
 use super::*;
 
 const QUEUE: QueueId = QueueId(1);
 
-fn track(attempt: u32, lease: Option<Lease>) -> Track {
-    with(attempt, lease.map_or(TrackState::Ready, TrackState::Leased))
+fn delivery_state(attempt: u32, lease: Option<Lease>) -> DeliveryState {
+    with(attempt, lease.map_or(DeliveryStatus::Ready, DeliveryStatus::Leased))
 }
 
-fn with(attempt: u32, state: TrackState) -> Track {
-    let (attempt, epoch, lane) = (Attempt(attempt), Epoch(2), Lane::default());
-    Track { attempt, uncounted: 1, suspect: false, epoch, size: 3, lane, key: None, state }
+fn with(attempt: u32, state: DeliveryStatus) -> DeliveryState {
+    let (attempt, epoch, sub_queue) = (Attempt(attempt), Epoch(2), SubQueue::default());
+    DeliveryState {
+        attempt,
+        uncounted: 1,
+        suspect: false,
+        epoch,
+        size: 3,
+        sub_queue,
+        key: None,
+        status: state,
+    }
 }
 
 fn lease(consumer: &Arc<Consumer>) -> Lease {
     Lease {
-        holder: Holder::Stream(HolderId(4)),
+        lease_owner: LeaseOwner::Stream(LeaseOwnerId(4)),
         epoch: Epoch(5),
-        since: Timestamp(6),
+        granted_at: Timestamp(6),
         deadline: Timestamp(7),
         duration: Duration(8),
         consumer: consumer.clone(),
@@ -41,11 +50,11 @@ fn a_record_has_known_bytes_and_reads_back() {
     let consumer =
         Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None });
     let tracks = Tracks::from([
-        (Sequence(10), track(1, None)),
-        (Sequence(12), track(2, Some(lease(&consumer)))),
-        (Sequence(13), track(3, Some(lease(&consumer)))),
-        (Sequence(14), with(0, TrackState::Delayed { until: Timestamp(300) })),
-        (Sequence(15), with(4, TrackState::Dead { reason: "why".into() })),
+        (Sequence(10), delivery_state(1, None)),
+        (Sequence(12), delivery_state(2, Some(lease(&consumer)))),
+        (Sequence(13), delivery_state(3, Some(lease(&consumer)))),
+        (Sequence(14), with(0, DeliveryStatus::Delayed { until: Timestamp(300) })),
+        (Sequence(15), with(4, DeliveryStatus::Dead { reason: "why".into() })),
     ]);
     let pieces = encode(Sequence(10), &tracks);
     assert_eq!(pieces.len(), 1);
@@ -67,7 +76,7 @@ fn a_long_record_goes_into_pieces() {
     let name = |n: u64| format!("{n}{}", "x".repeat(300));
     let one = |n: u64| {
         let consumer = Arc::new(Consumer { name: name(n), ..Consumer::default() });
-        (Sequence(n), track(1, Some(lease(&consumer))))
+        (Sequence(n), delivery_state(1, Some(lease(&consumer))))
     };
     let tracks: Tracks = (1..=512).map(one).collect();
     let pieces = encode(Sequence(1), &tracks);
@@ -80,9 +89,9 @@ fn a_long_record_goes_into_pieces() {
 fn a_key_stands_before_its_state_and_reads_back() {
     let key = Some(OrderingKey([3, 4]));
     let tracks = Tracks::from([
-        (Sequence(10), Track { key, ..with(0, TrackState::Blocked) }),
-        (Sequence(11), Track { key, ..with(1, TrackState::Delayed { until: Timestamp(9) }) }),
-        (Sequence(12), with(1, TrackState::Ready)),
+        (Sequence(10), DeliveryState { key, ..with(0, DeliveryStatus::Blocked) }),
+        (Sequence(11), DeliveryState { key, ..with(1, DeliveryStatus::Delayed { until: Timestamp(9) }) }),
+        (Sequence(12), with(1, DeliveryStatus::Ready)),
     ]);
     let pieces = encode(Sequence(10), &tracks);
     assert_eq!(read(Sequence(10), &pieces), tracks);
@@ -94,7 +103,10 @@ fn a_key_stands_before_its_state_and_reads_back() {
 fn a_session_and_a_suspicion_read_back() {
     let session = Some(bbq_types::SessionId([1, u64::MAX]));
     let consumer = Arc::new(Consumer { transport: "h3".into(), session, ..Consumer::default() });
-    let tracks = Tracks::from([(Sequence(10), Track { suspect: true, ..track(2, Some(lease(&consumer))) })]);
+    let tracks = Tracks::from([(
+        Sequence(10),
+        DeliveryState { suspect: true, ..delivery_state(2, Some(lease(&consumer))) },
+    )]);
     let pieces = encode(Sequence(10), &tracks);
     assert_eq!(read(Sequence(10), &pieces), tracks);
     assert_eq!(pieces[0][12..15], [0, 0, 35]);
@@ -104,7 +116,7 @@ fn a_session_and_a_suspicion_read_back() {
 
 #[test]
 fn no_changed_record_reads_back() {
-    let tracks = Tracks::from([(Sequence(10), track(1, None))]);
+    let tracks = Tracks::from([(Sequence(10), delivery_state(1, None))]);
     let piece = encode(Sequence(10), &tracks).remove(0);
     for bit in 0..piece.len() * 8 {
         let mut bytes = piece.clone();

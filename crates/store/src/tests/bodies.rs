@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bbq_types::{Change, Content, QueueId, Sequence, StoredMessage};
 
 use super::lifecycle::create;
-use super::model::{Harness, options, track};
-use super::removal::{frontier, store, store_all};
+use super::model::{Harness, delivery_state, options};
+use super::removal::{cursor, store, store_all};
 use crate::check::check;
 use crate::host::Watched;
 use crate::keys::ChunkKey;
@@ -46,9 +46,10 @@ fn room(path: &Path) -> usize {
 /// All messages before `until` are acked, but for the leased ones. Returns when the files are cleaned.
 /// It takes 85 messages at most: more would be left to a sweep, which nobody waits for.
 fn consume(harness: &mut Harness, until: u64, leased: &[u64]) {
-    let lease = |&n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), track: track(1) };
+    let lease =
+        |&n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), delivery_state: delivery_state(1) };
     harness.store.apply(leased.iter().map(lease));
-    frontier(harness, until);
+    cursor(harness, until);
     harness.checkpoint();
     // It begins after the cleaning that follows the one before.
     harness.push(&[]);

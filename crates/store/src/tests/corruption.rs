@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bbq_types::{Change, DeduplicationId, QueueId, Sequence, Timestamp};
 
 use super::crash::copy;
-use super::model::{Harness, Model, Queue, choice, content, expected, frontier, options};
+use super::model::{Harness, Model, Queue, choice, content, cursor, expected, options};
 use crate::check::{Report, check};
 use crate::directory::Directory;
 use crate::host::Machine;
@@ -73,7 +73,7 @@ fn outcome(path: &Path, entries: u64) -> Outcome {
 /// Every message that should be there.
 fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
     for (&id, Queue { record, tracked }) in &model.queues {
-        let untracked = (frontier(record).0..record.next_sequence.0).map(Sequence);
+        let untracked = (cursor(record).0..record.next_sequence.0).map(Sequence);
         for sequence in tracked.keys().copied().chain(untracked) {
             let message = match harness.store.lookup(id, sequence) {
                 Lookup::Hot(message) => Some(message),
@@ -276,14 +276,14 @@ fn with_ids(path: &Path) -> QueueId {
     for round in 0..3 {
         let first = harness.model.queues[&queue].record.next_sequence.0;
         harness.push(&[super::lifecycle::publish(first, 10)]);
-        harness.store.apply((first..first + 10).map(|n| Change::Remembered {
+        harness.store.apply((first..first + 10).map(|n| Change::DeduplicationIdAdded {
             queue,
             sequence: Sequence(n),
             id: DeduplicationId([n, 1]),
             at: Timestamp(n),
         }));
         if round == 2 {
-            harness.model.queues.get_mut(&queue).unwrap().record.remembered_from = Sequence(13);
+            harness.model.queues.get_mut(&queue).unwrap().record.deduplication_start = Sequence(13);
         }
         harness.checkpoint();
     }

@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use bbq_types::{Change, Command, Content, EngineRecord, Lane, Publication, QueueId, Sequence, Timestamp};
+use bbq_types::{
+    Change, Command, Content, EngineRecord, Publication, QueueId, Sequence, SubQueue, Timestamp,
+};
 use bytes::Bytes;
 
-use super::model::{Harness, content, options, set_frontier, track};
+use super::model::{Harness, content, delivery_state, options, set_frontier};
 use crate::inspect::inspect;
 use crate::{Lookup, OpenError, Pressure, Snapshot, StoreEvent, StoreOptions, open};
 
@@ -117,7 +119,11 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     assert!(hot(&harness, 1), "in the active overlay");
     harness.begin_checkpoint();
     assert!(hot(&harness, 1), "in the frozen overlay");
-    harness.store.apply([Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(2) }]);
+    harness.store.apply([Change::Settled {
+        queue: QUEUE,
+        sub_queue: SubQueue::default(),
+        sequence: Sequence(2),
+    }]);
     assert_eq!(
         harness.store.lookup(QUEUE, Sequence(2)),
         Lookup::Gone,
@@ -135,7 +141,7 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
             .len(),
         4
     );
-    let tracked = Change::Tracked { queue: QUEUE, sequence: Sequence(3), track: track(1) };
+    let tracked = Change::Tracked { queue: QUEUE, sequence: Sequence(3), delivery_state: delivery_state(1) };
     harness.store.apply([tracked]);
     assert_eq!(
         harness.store.lookup(QUEUE, Sequence(3)),
@@ -144,7 +150,7 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     );
     harness.store.apply([Change::Purged {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         from: Sequence(4),
         until: Sequence(5),
     }]);
@@ -185,7 +191,7 @@ fn short_lived_messages_never_reach_the_state_files() {
     harness.push(&[create()]);
     harness.push(&[publish(1, 100)]);
     for sequence in (1..=100).map(Sequence) {
-        harness.store.apply([Change::Settled { queue: QUEUE, lane: Lane::default(), sequence }]);
+        harness.store.apply([Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence }]);
     }
     set_frontier(&mut harness.model.queues.get_mut(&QUEUE).unwrap().record, Sequence(101));
     harness.dirty_all();
@@ -214,7 +220,7 @@ fn single_publishes_are_packed_together() {
             first: Sequence(n),
             published_at: Timestamp(1),
             messages,
-            lanes: Vec::new(),
+            sub_queues: Vec::new(),
         };
         harness.store.apply([change]);
     }
@@ -290,7 +296,7 @@ fn publishers_wait_before_grants_do() {
             first: Sequence(first),
             published_at: Timestamp(1),
             messages,
-            lanes: Vec::new(),
+            sub_queues: Vec::new(),
         }]);
         (store.pressure(), store.checkpoint_due())
     };
@@ -299,10 +305,10 @@ fn publishers_wait_before_grants_do() {
     assert_eq!(stored(3), (Pressure::Publishers, true));
     assert_eq!((4..7).map(stored).last(), Some((Pressure::Grants, true)));
     for sequence in (1..7).map(Sequence) {
-        opened.store.apply([Change::Settled { queue: QUEUE, lane: Lane::default(), sequence }]);
+        opened.store.apply([Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence }]);
     }
     assert_eq!((opened.store.pressure(), opened.store.checkpoint_due()), (Pressure::None, false));
-    let settle = |n| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(n) };
+    let settle = |n| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(n) };
     opened.store.apply((100..103).map(settle));
     assert!(opened.store.checkpoint_due(), "many settlements make a checkpoint due");
     assert!(!opened.store.is_behind());
@@ -319,13 +325,17 @@ fn a_queue_with_many_leases_leaves_room_for_others() {
     let directory = tempfile::tempdir().unwrap();
     let small = StoreOptions { memtable_tracked_max: 4, ..options() };
     let store = &mut open(directory.path(), &small).unwrap().store;
-    let settled = |n| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(n) };
+    let settled = |n| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(n) };
     store.apply((0..5).map(settled));
     assert!(store.may_grant(QUEUE));
     store.apply((5..8).map(settled));
     assert!(!store.may_grant(QUEUE), "it waits for a checkpoint");
     assert!(store.may_grant(QueueId(7)), "others don't");
-    store.begin_checkpoint(bbq_types::LogId::default(), EngineRecord::default(), bbq_types::Dirty::default());
+    store.begin_checkpoint(
+        bbq_types::LogId::default(),
+        EngineRecord::default(),
+        bbq_types::DirtyRecords::default(),
+    );
     assert!(!store.may_grant(QUEUE), "it has only begun");
 }
 
@@ -336,7 +346,7 @@ fn a_checkpoint_without_its_queue_record_fails() {
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     harness.push(&[publish(1, 1)]);
-    harness.store.begin_checkpoint(harness.last, EngineRecord::default(), bbq_types::Dirty::default());
+    harness.store.begin_checkpoint(harness.last, EngineRecord::default(), bbq_types::DirtyRecords::default());
     let failed = loop {
         match harness.events.blocking_recv().unwrap() {
             StoreEvent::Failed { what } => break what,

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, Claim, Command, Consumer, Content, Duration, EngineRecord, Epoch, Holder, HolderId,
-    Lane, LaneRecord, Lanes, Lease, LogId, Offer, Pick, Priority, Publication, QueueId, QueueRecord,
-    QueueSettings, Retry, Sequence, StoredMessage, Timestamp, Track, TrackState,
+    Attempt, Change, Command, Consumer, Content, DeliveryState, DeliveryStatus, Duration, EngineRecord,
+    Epoch, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Priority,
+    Publication, QueueId, QueueRecord, QueueSettings, Retry, Sequence, StoredMessage, SubQueue,
+    SubQueueRecord, SubQueues, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -48,7 +49,7 @@ pub(super) fn content(queue: QueueId, sequence: Sequence) -> Content {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Queue {
     pub(super) record: QueueRecord,
-    pub(super) tracked: BTreeMap<Sequence, Track>,
+    pub(super) tracked: BTreeMap<Sequence, DeliveryState>,
 }
 
 /// The state that the entries so far lead to.
@@ -71,10 +72,10 @@ impl Model {
                     name: name.clone(),
                     settings: settings.clone(),
                     created_at: now,
-                    lanes: Lanes::default(),
+                    sub_queues: SubQueues::default(),
                     next_sequence: Sequence(1),
-                    remembered_from: Sequence(1),
-                    expiring_before: Sequence(0),
+                    deduplication_start: Sequence(1),
+                    message_ttl_end: Sequence(0),
                 };
                 self.queues.insert(id, Queue { record, tracked: BTreeMap::new() });
             }
@@ -83,54 +84,54 @@ impl Model {
                 return vec![Change::Deleted { queue: *queue }];
             }
             Command::PurgeQueue { queue } => return self.purge(*queue),
-            Command::Publish(Publication { messages, copies, .. }) => {
+            Command::Publish(Publication { messages, fanouts: copies, .. }) => {
                 let queue = copies[0].queue;
                 let record = &mut self.queues.get_mut(&queue).unwrap().record;
                 let first = record.next_sequence;
                 record.next_sequence = first.plus(messages.len().try_into().unwrap());
                 let bytes = messages.iter().map(|message| u64::from(message.size())).sum();
-                let lane = record.lanes.of_mut(Priority::default());
-                lane.add(first, messages.len().try_into().unwrap(), bytes);
+                let sub_queue = record.sub_queues.get_mut(Priority::default());
+                sub_queue.add(first, messages.len().try_into().unwrap(), bytes);
                 return vec![Change::Stored {
                     queue,
                     first,
                     published_at: now,
                     messages: messages.clone(),
-                    lanes: Vec::new(),
+                    sub_queues: Vec::new(),
                 }];
             }
-            Command::Grant { queue, offers, picks } => {
-                let lease = |offer: &Offer| Lease {
-                    holder: offer.holder,
+            Command::Lease { queue, terms: offers, candidates } => {
+                let lease = |offer: &LeaseTerms| Lease {
+                    lease_owner: offer.lease_owner,
                     epoch: self.engine.epoch,
-                    since: now,
+                    granted_at: now,
                     deadline: now.after(offer.duration),
                     duration: offer.duration,
                     consumer: offer.consumer.clone(),
                 };
                 let leases: Vec<Lease> = offers.iter().map(lease).collect();
-                let grant = |pick: &Pick| {
-                    let place = usize::try_from(pick.offer.unwrap()).unwrap();
+                let grant = |pick: &LeaseCandidate| {
+                    let place = usize::try_from(pick.terms_index.unwrap()).unwrap();
                     self.grant(*queue, *pick, &leases[place])
                 };
-                return picks.iter().map(grant).collect();
+                return candidates.iter().map(grant).collect();
             }
-            Command::Ack { queue, claims } => return self.ack(*queue, claims),
-            Command::Nack { queue, claims, .. } => return self.nack(*queue, claims),
+            Command::Ack { queue, lease_refs } => return self.ack(*queue, lease_refs),
+            Command::Nack { queue, lease_refs, .. } => return self.nack(*queue, lease_refs),
             Command::Extend { .. }
             | Command::Release { .. }
-            | Command::EndStreams { .. }
+            | Command::ReleaseOldStreams { .. }
             | Command::Resume { .. }
             | Command::PurgeUntracked { .. }
-            | Command::PurgeWaiting { .. }
-            | Command::EndTimers { .. }
+            | Command::PurgeTracked { .. }
+            | Command::FireTimers { .. }
             | Command::UpdateQueue { .. }
             | Command::Move { .. }
             | Command::Drop { .. }
             | Command::DeleteMessages { .. }
-            | Command::BringForward { .. }
+            | Command::Promote { .. }
             | Command::Expire { .. }
-            | Command::Forget { .. }
+            | Command::Prune { .. }
             | Command::SetClock { .. }
             | Command::Topic(_) => {}
         }
@@ -139,47 +140,66 @@ impl Model {
 
     fn purge(&mut self, id: QueueId) -> Vec<Change> {
         let queue = self.queues.get_mut(&id).unwrap();
-        let (from, until) = (frontier(&queue.record), queue.record.next_sequence);
-        *queue.record.lanes.of_mut(Priority::default()) =
-            LaneRecord { frontier: until, ..LaneRecord::default() };
-        let free = queue.tracked.iter().filter(|(_, track)| track.is_ready());
+        let (from, until) = (cursor(&queue.record), queue.record.next_sequence);
+        *queue.record.sub_queues.get_mut(Priority::default()) =
+            SubQueueRecord { cursor: until, ..SubQueueRecord::default() };
+        let free = queue.tracked.iter().filter(|(_, delivery_state)| delivery_state.is_ready());
         let free: Vec<Sequence> = free.map(|(sequence, _)| *sequence).collect();
-        let mut changes = vec![Change::Purged { queue: id, lane: Lane::default(), from, until }];
+        let mut changes = vec![Change::Purged { queue: id, sub_queue: SubQueue::default(), from, until }];
         for sequence in free {
             queue.tracked.remove(&sequence);
-            changes.push(Change::Settled { queue: id, lane: Lane::default(), sequence });
+            changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
         }
         changes
     }
 
-    fn grant(&mut self, id: QueueId, Pick { sequence, .. }: Pick, lease: &Lease) -> Change {
+    fn grant(
+        &mut self,
+        id: QueueId,
+        LeaseCandidate { sequence, .. }: LeaseCandidate,
+        lease: &Lease,
+    ) -> Change {
         let queue = self.queues.get_mut(&id).unwrap();
         let size = content(id, sequence).size();
-        if sequence == frontier(&queue.record) {
-            queue.record.lanes.of_mut(Priority::default()).advance(sequence, size);
+        if sequence == cursor(&queue.record) {
+            queue.record.sub_queues.get_mut(Priority::default()).advance(sequence, size);
         }
-        let attempt = Attempt(queue.tracked.get(&sequence).map_or(1, |track| track.attempt.0 + 1));
-        let track =
-            Track { epoch: lease.epoch, size, state: TrackState::Leased(lease.clone()), ..track(attempt.0) };
-        queue.tracked.insert(sequence, track.clone());
-        Change::Tracked { queue: id, sequence, track }
+        let attempt =
+            Attempt(queue.tracked.get(&sequence).map_or(1, |delivery_state| delivery_state.attempt.0 + 1));
+        let delivery_state = DeliveryState {
+            epoch: lease.epoch,
+            size,
+            status: DeliveryStatus::Leased(lease.clone()),
+            ..delivery_state(attempt.0)
+        };
+        queue.tracked.insert(sequence, delivery_state.clone());
+        Change::Tracked { queue: id, sequence, delivery_state }
     }
 
-    fn ack(&mut self, id: QueueId, claims: &[Claim]) -> Vec<Change> {
+    fn ack(&mut self, id: QueueId, lease_refs: &[LeaseRef]) -> Vec<Change> {
         let queue = self.queues.get_mut(&id).unwrap();
-        let settled = claims.iter().filter(|claim| queue.tracked.remove(&claim.sequence).is_some());
+        let settled =
+            lease_refs.iter().filter(|lease_ref| queue.tracked.remove(&lease_ref.sequence).is_some());
         settled
-            .map(|claim| Change::Settled { queue: id, lane: Lane::default(), sequence: claim.sequence })
+            .map(|lease_ref| Change::Settled {
+                queue: id,
+                sub_queue: SubQueue::default(),
+                sequence: lease_ref.sequence,
+            })
             .collect()
     }
 
-    fn nack(&mut self, id: QueueId, claims: &[Claim]) -> Vec<Change> {
+    fn nack(&mut self, id: QueueId, lease_refs: &[LeaseRef]) -> Vec<Change> {
         let queue = self.queues.get_mut(&id).unwrap();
         let mut changes = Vec::new();
-        for claim in claims {
-            let track = queue.tracked.get_mut(&claim.sequence).unwrap();
-            track.state = TrackState::Ready;
-            changes.push(Change::Tracked { queue: id, sequence: claim.sequence, track: track.clone() });
+        for lease_ref in lease_refs {
+            let delivery_state = queue.tracked.get_mut(&lease_ref.sequence).unwrap();
+            delivery_state.status = DeliveryStatus::Ready;
+            changes.push(Change::Tracked {
+                queue: id,
+                sequence: lease_ref.sequence,
+                delivery_state: delivery_state.clone(),
+            });
         }
         changes
     }
@@ -193,14 +213,14 @@ impl Model {
             return vec![create()];
         };
         let first = state.record.next_sequence;
-        let some = |count: u64| -> Vec<Claim> {
+        let some = |count: u64| -> Vec<LeaseRef> {
             let skip = usize::try_from(pick(3, 1 + u64::try_from(state.tracked.len()).unwrap())).unwrap();
-            let claim = |(&sequence, track): (&Sequence, &Track)| Claim {
+            let lease_ref = |(&sequence, delivery_state): (&Sequence, &DeliveryState)| LeaseRef {
                 sequence,
-                attempt: track.attempt,
-                epoch: track.epoch,
+                attempt: delivery_state.attempt,
+                epoch: delivery_state.epoch,
             };
-            state.tracked.iter().skip(skip).take(usize::try_from(count).unwrap()).map(claim).collect()
+            state.tracked.iter().skip(skip).take(usize::try_from(count).unwrap()).map(lease_ref).collect()
         };
         vec![match pick(1, 200) {
             0..70 => {
@@ -209,10 +229,13 @@ impl Model {
                 Command::Publish(Publication::to(queue, messages))
             }
             70..130 => self.grant_command(queue, pick(2, 60), index),
-            130..180 => Command::Ack { queue, claims: some(pick(2, 50)) },
-            180..194 => {
-                Command::Nack { queue, claims: some(pick(2, 20)), retry: Retry::Backoff, reason: "".into() }
-            }
+            130..180 => Command::Ack { queue, lease_refs: some(pick(2, 50)) },
+            180..194 => Command::Nack {
+                queue,
+                lease_refs: some(pick(2, 20)),
+                retry: Retry::Backoff,
+                reason: "".into(),
+            },
             194..197 => Command::PurgeQueue { queue },
             197 => Command::DeleteQueue { queue },
             _ => create(),
@@ -221,21 +244,25 @@ impl Model {
 
     fn grant_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
         let state = &self.queues[&queue];
-        let free = state.tracked.iter().filter(|(_, track)| track.is_ready()).map(|(sequence, _)| *sequence);
-        let untracked = (frontier(&state.record).0..state.record.next_sequence.0).map(Sequence);
+        let free = state
+            .tracked
+            .iter()
+            .filter(|(_, delivery_state)| delivery_state.is_ready())
+            .map(|(sequence, _)| *sequence);
+        let untracked = (cursor(&state.record).0..state.record.next_sequence.0).map(Sequence);
         let pick = |sequence: Sequence| {
             let (offer, size) = (u32::try_from(sequence.0 % 2).ok(), content(queue, sequence).size());
-            Pick { sequence, size, offer, priority: Priority::default(), key: None }
+            LeaseCandidate { sequence, size, terms_index: offer, priority: Priority::default(), key: None }
         };
-        let offer = |n| Offer {
-            holder: Holder::Receive(HolderId(index + n)),
+        let offer = |n| LeaseTerms {
+            lease_owner: LeaseOwner::Receive(LeaseOwnerId(index + n)),
             duration: Duration::seconds(30),
             consumer: Arc::new(Consumer { name: format!("c{}", index % 3), ..Consumer::default() }),
         };
-        Command::Grant {
+        Command::Lease {
             queue,
-            offers: vec![offer(0), offer(1)],
-            picks: free.chain(untracked).take(usize::try_from(count).unwrap()).map(pick).collect(),
+            terms: vec![offer(0), offer(1)],
+            candidates: free.chain(untracked).take(usize::try_from(count).unwrap()).map(pick).collect(),
         }
     }
 }
@@ -284,8 +311,8 @@ impl Harness {
         for record in snapshot.queues {
             model.queues.insert(record.id, Queue { record, tracked: BTreeMap::new() });
         }
-        for (queue, sequence, track) in snapshot.tracked {
-            let before = model.queues.get_mut(&queue).unwrap().tracked.insert(sequence, track);
+        for (queue, sequence, delivery_state) in snapshot.tracked {
+            let before = model.queues.get_mut(&queue).unwrap().tracked.insert(sequence, delivery_state);
             assert_eq!(before, None);
         }
         let (dirty, published) = (BTreeMap::new(), BTreeMap::new());
@@ -313,7 +340,7 @@ impl Harness {
                 Change::Tracked { .. }
                 | Change::Settled { .. }
                 | Change::Purged { .. }
-                | Change::Remembered { .. }
+                | Change::DeduplicationIdAdded { .. }
                 | Change::Deleted { .. } => {}
             }
         }
@@ -402,7 +429,7 @@ impl Harness {
     pub(super) fn check(&self) {
         for (&id, queue) in &self.model.queues {
             let Queue { record, tracked } = queue;
-            let untracked = (frontier(record).0..record.next_sequence.0).map(Sequence);
+            let untracked = (cursor(record).0..record.next_sequence.0).map(Sequence);
             for sequence in tracked.keys().copied().chain(untracked) {
                 let message = self.read(id, sequence);
                 let message = message.unwrap_or_else(|| panic!("message {sequence} of {id:?} is lost"));
@@ -411,7 +438,7 @@ impl Harness {
                 assert!(published.is_none_or(|at| *at == message.published_at));
             }
             for sequence in
-                (1..frontier(record).0).map(Sequence).filter(|sequence| !tracked.contains_key(sequence))
+                (1..cursor(record).0).map(Sequence).filter(|sequence| !tracked.contains_key(sequence))
             {
                 let found = self.store.lookup(id, sequence);
                 assert!(!matches!(found, Lookup::Hot(_)), "message {sequence} of {id:?} came back");
@@ -422,7 +449,7 @@ impl Harness {
 
     /// Walks the queue as a dispatcher does.
     fn check_untracked(&self, id: QueueId, record: &QueueRecord) {
-        let mut next = frontier(record);
+        let mut next = cursor(record);
         while next < record.next_sequence {
             match self.store.lookup(id, next) {
                 Lookup::Hot(_) => next = next.next(),
@@ -442,23 +469,23 @@ impl Harness {
 }
 
 /// A track without a lease.
-pub(super) fn track(attempt: u32) -> Track {
-    Track {
+pub(super) fn delivery_state(attempt: u32) -> DeliveryState {
+    DeliveryState {
         attempt: Attempt(attempt),
         uncounted: 0,
         suspect: false,
         epoch: Epoch(1),
         size: 4,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         key: None,
-        state: TrackState::Ready,
+        status: DeliveryStatus::Ready,
     }
 }
 
-pub(super) fn frontier(record: &QueueRecord) -> Sequence {
-    record.lanes.of(Priority::default()).frontier
+pub(super) fn cursor(record: &QueueRecord) -> Sequence {
+    record.sub_queues.get(Priority::default()).cursor
 }
 
-pub(super) fn set_frontier(record: &mut QueueRecord, frontier: Sequence) {
-    record.lanes.of_mut(Priority::default()).frontier = frontier;
+pub(super) fn set_frontier(record: &mut QueueRecord, cursor: Sequence) {
+    record.sub_queues.get_mut(Priority::default()).cursor = cursor;
 }

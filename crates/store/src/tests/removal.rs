@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, Content, Lane, Publication, QueueId, Sequence, StoredMessage, Timestamp, Track, TrackState,
+    Change, Content, DeliveryState, DeliveryStatus, Publication, QueueId, Sequence, StoredMessage, SubQueue,
+    Timestamp,
 };
 use bytes::Bytes;
 
 use super::lifecycle::{create, publish};
-use super::model::{Harness, content, options, set_frontier, track};
+use super::model::{Harness, content, delivery_state, options, set_frontier};
 use crate::directory::Directory;
 use crate::host::Machine;
 use crate::inspect::inspect;
@@ -33,16 +34,16 @@ pub(super) fn store_all(harness: &mut Harness, messages: Vec<Content>) {
         first,
         published_at: Timestamp(1),
         messages,
-        lanes: Vec::new(),
+        sub_queues: Vec::new(),
     }]);
     harness.push(&[]);
     harness.dirty_all();
     harness.checkpoint();
 }
 
-pub(super) fn frontier(harness: &mut Harness, frontier: u64) {
+pub(super) fn cursor(harness: &mut Harness, cursor: u64) {
     let record = &mut harness.model.queues.get_mut(&QUEUE).unwrap().record;
-    set_frontier(record, Sequence(frontier));
+    set_frontier(record, Sequence(cursor));
     harness.push(&[]);
     harness.dirty_all();
 }
@@ -54,10 +55,11 @@ fn a_chunk_goes_when_its_last_message_is_settled() {
     harness.push(&[create()]);
     store(&mut harness, 3, 10_000);
     store(&mut harness, 3, 100_000);
-    let tracked = |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), track: track(1) };
-    let settled = |n| Change::Settled { queue: QUEUE, lane: Lane::default(), sequence: Sequence(n) };
+    let tracked =
+        |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), delivery_state: delivery_state(1) };
+    let settled = |n| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(n) };
     harness.store.apply([tracked(1), tracked(2), settled(2), settled(3), tracked(4), settled(5)]);
-    frontier(&mut harness, 6);
+    cursor(&mut harness, 6);
     harness.checkpoint();
     let has = |harness: &Harness, n| harness.read(QUEUE, Sequence(n)).is_some();
     assert!(has(&harness, 1) && has(&harness, 4) && has(&harness, 6));
@@ -67,7 +69,7 @@ fn a_chunk_goes_when_its_last_message_is_settled() {
     harness.checkpoint();
     assert!(!has(&harness, 1) && has(&harness, 4) && has(&harness, 6));
     harness.store.apply([settled(4), settled(6)]);
-    frontier(&mut harness, 7);
+    cursor(&mut harness, 7);
     harness.checkpoint();
     drop(harness);
     let inspection = inspect(directory.path()).unwrap();
@@ -89,19 +91,19 @@ fn a_chunk_stays_while_the_frontier_is_in_it() {
     store(&mut harness, 3, 10);
     harness.store.apply((1..3).map(|n| Change::Settled {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         sequence: Sequence(n),
     }));
-    frontier(&mut harness, 3);
+    cursor(&mut harness, 3);
     harness.checkpoint();
     assert_eq!(chunks(&harness), 3, "message 3 is alive, and its chunk with it");
     harness.store.apply([Change::Purged {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         from: Sequence(3),
         until: Sequence(4),
     }]);
-    frontier(&mut harness, 4);
+    cursor(&mut harness, 4);
     harness.checkpoint();
     assert_eq!(chunks(&harness), 0, "the chunk that the frontier had moved into before is gone");
 }
@@ -115,11 +117,11 @@ fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
     store(&mut harness, 20_000, 100);
     harness.store.apply([Change::Purged {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         from: Sequence(1),
         until: Sequence(19_990),
     }]);
-    frontier(&mut harness, 19_990);
+    cursor(&mut harness, 19_990);
     harness.checkpoint();
     drop(harness);
     swept(directory.path());
@@ -135,11 +137,11 @@ fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
     );
     harness.store.apply([Change::Purged {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         from: Sequence(19_990),
         until: Sequence(20_001),
     }]);
-    frontier(&mut harness, 20_001);
+    cursor(&mut harness, 20_001);
     harness.checkpoint();
     drop(harness);
     assert_eq!(inspect(directory.path()).unwrap().queues, []);
@@ -203,20 +205,25 @@ fn a_large_purge_is_swept_through_restarts_and_leaves_the_rest() {
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     store(&mut harness, 20_000, 1000);
-    let tracked = |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), track: track(1) };
+    let tracked =
+        |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), delivery_state: delivery_state(1) };
     harness.store.apply([tracked(1), tracked(40)]);
     // A message deleted before the purge has a record, and is removed all the same.
-    let deleted = Track { state: TrackState::Deleted, ..track(0) };
-    harness.store.apply([Change::Tracked { queue: QUEUE, sequence: Sequence(9000), track: deleted }]);
-    frontier(&mut harness, 41);
+    let deleted = DeliveryState { status: DeliveryStatus::Deleted, ..delivery_state(0) };
+    harness.store.apply([Change::Tracked {
+        queue: QUEUE,
+        sequence: Sequence(9000),
+        delivery_state: deleted,
+    }]);
+    cursor(&mut harness, 41);
     harness.checkpoint();
     harness.store.apply([Change::Purged {
         queue: QUEUE,
-        lane: Lane::default(),
+        sub_queue: SubQueue::default(),
         from: Sequence(41),
         until: Sequence(20_001),
     }]);
-    frontier(&mut harness, 20_001);
+    cursor(&mut harness, 20_001);
     store(&mut harness, 10, 1000);
     drop(harness);
     swept(directory.path());
@@ -241,8 +248,12 @@ fn many_dead_chunks_are_swept() {
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     store(&mut harness, 1200, 100_000);
-    harness.store.apply([Change::Tracked { queue: QUEUE, sequence: Sequence(700), track: track(1) }]);
-    frontier(&mut harness, 1199);
+    harness.store.apply([Change::Tracked {
+        queue: QUEUE,
+        sequence: Sequence(700),
+        delivery_state: delivery_state(1),
+    }]);
+    cursor(&mut harness, 1199);
     harness.checkpoint();
     drop(harness);
     swept(directory.path());
@@ -258,8 +269,12 @@ fn a_deleted_queue_goes_and_its_neighbours_stay() {
     harness.push(&[create()]);
     store(&mut harness, 6000, 1000);
     store(&mut harness, 2, 100_000);
-    harness.store.apply([Change::Tracked { queue: QUEUE, sequence: Sequence(1), track: track(1) }]);
-    frontier(&mut harness, 2);
+    harness.store.apply([Change::Tracked {
+        queue: QUEUE,
+        sequence: Sequence(1),
+        delivery_state: delivery_state(1),
+    }]);
+    cursor(&mut harness, 2);
     harness.push(&[create()]);
     let queue = QueueId(1);
     let publication = Publication::to(queue, vec![content(queue, Sequence(1))]);

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bbq_engine::Granted;
-use bbq_types::{Attempt, Claim, Content, Epoch, HolderId, Lane, OrderingKey, QueueId, Sequence, Timestamp};
+use bbq_engine::GrantedLease;
+use bbq_types::{
+    Attempt, Content, Epoch, LeaseOwnerId, LeaseRef, OrderingKey, QueueId, Sequence, SubQueue, Timestamp,
+};
 
 /// The names of a script.
 #[derive(Debug, Default)]
@@ -12,7 +14,7 @@ pub struct Names {
     labels: HashMap<String, (QueueId, Sequence)>,
     messages: BTreeMap<(QueueId, Sequence), Published>,
     epochs: BTreeMap<(QueueId, Sequence, Attempt), Epoch>,
-    holders: HashMap<String, HolderId>,
+    holders: HashMap<String, LeaseOwnerId>,
 }
 
 /// A message as a producer knows it.
@@ -23,7 +25,7 @@ pub struct Published {
     /// When it was published.
     pub at: Timestamp,
     pub content: Content,
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
     /// Its ordering key.
     pub key: Option<OrderingKey>,
     /// The queue that it was moved from.
@@ -44,7 +46,7 @@ impl Names {
     }
 
     /// A message was leased in `epoch`.
-    pub fn granted(&mut self, queue: QueueId, granted: Granted, epoch: Epoch) {
+    pub fn granted(&mut self, queue: QueueId, granted: GrantedLease, epoch: Epoch) {
         self.epochs.insert((queue, granted.sequence, granted.attempt), epoch);
     }
 
@@ -65,14 +67,14 @@ impl Names {
     }
 
     /// The number of a consumer in this epoch.
-    pub fn holder(&mut self, name: &str) -> HolderId {
-        let next = HolderId(self.holders.len() as u64 + 1);
+    pub fn lease_owner(&mut self, name: &str) -> LeaseOwnerId {
+        let next = LeaseOwnerId(self.holders.len() as u64 + 1);
         *self.holders.entry(name.to_owned()).or_insert(next)
     }
 
     /// The consumer of that number in this epoch.
-    pub fn holder_name(&self, holder: HolderId) -> &str {
-        let known = self.holders.iter().find(|&(_, &id)| id == holder);
+    pub fn holder_name(&self, lease_owner: LeaseOwnerId) -> &str {
+        let known = self.holders.iter().find(|&(_, &id)| id == lease_owner);
         known.map_or("nobody", |(name, _)| name)
     }
 
@@ -102,7 +104,7 @@ impl Names {
     }
 
     /// `label#attempt`.
-    pub fn receipt(&self, queue: QueueId, granted: Granted) -> String {
+    pub fn receipt(&self, queue: QueueId, granted: GrantedLease) -> String {
         format!("{}#{}", self.messages[&(queue, granted.sequence)].label, granted.attempt.0)
     }
 
@@ -115,7 +117,7 @@ impl Names {
     }
 
     /// Reads `message#attempt` or `message#attempt@epoch`; without a grant that it could name, `epoch` is `now`.
-    pub fn claim(&self, word: &str, now: Epoch) -> (QueueId, Claim) {
+    pub fn lease_ref(&self, word: &str, now: Epoch) -> (QueueId, LeaseRef) {
         let (message, attempt) = word.split_once('#').expect("message#attempt");
         let (queue, sequence) = self.message(message);
         let (attempt, epoch) = match attempt.split_once('@') {
@@ -124,6 +126,6 @@ impl Names {
         };
         let attempt = Attempt(attempt.parse().expect("an attempt"));
         let granted = self.epochs.get(&(queue, sequence, attempt)).copied();
-        (queue, Claim { sequence, attempt, epoch: epoch.or(granted).unwrap_or(now) })
+        (queue, LeaseRef { sequence, attempt, epoch: epoch.or(granted).unwrap_or(now) })
     }
 }

@@ -73,14 +73,15 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bbq_engine::{
-    Created, Effects, Engine, Granted, Outcome, Recalled, RouteBudget, Stale, TopicOutcome, Unpublished,
-    Updated,
+    Created, Effects, Engine, GrantedLease, Outcome, PriorResult, PublishError, RouteBudget, StaleAck,
+    TopicOutcome, Updated,
 };
 use bbq_types::{
-    Attributes, Binding, CallId, Charged, Claim, Command, Consumer, Content, Copies, Credit, DeduplicationId,
-    Dropped, Duration, Envelope, Holder, HolderId, Lane, LaneId, Offer, OrderingKey, Pick, Priority,
-    ProducerCall, ProducerName, Publication, QueueId, QueueSettings, Retry, Sequence, SessionId, Timestamp,
-    TopicCommand, TransactionId, TransactionName,
+    Attributes, Binding, Command, Consumer, Content, CountedAttempts, Credit, DeduplicationId, Duration,
+    Envelope, Fanout, IdempotencyKey, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms,
+    MessageRef, OrderingKey, Priority, ProducerName, ProducerRequest, Publication, QueueId, QueueSettings,
+    Retry, Sequence, SessionId, SubQueue, SubQueueId, Timestamp, TopicCommand, TransactionId,
+    TransactionName,
 };
 
 use super::names::{Names, Published};
@@ -106,10 +107,10 @@ pub struct Script<K> {
     keep: K,
     names: Names,
     dispatches: BTreeMap<QueueId, Dispatch>,
-    unsent: BTreeMap<HolderId, Arc<Unsent>>,
+    unsent: BTreeMap<LeaseOwnerId, Arc<Unsent>>,
     effects: Effects,
     /// The producer call that the line stands for.
-    call: Option<ProducerCall>,
+    call: Option<ProducerRequest>,
 }
 
 /// The result of a line.
@@ -241,11 +242,11 @@ impl<K: Keep> Script<K> {
             ["call", producer, number, first_open, rest @ ..] => {
                 let (owner, id) = producer.split_once('/').unwrap_or(("me", producer));
                 let id = xxhash_rust::xxh3::xxh3_128(id.as_bytes()).into();
-                self.call = Some(ProducerCall {
+                self.call = Some(ProducerRequest {
                     producer: ProducerName { owner: owner.into(), id },
-                    number: number.parse().expect("a number"),
-                    first_open: first_open.parse().expect("a number"),
-                    request: xxhash_rust::xxh3::xxh3_64(rest.join(" ").as_bytes()),
+                    request_sequence: number.parse().expect("a number"),
+                    first_unconfirmed_sequence: first_open.parse().expect("a number"),
+                    request_hash: xxhash_rust::xxh3::xxh3_64(rest.join(" ").as_bytes()),
                 });
                 self.run(rest)
             }
@@ -263,40 +264,44 @@ impl<K: Keep> Script<K> {
             ["transact", id, parts @ ..] => self.transact(id, parts),
             ["lease", queue, terms @ ..] => self.lease(queue, Kind::Stream, terms),
             ["receive", queue, terms @ ..] => self.lease(queue, Kind::Receive, terms),
-            ["grant", queue, picks @ .., "by", name] => self.propose(queue, name, picks),
-            ["grant", queue, picks @ ..] => self.propose(queue, "s", picks),
+            ["grant", queue, candidates @ .., "by", name] => self.propose(queue, name, candidates),
+            ["grant", queue, candidates @ ..] => self.propose(queue, "s", candidates),
             ["join", queue, name, credit @ ..] => self.join(queue, name, credit),
             ["dispatch", queue] => self.dispatch(queue),
             ["took", queue, name, message] => self.took(queue, name, message),
-            ["ack", receipts @ ..] => self.claim(receipts, |queue, claims| Command::Ack { queue, claims }),
+            ["ack", receipts @ ..] => {
+                self.lease_ref(receipts, |queue, lease_refs| Command::Ack { queue, lease_refs })
+            }
             ["nack", "after", delay, receipts @ ..] => self.nack(receipts, Retry::After(time(delay))),
             ["nack", "unstarted", receipts @ ..] => self.nack(receipts, Retry::Unstarted),
             ["nack", "dead", receipts @ ..] => self.nack(receipts, Retry::Never),
             ["nack", receipts @ ..] => self.nack(receipts, Retry::Backoff),
             ["extend", duration, receipts @ ..] => {
                 let duration = time(duration);
-                self.claim(receipts, |queue, claims| Command::Extend { queue, claims, duration })
+                self.lease_ref(receipts, |queue, lease_refs| Command::Extend { queue, lease_refs, duration })
             }
-            ["release", queue, name] => self.release(queue, name, Charged::All, u32::MAX),
-            ["release", queue, name, "uncounted"] => self.release(queue, name, Charged::None, u32::MAX),
+            ["release", queue, name] => self.release(queue, name, CountedAttempts::All, u32::MAX),
+            ["release", queue, name, "uncounted"] => {
+                self.release(queue, name, CountedAttempts::None, u32::MAX)
+            }
             ["release", queue, name, "only", begun @ ..] => {
                 let mut begun: Vec<_> = begun.iter().map(|word| self.names.message(word).1).collect();
                 begun.sort_unstable();
-                self.release(queue, name, Charged::Only(begun.into()), u32::MAX)
+                self.release(queue, name, CountedAttempts::Only(begun.into()), u32::MAX)
             }
             ["resume", queue, name, receipts @ ..] => self.resume(queue, name, receipts),
             ["release", queue, name, "up", "to", limit] => {
-                self.release(queue, name, Charged::All, number(limit))
+                self.release(queue, name, CountedAttempts::All, number(limit))
             }
-            ["drop", queue, picks @ ..] => self.drop_messages(queue, picks),
+            ["drop", queue, candidates @ ..] => self.drop_messages(queue, candidates),
             ["discard", queue, words @ ..] => self.discard(queue, words),
             ["forward", queue, words @ ..] => {
                 let sequences = words.iter().map(|word| self.names.message(word).1).collect();
-                self.tell(Command::BringForward { queue: self.names.queue(queue), sequences })
+                self.tell(Command::Promote { queue: self.names.queue(queue), sequences })
             }
             ["retrieve", queue, words @ ..] => self.retrieve(queue, words),
             ["expire", queue] => self.expire(queue),
-            ["forget", limit] => self.tell(Command::Forget { limit: limit.parse().expect("how many") }),
+            ["forget", limit] => self.tell(Command::Prune { limit: limit.parse().expect("how many") }),
             ["purge", queue] => self.tell(Command::PurgeQueue { queue: self.names.queue(queue) }),
             ["purge", queue, "by", limit] => self.purge_in_parts(queue, number(limit)),
             ["delete", queue] => self.tell(Command::DeleteQueue { queue: self.names.queue(queue) }),
@@ -306,7 +311,7 @@ impl<K: Keep> Script<K> {
             }
             ["advance", duration] => {
                 self.now = self.now.after(time(duration));
-                self.tell(Command::EndTimers { limit: u32::MAX });
+                self.tell(Command::FireTimers { limit: u32::MAX });
                 plain("ok")
             }
             ["timers", limit] => self.timers(limit.parse().expect("how many")),
@@ -314,15 +319,19 @@ impl<K: Keep> Script<K> {
             ["restart", "waiting", grace] => self.restart(u32::MAX, time(grace)),
             ["restart", "up", "to", limit] => self.restart(number(limit), Duration::default()),
             ["end", "streams", "up", "to", limit] => {
-                self.tell(Command::EndStreams { limit: number(limit), sessions: false })
+                self.tell(Command::ReleaseOldStreams { limit: number(limit), sessions: false })
             }
-            ["end", "sessions"] => self.tell(Command::EndStreams { limit: u32::MAX, sessions: true }),
+            ["end", "sessions"] => self.tell(Command::ReleaseOldStreams { limit: u32::MAX, sessions: true }),
             ["depth", queue] => self.depth(queue),
             ["ready", queue] => self.ready(queue),
             ["uncounted", message] => {
                 let (queue, sequence) = self.names.message(message);
-                let track = self.engine.queue(queue).and_then(|queue| queue.track(sequence));
-                fact(track.map_or("none".to_owned(), |track| track.uncounted.to_string()))
+                let delivery_state =
+                    self.engine.queue(queue).and_then(|queue| queue.delivery_state(sequence));
+                fact(
+                    delivery_state
+                        .map_or("none".to_owned(), |delivery_state| delivery_state.uncounted.to_string()),
+                )
             }
             ["deadline"] => {
                 let first = self.engine.next_deadline();
@@ -337,9 +346,9 @@ impl<K: Keep> Script<K> {
         self.effects = Effects::default();
         let outcome = self.engine.apply(self.now, command.clone(), &mut self.effects);
         self.keep.entry(&mut self.engine, self.now, &[command], &self.effects);
-        for freed in &self.effects.freed {
+        for freed in &self.effects.ended_leases {
             if let Some(dispatch) = self.dispatches.get_mut(&freed.receipt.queue) {
-                dispatch.freed(freed.holder, freed.size);
+                dispatch.freed(freed.lease_owner, freed.size);
             }
         }
         outcome
@@ -348,35 +357,35 @@ impl<K: Keep> Script<K> {
     fn tell(&mut self, command: Command) -> Reply {
         match self.apply(command) {
             Outcome::NoQueue => fact("no-queue"),
-            Outcome::Started { released, .. } | Outcome::Returned { messages: released } => {
+            Outcome::Started { released, .. } | Outcome::Requeued { messages: released } => {
                 plain(format!("{released} released"))
             }
-            Outcome::Created(Created::New(_)) | Outcome::Forgotten | Outcome::ClockSet => plain("ok"),
+            Outcome::Created(Created::New(_)) | Outcome::Pruned | Outcome::ClockSet => plain("ok"),
             Outcome::Dropped { messages } => plain(format!("{messages} gone")),
             Outcome::Created(Created::Existed(_)) => fact("exists"),
             Outcome::Created(Created::Conflict) => fact("conflict"),
             Outcome::Updated(Updated::NotEmpty(_)) => fact("not-empty"),
             Outcome::Created(Created::Cycle(_)) | Outcome::Updated(Updated::Cycle(_)) => fact("cycle"),
             Outcome::Updated(Updated::Done) => plain("ok"),
-            Outcome::Named(_) => fact("named"),
+            Outcome::DeadLetterQueueOf(_) => fact("named"),
             Outcome::Deleted { messages } | Outcome::Purged { messages } => plain(format!("{messages} gone")),
             Outcome::QueueBound { topic, .. } => fact(format!("bound to {topic}")),
             Outcome::Topic(outcome) => match outcome {
                 TopicOutcome::Done => plain("ok"),
-                TopicOutcome::Already => fact("exists"),
+                TopicOutcome::Unchanged => fact("exists"),
                 TopicOutcome::NoTopic => fact("no-topic"),
                 TopicOutcome::NoQueue => fact("no-queue"),
                 TopicOutcome::NoBinding => fact("no-binding"),
                 TopicOutcome::Full => fact("full"),
             },
-            Outcome::Granted(_)
-            | Outcome::Claimed(_)
+            Outcome::Leased(_)
+            | Outcome::ReceiptsApplied(_)
             | Outcome::Resumed(_)
             | Outcome::PurgedPart { .. }
             | Outcome::Moved { .. }
             | Outcome::Expired { .. }
             | Outcome::Published(_)
-            | Outcome::Unpublished(_) => {
+            | Outcome::PublishFailed(_) => {
                 unreachable!("those who grant, claim, move and publish apply themselves")
             }
         }
@@ -402,7 +411,12 @@ impl<K: Keep> Script<K> {
     }
 
     fn nack(&mut self, receipts: &[&str], retry: Retry) -> Reply {
-        self.claim(receipts, |queue, claims| Command::Nack { queue, claims, retry, reason: "".into() })
+        self.lease_ref(receipts, |queue, lease_refs| Command::Nack {
+            queue,
+            lease_refs,
+            retry,
+            reason: "".into(),
+        })
     }
 
     fn publish(&mut self, queue: &str, words: &[&str]) -> Reply {
@@ -419,7 +433,7 @@ impl<K: Keep> Script<K> {
 
     fn drop_messages(&mut self, queue: &str, words: &[&str]) -> Reply {
         let id = self.names.queue(queue);
-        let picks: Vec<_> = match words {
+        let candidates: Vec<_> = match words {
             [count] if count.parse::<usize>().is_ok() => {
                 let ready = self.ready_of(id).into_iter().map(|sequence| {
                     let message = self.names.published_as(id, sequence).expect("a line published it");
@@ -429,21 +443,27 @@ impl<K: Keep> Script<K> {
             }
             labels => labels.iter().map(|word| self.pick(id, word)).collect(),
         };
-        for pick in &picks {
+        for pick in &candidates {
             self.read(id, pick.sequence);
         }
-        let picks = picks
+        let candidates = candidates
             .iter()
-            .map(|&Pick { sequence, size, priority, .. }| Dropped { sequence, size, priority })
+            .map(|&LeaseCandidate { sequence, size, priority, .. }| MessageRef { sequence, size, priority })
             .collect();
-        self.tell(Command::Drop { queue: id, picks })
+        self.tell(Command::Drop { queue: id, candidates })
     }
 
-    fn pick(&self, id: QueueId, word: &str) -> Pick {
+    fn pick(&self, id: QueueId, word: &str) -> LeaseCandidate {
         let (_, sequence) = self.names.message(word);
         match self.names.published_as(id, sequence) {
             Some(message) => pick(sequence, message),
-            None => Pick { sequence, size: 1, offer: Some(0), priority: Priority::default(), key: None },
+            None => LeaseCandidate {
+                sequence,
+                size: 1,
+                terms_index: Some(0),
+                priority: Priority::default(),
+                key: None,
+            },
         }
     }
 
@@ -469,7 +489,8 @@ impl<K: Keep> Script<K> {
         }
         let coming = coming(words);
         let (messages, copies) = (coming.messages.clone(), copies.into());
-        match self.together(Publication { messages, copies, ..Publication::default() }, &coming, ".") {
+        match self.together(Publication { messages, fanouts: copies, ..Publication::default() }, &coming, ".")
+        {
             Ok(stored) => fact(list(stored)),
             Err(why) => self.unpublished(&why, &[]),
         }
@@ -483,12 +504,12 @@ impl<K: Keep> Script<K> {
         publication: Publication,
         Coming { labels, messages, keys }: &Coming,
         dot: &str,
-    ) -> Result<Vec<String>, Unpublished> {
-        let id = self.call.take().map(CallId::Producer).or(publication.id);
-        let copies = publication.copies.clone();
+    ) -> Result<Vec<String>, PublishError> {
+        let id = self.call.take().map(IdempotencyKey::Producer).or(publication.id);
+        let copies = publication.fanouts.clone();
         let published = match self.apply(Command::Publish(Publication { id, ..publication })) {
             Outcome::Published(published) => published,
-            Outcome::Unpublished(why) => return Err(why),
+            Outcome::PublishFailed(why) => return Err(why),
             other => panic!("a publication gave {other:?}"),
         };
         let mut stored = Vec::new();
@@ -504,22 +525,22 @@ impl<K: Keep> Script<K> {
                 }
                 stored.push(label.clone());
                 let (content, key) = (messages[at].clone(), keys[at]);
-                let lane = self.lane_in(copies.queue, &content);
-                let message = Published { label, at: self.now, content, lane, key, source: None };
+                let sub_queue = self.lane_in(copies.queue, &content);
+                let message = Published { label, at: self.now, content, sub_queue, key, source: None };
                 self.names.published(copies.queue, sequence, message);
             }
         }
         Ok(stored)
     }
 
-    fn unpublished(&self, why: &Unpublished, receipts: &[Vec<&str>]) -> Reply {
+    fn unpublished(&self, why: &PublishError, receipts: &[Vec<&str>]) -> Reply {
         fact(match why {
-            Unpublished::NoQueue => "no-queue".to_owned(),
-            Unpublished::Full(..) => "full".to_owned(),
-            Unpublished::Stale(Stale { ack, claim, why }) => {
-                format!("stale {} {}", receipts[*ack][*claim], word(*why))
+            PublishError::NoQueue => "no-queue".to_owned(),
+            PublishError::Full(..) => "full".to_owned(),
+            PublishError::Stale(StaleAck { queue_index: ack, ref_index: lease_ref, reason: why }) => {
+                format!("stale {} {}", receipts[*ack][*lease_ref], word(*why))
             }
-            Unpublished::Recalled(Recalled::Before(stored)) => {
+            PublishError::Repeated(PriorResult::Completed(stored)) => {
                 let (copies, published) = stored.unpack();
                 let sequences = copies.iter().zip(&published).flat_map(|(copies, published)| {
                     let numbered = published.sequences(copies.count as usize);
@@ -527,10 +548,12 @@ impl<K: Keep> Script<K> {
                 });
                 format!("again {}", list(sequences))
             }
-            Unpublished::Recalled(Recalled::OtherRequest) => "other".to_owned(),
-            Unpublished::Recalled(Recalled::Over) => "over".to_owned(),
-            Unpublished::Recalled(Recalled::Forgotten) => "forgotten".to_owned(),
-            Unpublished::Recalled(Recalled::TooManyProducers(producers)) => format!("{producers} producers"),
+            PublishError::Repeated(PriorResult::IdReused) => "other".to_owned(),
+            PublishError::Repeated(PriorResult::SequenceTooOld) => "over".to_owned(),
+            PublishError::Repeated(PriorResult::OutcomeUnknown) => "forgotten".to_owned(),
+            PublishError::Repeated(PriorResult::TooManyProducers(producers)) => {
+                format!("{producers} producers")
+            }
         })
     }
 
@@ -541,7 +564,7 @@ impl<K: Keep> Script<K> {
             let name =
                 TransactionName { namespace: String::new(), owner: "me".to_owned(), id: id.to_owned() };
             let request = [xxhash_rust::xxh3::xxh3_64(parts.join(" ").as_bytes()), 0];
-            CallId::Transaction(TransactionId { name: name.into(), request })
+            IdempotencyKey::Transaction(TransactionId { name: name.into(), request_hash: request })
         });
         let (mut publication, mut all) = (Publication { id, ..Publication::default() }, Coming::default());
         let mut receipts: Vec<Vec<&str>> = Vec::new();
@@ -552,15 +575,15 @@ impl<K: Keep> Script<K> {
             let from = u32::try_from(all.labels.len()).expect("a few");
             let (copies, words) = match part {
                 ["ack", words @ ..] => {
-                    let named: Vec<_> = words.iter().map(|word| self.names.claim(word, now)).collect();
+                    let named: Vec<_> = words.iter().map(|word| self.names.lease_ref(word, now)).collect();
                     let queue = named.first().expect("a receipt").0;
-                    publication.acks.push((queue, named.iter().map(|(_, claim)| *claim).collect()));
+                    publication.acks.push((queue, named.iter().map(|(_, lease_ref)| *lease_ref).collect()));
                     receipts.push(words.to_vec());
                     continue;
                 }
                 ["publish", queue, words @ ..] => {
                     let count = u32::try_from(words.len()).expect("a few");
-                    (vec![Copies { queue: self.names.queue(queue), from: 0, count }], words)
+                    (vec![Fanout { queue: self.names.queue(queue), from: 0, count }], words)
                 }
                 ["send", topic, key, words @ ..] => {
                     let (topic, key) = (topic.parse().expect(topic), key.parse().expect("a key"));
@@ -574,8 +597,8 @@ impl<K: Keep> Script<K> {
             all.labels.extend(labels);
             all.messages.extend(messages);
             all.keys.extend(keys);
-            let copies = copies.into_iter().map(|copies| Copies { from: from + copies.from, ..copies });
-            publication.copies.extend(copies);
+            let copies = copies.into_iter().map(|copies| Fanout { from: from + copies.from, ..copies });
+            publication.fanouts.extend(copies);
         }
         publication.messages.clone_from(&all.messages);
         match self.together(publication, &all, ".") {
@@ -595,18 +618,18 @@ impl<K: Keep> Script<K> {
             }
         }
         let id = self.names.queue(queue);
-        let number = self.names.holder(name);
-        let picks = match self.engine.queue(id) {
-            Some(queue) if queue.by_key() => self.keyed(id, number, count),
+        let number = self.names.lease_owner(name);
+        let candidates = match self.engine.queue(id) {
+            Some(queue) if queue.is_by_key() => self.keyed(id, number, count),
             Some(_) | None => {
                 self.candidates(id).take_while(|pick| !self.is_over(id, pick)).take(count).collect()
             }
         };
-        let holder = match kind {
-            Kind::Stream => Holder::Stream(number),
-            Kind::Receive => Holder::Receive(number),
+        let lease_owner = match kind {
+            Kind::Stream => LeaseOwner::Stream(number),
+            Kind::Receive => LeaseOwner::Receive(number),
         };
-        match self.grant(id, holder, duration, name, picks) {
+        match self.grant(id, lease_owner, duration, name, candidates) {
             Some(granted) => fact(list(granted.iter().map(|granted| self.names.receipt(id, *granted)))),
             None => fact("no-queue"),
         }
@@ -614,60 +637,61 @@ impl<K: Keep> Script<K> {
 
     fn propose(&mut self, queue: &str, name: &str, words: &[&str]) -> Reply {
         let id = self.names.queue(queue);
-        let picks = words.iter().map(|word| self.pick(id, word)).collect();
-        let holder = Holder::Stream(self.names.holder(name));
-        match self.grant(id, holder, None, name, picks) {
+        let candidates = words.iter().map(|word| self.pick(id, word)).collect();
+        let lease_owner = LeaseOwner::Stream(self.names.lease_owner(name));
+        match self.grant(id, lease_owner, None, name, candidates) {
             Some(granted) => fact(list(granted.iter().map(|granted| self.names.receipt(id, *granted)))),
             None => fact("no-queue"),
         }
     }
 
     /// Where a message goes.
-    fn lane_in(&self, queue: QueueId, content: &Content) -> Lane {
+    fn lane_in(&self, queue: QueueId, content: &Content) -> SubQueue {
         let Envelope { priority, delay, .. } = content.envelope().unwrap_or_default();
-        let Some(queue) = self.engine.queue(queue) else { return Lane::default() };
-        if queue.takes_delays() && delay > Duration::default() {
-            return Lane::delayed(priority);
+        let Some(queue) = self.engine.queue(queue) else { return SubQueue::default() };
+        if queue.supports_delays() && delay > Duration::default() {
+            return SubQueue::delayed(priority);
         }
-        queue.lane_for(priority)
+        queue.sub_queue_for(priority)
     }
 
     /// The ready messages, in delivery order.
     pub(super) fn ready_of(&self, id: QueueId) -> Vec<Sequence> {
         let Some(queue) = self.engine.queue(id) else { return Vec::new() };
         let mut ready = Vec::new();
-        ready.extend(queue.heads().filter(|_| queue.by_key()));
+        ready.extend(queue.heads().filter(|_| queue.is_by_key()));
         for priority in queue.ready_priorities() {
-            ready.extend(queue.returned_of(priority).filter(|_| !queue.by_key()));
-            let lane = Lane::of(priority);
-            let untracked = self.names.published_from(id, queue.lane(priority).frontier);
-            let here = untracked.filter(|&(at, it)| it.lane == lane && queue.is_untracked(lane, at));
+            ready.extend(queue.requeued_of(priority).filter(|_| !queue.is_by_key()));
+            let sub_queue = SubQueue::of(priority);
+            let untracked = self.names.published_from(id, queue.sub_queue(priority).cursor);
+            let here =
+                untracked.filter(|&(at, it)| it.sub_queue == sub_queue && queue.is_untracked(sub_queue, at));
             ready.extend(here.map(|(sequence, _)| sequence));
         }
         ready
     }
 
     /// The messages that may be leased, in delivery order.
-    fn candidates(&self, id: QueueId) -> impl Iterator<Item = Pick> {
+    fn candidates(&self, id: QueueId) -> impl Iterator<Item = LeaseCandidate> {
         let of = move |sequence| {
             pick(sequence, self.names.published_as(id, sequence).expect("a line published it"))
         };
-        let by_key = self.engine.queue(id).is_some_and(bbq_engine::Queue::by_key);
+        let by_key = self.engine.queue(id).is_some_and(bbq_engine::Queue::is_by_key);
         let keyed = by_key.then(|| self.ready_of(id)).into_iter().flatten().map(of);
         keyed.chain(self.engine.queue(id).filter(|_| !by_key).into_iter().flat_map(move |queue| {
             queue.ready_priorities().flat_map(move |priority| {
-                let returned = queue.returned_of(priority).map(move |sequence| {
+                let returned = queue.requeued_of(priority).map(move |sequence| {
                     let message = self.names.published_as(id, sequence).expect("a line published it");
                     pick(sequence, message)
                 });
-                let lane = Lane::of(priority);
-                let untracked = self.names.published_from(id, queue.lane(priority).frontier);
+                let sub_queue = SubQueue::of(priority);
+                let untracked = self.names.published_from(id, queue.sub_queue(priority).cursor);
                 let untracked = untracked.filter(move |&(sequence, message)| {
-                    message.lane == lane && queue.is_untracked(lane, sequence)
+                    message.sub_queue == sub_queue && queue.is_untracked(sub_queue, sequence)
                 });
                 returned
                     .chain(untracked.map(|(sequence, message)| pick(sequence, message)))
-                    .take_while(|pick| queue.barrier().is_none_or(|barrier| pick.sequence < barrier))
+                    .take_while(|pick| queue.fifo_barrier().is_none_or(|barrier| pick.sequence < barrier))
             })
         }))
     }
@@ -675,21 +699,24 @@ impl<K: Keep> Script<K> {
     fn grant(
         &mut self,
         queue: QueueId,
-        holder: Holder,
+        lease_owner: LeaseOwner,
         duration: Option<Duration>,
         name: &str,
-        picks: Vec<Pick>,
-    ) -> Option<Vec<Granted>> {
+        candidates: Vec<LeaseCandidate>,
+    ) -> Option<Vec<GrantedLease>> {
         let settings = self.engine.queue(queue).map(|queue| queue.record().settings.lease_duration);
         let duration = duration.or(settings).unwrap_or(Duration::seconds(30));
         let consumer = consumer(name);
-        for pick in &picks {
+        for pick in &candidates {
             self.read(queue, pick.sequence);
         }
-        match self.apply(Command::Grant { queue, offers: vec![Offer { holder, duration, consumer }], picks })
-        {
+        match self.apply(Command::Lease {
+            queue,
+            terms: vec![LeaseTerms { lease_owner, duration, consumer }],
+            candidates,
+        }) {
             Outcome::NoQueue => None,
-            Outcome::Granted(granted) => {
+            Outcome::Leased(granted) => {
                 let epoch = self.engine.record().epoch;
                 granted.iter().for_each(|&granted| self.names.granted(queue, granted, epoch));
                 Some(granted)
@@ -703,11 +730,11 @@ impl<K: Keep> Script<K> {
         let Some(published) = self.names.published_as(queue, sequence) else { return };
         let there = self.engine.queue(queue).is_some_and(|it| {
             it.is_blocked(sequence)
-                || it.track(sequence).is_some()
-                || it.is_deleted(published.lane.priority(), sequence)
-                || it.is_untracked(published.lane, sequence)
+                || it.delivery_state(sequence).is_some()
+                || it.is_deleted(published.sub_queue.priority(), sequence)
+                || it.is_untracked(published.sub_queue, sequence)
         });
-        let kept = self.keep.content(LaneId::new(queue, published.lane), sequence);
+        let kept = self.keep.content(SubQueueId::new(queue, published.sub_queue), sequence);
         assert_eq!(kept.is_some(), there, "{} is kept if and only if it is there", published.label);
         if let Some(kept) = kept {
             let same = kept.content == published.content && kept.published_at == published.at;
@@ -724,10 +751,10 @@ impl<K: Keep> Script<K> {
                 _ => panic!("not a credit: {pair:?}"),
             }
         }
-        let (queue, holder) = (self.names.queue(queue), self.names.holder(name));
+        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         let unsent = Arc::new(Unsent::default());
-        self.unsent.insert(holder, Arc::clone(&unsent));
-        self.dispatches.entry(queue).or_default().join(holder, limit, Credit::default(), unsent);
+        self.unsent.insert(lease_owner, Arc::clone(&unsent));
+        self.dispatches.entry(queue).or_default().join(lease_owner, limit, Credit::default(), unsent);
         plain("ok")
     }
 
@@ -738,31 +765,32 @@ impl<K: Keep> Script<K> {
         let epoch = self.engine.record().epoch;
         let mut dealer = self.engine.queue(id).map(|queue| Dealer::new(queue, epoch));
         for pick in self.candidates(id).take_while(|pick| !self.is_over(id, pick)) {
-            let alone = self.engine.queue(id).is_some_and(|queue| queue.goes_alone(pick.sequence));
+            let alone = self.engine.queue(id).is_some_and(|queue| queue.needs_isolation(pick.sequence));
             let taker = dealer.as_mut().and_then(|dealer| match alone {
                 true if !dealer.has_idle(&mut dispatch, self.now) => None,
                 true => dealer.deal_alone(&mut dispatch, pick.size),
                 false => dealer.deal(&mut dispatch, pick.size),
             });
-            let Some(holder) = taker else {
+            let Some(lease_owner) = taker else {
                 if alone {
                     continue;
                 }
                 break;
             };
-            grants.push((holder, pick));
+            grants.push((lease_owner, pick));
         }
         self.dispatches.insert(id, dispatch);
         // In an at-most-once queue, a delivery counts as sent only when the script says so.
         if self.engine.queue(id).is_some_and(|queue| !queue.at_most_once()) {
-            grants.iter().for_each(|&(holder, pick)| self.sent(holder, pick.size));
+            grants.iter().for_each(|&(lease_owner, pick)| self.sent(lease_owner, pick.size));
         }
         let mut given = Vec::new();
         for run in grants.chunk_by(|a, b| a.0 == b.0) {
             let name = self.names.holder_name(run[0].0).to_owned();
-            let picks = run.iter().map(|&(_, pick)| pick).collect();
-            let granted =
-                self.grant(id, Holder::Stream(run[0].0), None, &name, picks).expect("the queue is there");
+            let candidates = run.iter().map(|&(_, pick)| pick).collect();
+            let granted = self
+                .grant(id, LeaseOwner::Stream(run[0].0), None, &name, candidates)
+                .expect("the queue is there");
             assert_eq!(granted.len(), run.len(), "what is ready can be leased");
             given
                 .extend(granted.iter().map(|granted| format!("{name}:{}", self.names.receipt(id, *granted))));
@@ -771,26 +799,30 @@ impl<K: Keep> Script<K> {
     }
 
     fn took(&mut self, queue: &str, name: &str, message: &str) -> Reply {
-        let (queue, holder) = (self.names.queue(queue), self.names.holder(name));
+        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         let size = self.names.size(queue, self.names.message(message).1);
-        self.sent(holder, size);
-        self.dispatches.get_mut(&queue).expect("someone joined").again(holder);
+        self.sent(lease_owner, size);
+        self.dispatches.get_mut(&queue).expect("someone joined").again(lease_owner);
         plain("ok")
     }
 
-    fn sent(&self, holder: HolderId, size: u32) {
-        let _ = self.unsent[&holder].sent(Credit { messages: 1, bytes: u64::from(size) });
+    fn sent(&self, lease_owner: LeaseOwnerId, size: u32) {
+        let _ = self.unsent[&lease_owner].sent(Credit { messages: 1, bytes: u64::from(size) });
     }
 
-    fn claim(&mut self, words: &[&str], command: impl FnOnce(QueueId, Vec<Claim>) -> Command) -> Reply {
+    fn lease_ref(
+        &mut self,
+        words: &[&str],
+        command: impl FnOnce(QueueId, Vec<LeaseRef>) -> Command,
+    ) -> Reply {
         let epoch = self.engine.record().epoch;
-        let named: Vec<_> = words.iter().map(|word| self.names.claim(word, epoch)).collect();
+        let named: Vec<_> = words.iter().map(|word| self.names.lease_ref(word, epoch)).collect();
         let queue = named.first().expect("a receipt").0;
         assert!(named.iter().all(|(other, _)| *other == queue), "one command settles in one queue");
-        match self.apply(command(queue, named.iter().map(|(_, claim)| *claim).collect())) {
+        match self.apply(command(queue, named.iter().map(|(_, lease_ref)| *lease_ref).collect())) {
             Outcome::NoQueue => fact("no-queue"),
-            Outcome::Claimed(failures) if failures.is_empty() => plain("ok"),
-            Outcome::Claimed(failures) => {
+            Outcome::ReceiptsApplied(failures) if failures.is_empty() => plain("ok"),
+            Outcome::ReceiptsApplied(failures) => {
                 let mut results = vec!["ok"; named.len()];
                 for (place, failure) in failures {
                     results[place] = word(failure);
@@ -803,14 +835,14 @@ impl<K: Keep> Script<K> {
 
     fn resume(&mut self, queue: &str, name: &str, receipts: &[&str]) -> Reply {
         let epoch = self.engine.record().epoch;
-        let (queue, holder) = (self.names.queue(queue), self.names.holder(name));
-        let claims: Vec<_> = receipts.iter().map(|word| self.names.claim(word, epoch).1).collect();
-        let offer = Offer {
-            holder: Holder::Stream(holder),
+        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
+        let lease_refs: Vec<_> = receipts.iter().map(|word| self.names.lease_ref(word, epoch).1).collect();
+        let offer = LeaseTerms {
+            lease_owner: LeaseOwner::Stream(lease_owner),
             duration: Duration::seconds(30),
             consumer: consumer(name),
         };
-        match self.apply(Command::Resume { queue, offer, claims }) {
+        match self.apply(Command::Resume { queue, terms: offer, lease_refs }) {
             Outcome::NoQueue => fact("no-queue"),
             Outcome::Resumed(resumed) if resumed.failures.is_empty() => plain("ok"),
             Outcome::Resumed(resumed) => {
@@ -822,17 +854,17 @@ impl<K: Keep> Script<K> {
         }
     }
 
-    fn release(&mut self, queue: &str, name: &str, charged: Charged, limit: u32) -> Reply {
-        let (queue, holder) = (self.names.queue(queue), self.names.holder(name));
+    fn release(&mut self, queue: &str, name: &str, charged: CountedAttempts, limit: u32) -> Reply {
+        let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         if let Some(dispatch) = self.dispatches.get_mut(&queue) {
-            dispatch.leave(holder);
+            dispatch.leave(lease_owner);
         }
-        self.tell(Command::Release { queue, holder, charged, limit })
+        self.tell(Command::Release { queue, lease_owner, counted: charged, limit })
     }
 
     fn timers(&mut self, limit: u32) -> Reply {
-        match self.apply(Command::EndTimers { limit }) {
-            Outcome::Returned { messages } => plain(format!("{messages} expired")),
+        match self.apply(Command::FireTimers { limit }) {
+            Outcome::Requeued { messages } => plain(format!("{messages} expired")),
             other => panic!("an expiry gave {other:?}"),
         }
     }
@@ -854,7 +886,7 @@ impl<K: Keep> Script<K> {
         };
         let (mut gone, mut from) = (messages, Some(Sequence(0)));
         while let Some(next) = from {
-            match self.apply(Command::PurgeWaiting { queue, from: next, until, limit }) {
+            match self.apply(Command::PurgeTracked { queue, from: next, until, limit }) {
                 Outcome::PurgedPart { messages, next } => {
                     assert!(messages <= u64::from(limit), "a part takes {limit} at most");
                     (gone, from) = (gone + messages, next);
@@ -883,9 +915,11 @@ impl<K: Keep> Script<K> {
 
     fn ready(&mut self, queue: &str) -> Reply {
         let id = self.names.queue(queue);
-        let attempt = |sequence| self.engine.queue(id)?.track(sequence).map(|track| track.attempt);
-        let ready = self.candidates(id).map(|Pick { sequence, .. }| match attempt(sequence) {
-            Some(attempt) => self.names.receipt(id, Granted { sequence, attempt, counted: 0 }),
+        let attempt = |sequence| {
+            self.engine.queue(id)?.delivery_state(sequence).map(|delivery_state| delivery_state.attempt)
+        };
+        let ready = self.candidates(id).map(|LeaseCandidate { sequence, .. }| match attempt(sequence) {
+            Some(attempt) => self.names.receipt(id, GrantedLease { sequence, attempt, counted: 0 }),
             None => self.names.label(id, sequence),
         });
         fact(list(ready))
@@ -894,9 +928,9 @@ impl<K: Keep> Script<K> {
     fn freed(&mut self) -> Reply {
         fact(list(
             self.effects
-                .freed
+                .ended_leases
                 .iter()
-                .map(|freed| format!("{}:{}", self.names.holder_name(freed.holder), freed.size)),
+                .map(|freed| format!("{}:{}", self.names.holder_name(freed.lease_owner), freed.size)),
         ))
     }
 }
@@ -905,9 +939,9 @@ fn number(text: &str) -> u32 {
     text.parse().expect("a number")
 }
 
-fn pick(sequence: Sequence, message: &Published) -> Pick {
-    let (size, priority) = (message.content.size(), message.lane.priority());
-    Pick { sequence, size, offer: Some(0), priority, key: message.key }
+fn pick(sequence: Sequence, message: &Published) -> LeaseCandidate {
+    let (size, priority) = (message.content.size(), message.sub_queue.priority());
+    LeaseCandidate { sequence, size, terms_index: Some(0), priority, key: message.key }
 }
 
 /// So many copies, and any number of comparisons.

@@ -8,8 +8,8 @@ use std::hash::Hasher;
 
 use bbq_engine::{Effects, Engine};
 use bbq_types::{
-    Change, Command, DeduplicationId, Dirty, EngineRecord, Lane, LaneId, QueueId, Sequence, StoredMessage,
-    Timestamp, Track, TrackState,
+    Change, Command, DeduplicationId, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, QueueId,
+    Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -22,7 +22,7 @@ pub trait Keep {
     fn restart(&mut self) -> Engine;
 
     /// A message that is in that lane.
-    fn content(&mut self, lane: LaneId, sequence: Sequence) -> Option<StoredMessage>;
+    fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage>;
 
     /// Checks that all is kept that makes up `engine`; panics if it is not.
     fn verify(&mut self, engine: &Engine);
@@ -32,9 +32,9 @@ pub trait Keep {
 #[derive(Debug, Default)]
 pub struct Shadow {
     record: EngineRecord,
-    rows: Dirty,
-    tracked: BTreeMap<(QueueId, Sequence), Track>,
-    messages: BTreeMap<(QueueId, Sequence), (Lane, StoredMessage)>,
+    rows: DirtyRecords,
+    tracked: BTreeMap<(QueueId, Sequence), DeliveryState>,
+    messages: BTreeMap<(QueueId, Sequence), (SubQueue, StoredMessage)>,
     remembered: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
 }
 
@@ -48,38 +48,51 @@ pub fn digest(engine: &Engine) -> u64 {
 impl Shadow {
     fn change(&mut self, change: Change) {
         match change {
-            Change::Stored { queue, first, published_at, messages, lanes } => {
+            Change::Stored { queue, first, published_at, messages, sub_queues } => {
                 for (place, content) in (0_u32..).zip(messages) {
                     let sequence = first.plus(u64::from(place));
                     let message = StoredMessage { sequence, published_at, content };
-                    let lane = lanes.iter().find(|&&(at, _)| at == place).map_or(Lane::default(), |it| it.1);
-                    let twice = self.messages.insert((queue, sequence), (lane, message));
+                    let sub_queue = sub_queues
+                        .iter()
+                        .find(|&&(at, _)| at == place)
+                        .map_or(SubQueue::default(), |it| it.1);
+                    let twice = self.messages.insert((queue, sequence), (sub_queue, message));
                     assert_eq!(twice, None, "{sequence} is stored twice");
                 }
             }
-            Change::Tracked { queue, sequence, track } => {
-                let lane = self.messages.get(&(queue, sequence)).map(|&(lane, _)| lane);
-                assert_eq!(lane, Some(track.lane), "{sequence} is tracked, but gone or elsewhere");
-                self.tracked.insert((queue, sequence), track);
+            Change::Tracked { queue, sequence, delivery_state } => {
+                let sub_queue = self.messages.get(&(queue, sequence)).map(|&(sub_queue, _)| sub_queue);
+                assert_eq!(
+                    sub_queue,
+                    Some(delivery_state.sub_queue),
+                    "{sequence} is tracked, but gone or elsewhere"
+                );
+                self.tracked.insert((queue, sequence), delivery_state);
             }
-            Change::Settled { queue, lane, sequence } => {
+            Change::Settled { queue, sub_queue, sequence } => {
                 let message = self.messages.remove(&(queue, sequence));
-                assert_eq!(message.map(|(lane, _)| lane), Some(lane), "{sequence} is settled twice");
+                assert_eq!(
+                    message.map(|(sub_queue, _)| sub_queue),
+                    Some(sub_queue),
+                    "{sequence} is settled twice"
+                );
                 self.tracked.remove(&(queue, sequence));
             }
-            Change::Purged { queue, lane, from, until } => {
-                let of_lane = |&(&(of, at), &(it, _)): &(&(QueueId, Sequence), &(Lane, StoredMessage))| {
-                    of == queue && it == lane && (from..until).contains(&at)
-                };
+            Change::Purged { queue, sub_queue, from, until } => {
+                let of_lane =
+                    |&(&(of, at), &(it, _)): &(&(QueueId, Sequence), &(SubQueue, StoredMessage))| {
+                        of == queue && it == sub_queue && (from..until).contains(&at)
+                    };
                 let gone: Vec<_> = self.messages.iter().filter(of_lane).map(|(&key, _)| key).collect();
                 for key in gone {
-                    let track = self.tracked.remove(&key);
-                    let deleted = track.is_none_or(|track| track.state == TrackState::Deleted);
+                    let delivery_state = self.tracked.remove(&key);
+                    let deleted = delivery_state
+                        .is_none_or(|delivery_state| delivery_state.status == DeliveryStatus::Deleted);
                     assert!(deleted, "{} is purged, but tracked", key.1);
                     self.messages.remove(&key);
                 }
             }
-            Change::Remembered { queue, sequence, id, at } => {
+            Change::DeduplicationIdAdded { queue, sequence, id, at } => {
                 let twice = self.remembered.insert((queue, sequence), (id, at));
                 assert_eq!(twice, None, "{sequence} is remembered twice");
             }
@@ -93,24 +106,27 @@ impl Shadow {
     }
 
     /// Keeps what an entry changed: messages, and what else there is.
-    pub fn keep(&mut self, engine: EngineRecord, dirty: Dirty, changes: &[Change]) {
+    pub fn keep(&mut self, engine: EngineRecord, dirty: DirtyRecords, changes: &[Change]) {
         self.record = engine;
         for change in changes.iter().cloned() {
             self.change(change);
         }
-        self.rows.absorb(dirty);
+        self.rows.merge(dirty);
     }
 
     fn restored(&self) -> Engine {
-        let tracked = self.tracked.iter().map(|(&(id, sequence), track)| (id, sequence, track.clone()));
-        let Dirty { queues, topics, bindings, transactions, producers } = self.rows.clone();
+        let tracked = self
+            .tracked
+            .iter()
+            .map(|(&(id, sequence), delivery_state)| (id, sequence, delivery_state.clone()));
+        let DirtyRecords { queues, topics, bindings, transactions, producers } = self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
             .with_topics(there(topics), there(bindings))
             .with_transactions(there(transactions))
             .with_producers(there(producers));
         for (&(queue, sequence), &(id, at)) in &self.remembered {
-            if self.rows.queues[&queue].remembered_from <= sequence {
-                engine.remember(queue, sequence, at, id);
+            if self.rows.queues[&queue].deduplication_start <= sequence {
+                engine.restore_deduplication_id(queue, sequence, at, id);
             }
         }
         engine
@@ -131,9 +147,9 @@ impl Keep for Shadow {
         self.restored()
     }
 
-    fn content(&mut self, lane: LaneId, sequence: Sequence) -> Option<StoredMessage> {
-        let (of, message) = self.messages.get(&(lane.queue, sequence))?;
-        assert_eq!(*of, lane.lane, "{sequence} is in another lane");
+    fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
+        let (of, message) = self.messages.get(&(sub_queue.queue, sequence))?;
+        assert_eq!(*of, sub_queue.sub_queue, "{sequence} is in another lane");
         Some(message.clone())
     }
 
@@ -145,14 +161,14 @@ impl Keep for Shadow {
         for queue in engine.queues() {
             let id = queue.record().id;
             let (mut bytes, mut deleted) = (0, 0);
-            for (&(_, sequence), (lane, message)) in
+            for (&(_, sequence), (sub_queue, message)) in
                 self.messages.range((id, Sequence(0))..=(id, Sequence(u64::MAX)))
             {
-                let there = queue.track(sequence).is_some()
+                let there = queue.delivery_state(sequence).is_some()
                     || queue.is_blocked(sequence)
-                    || queue.is_untracked(*lane, sequence);
+                    || queue.is_untracked(*sub_queue, sequence);
                 count += 1;
-                if queue.is_deleted(lane.priority(), sequence) {
+                if queue.is_deleted(sub_queue.priority(), sequence) {
                     deleted += 1;
                     continue;
                 }

@@ -1,8 +1,8 @@
 //! Topics: what is published to them lands in every queue that a binding chooses, once.
 
-use bbq_engine::{Effects, Engine, NoRoute, Outcome, RouteBudget, TopicOutcome, Unpublished};
+use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, Command, Content, Copies, Publication, QueueId, QueueSettings,
+    Attributes, BINDINGS_MAX, Binding, Command, Content, Fanout, Publication, QueueId, QueueSettings,
     Timestamp, TopicCommand,
 };
 
@@ -213,12 +213,13 @@ impl Made {
 fn a_publication_lands_everywhere_or_nowhere() {
     let mut made = Made::new(&["q"]);
     let messages = vec![Content("x".into()), Content("y".into())];
-    let copies = |queue, from, count| Copies { queue: QueueId(queue), from, count };
+    let copies = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
     for bad in [copies(9, 0, 1), copies(0, 1, 2), copies(0, 2, 0), copies(0, u32::MAX, u32::MAX)] {
         let copies = [copies(0, 0, 2), bad].into_iter().collect();
-        let publication = Publication { messages: messages.clone(), copies, ..Publication::default() };
+        let publication =
+            Publication { messages: messages.clone(), fanouts: copies, ..Publication::default() };
         let outcome = made.apply(Command::Publish(publication));
-        assert_eq!(outcome, Outcome::Unpublished(Unpublished::NoQueue), "{bad:?}");
+        assert_eq!(outcome, Outcome::PublishFailed(PublishError::NoQueue), "{bad:?}");
     }
     assert_eq!(made.engine.queue(QueueId(0)).unwrap().depth().ready, 0);
     assert!(made.effects.changes.is_empty());
@@ -236,7 +237,7 @@ fn a_topic_has_so_many_bindings_and_no_more() {
         assert_eq!(made.apply(bind(number)), Outcome::Topic(TopicOutcome::Done));
     }
     assert_eq!(made.apply(bind(BINDINGS_MAX)), Outcome::Topic(TopicOutcome::Full));
-    assert_eq!(made.apply(bind(7)), Outcome::Topic(TopicOutcome::Already));
+    assert_eq!(made.apply(bind(7)), Outcome::Topic(TopicOutcome::Unchanged));
     made.engine.verify();
 }
 
@@ -256,7 +257,7 @@ fn messages_that_go_together_are_one_run() {
     let messages: Vec<_> =
         ["a", "a", "b", "c", "a"].map(|key| Attributes::from([("k".to_owned(), key.to_owned())])).into();
     let key = "x".parse().unwrap();
-    let copies = |queue, from, count| Copies { queue: QueueId(queue), from, count };
+    let copies = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
     let expected = vec![copies(0, 0, 2), copies(0, 4, 1), copies(1, 0, 3), copies(1, 4, 1)];
     assert_eq!(made.engine.route(&topic, &key, &messages, &mut budget(7)), Ok(expected));
     assert!(made.engine.route(&topic, &key, &messages, &mut budget(6)).is_err());
@@ -282,5 +283,5 @@ fn bindings_that_nearly_match_cost_no_more_than_the_budget() {
     };
     // And some for the words of the pattern.
     assert_eq!(route(2, 2010), Ok(Vec::new()));
-    assert_eq!(route(3, 2010), Err(NoRoute::TooMuchToCompare));
+    assert_eq!(route(3, 2010), Err(RouteError::TooManyComparisons));
 }

@@ -47,7 +47,7 @@ struct Running {
 }
 
 fn command(index: u64) -> Command {
-    Command::EndTimers { limit: u32::try_from(index).unwrap() }
+    Command::FireTimers { limit: u32::try_from(index).unwrap() }
 }
 
 impl Fixture {

@@ -14,18 +14,18 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bbq_types::room;
+use bbq_types::remaining_share;
 
-use super::NoRoom;
+use super::ShareExhausted;
 
 /// All places. Clones are the same ones.
 #[derive(Debug)]
-pub struct Places<K, G>(Arc<Mutex<PlaceTable<K, G>>>);
+pub struct Slots<K, G>(Arc<Mutex<PlaceTable<K, G>>>);
 
 /// A place, free again when this is dropped.
 #[derive(Debug)]
-pub struct Place<K: Eq + Hash, G> {
-    places: Places<K, G>,
+pub struct Slot<K: Eq + Hash, G> {
+    places: Slots<K, G>,
     number: u64,
     hold: Mutex<Firmness<K>>,
 }
@@ -56,13 +56,13 @@ struct Guests<K, G> {
     count: u64,
 }
 
-impl<K, G> Clone for Places<K, G> {
+impl<K, G> Clone for Slots<K, G> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<K: Eq + Hash + Clone, G> Places<K, G> {
+impl<K: Eq + Hash + Clone, G> Slots<K, G> {
     /// So many places, all free, of which each owner may keep `least`.
     #[must_use]
     pub fn new(limit: u64, least: u64) -> Self {
@@ -74,13 +74,13 @@ impl<K: Eq + Hash + Clone, G> Places<K, G> {
     ///
     /// # Errors
     /// If all places are kept.
-    pub fn enter(&self, owner: &K, guest: G) -> Result<(Place<K, G>, Option<G>), NoRoom> {
+    pub fn admit(&self, owner: &K, guest: G) -> Result<(Slot<K, G>, Option<G>), ShareExhausted> {
         let mut table = self.lock();
         let mut loser = None;
         if table.loose.count + table.kept.count >= table.limit {
             loser = table.loose.take_oldest(owner);
             if loser.is_none() {
-                return Err(NoRoom { held: 0, limit: table.limit });
+                return Err(ShareExhausted { held: 0, limit: table.limit });
             }
         }
         let number = table.next;
@@ -88,11 +88,11 @@ impl<K: Eq + Hash + Clone, G> Places<K, G> {
         table.loose.insert(owner.clone(), number, guest);
         drop(table);
         let hold = Mutex::new(Firmness::Loose(owner.clone()));
-        Ok((Place { places: self.clone(), number, hold }, loser))
+        Ok((Slot { places: self.clone(), number, hold }, loser))
     }
 }
 
-impl<K, G> Places<K, G> {
+impl<K, G> Slots<K, G> {
     fn lock(&self) -> MutexGuard<'_, PlaceTable<K, G>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -141,9 +141,9 @@ impl<K: Eq + Hash + Clone, G> Guests<K, G> {
 
 impl<K: Eq + Hash + Clone, G> PlaceTable<K, G> {
     /// Makes room for one more place that `owner` keeps, if it may have one. Who lost its own for that.
-    fn make_room_to_keep(&mut self, owner: &K) -> Result<Option<G>, NoRoom> {
+    fn make_room_to_keep(&mut self, owner: &K) -> Result<Option<G>, ShareExhausted> {
         let (own, most) = (self.kept.of(owner), self.limit - self.limit / 16);
-        if room(most, self.kept.count, own) > 0 || (own < self.least && self.kept.count < most) {
+        if remaining_share(most, self.kept.count, own) > 0 || (own < self.least && self.kept.count < most) {
             return Ok(None);
         }
         let largest = self.kept.largest(owner).map_or(0, |(_, guests)| guests.len() as u64);
@@ -151,17 +151,17 @@ impl<K: Eq + Hash + Clone, G> PlaceTable<K, G> {
         if own < self.least && own + 1 < largest {
             return Ok(self.kept.take_oldest(owner));
         }
-        Err(NoRoom { held: own, limit: self.limit })
+        Err(ShareExhausted { held: own, limit: self.limit })
     }
 }
 
-impl<K: Eq + Hash + Clone, G> Place<K, G> {
+impl<K: Eq + Hash + Clone, G> Slot<K, G> {
     /// Keeps the place for as long as the guest stays, and counts it for `owner`. Once it is kept that changes no more. Another
     /// guest may lose its place for that; it is returned and has to be told.
     ///
     /// # Errors
     /// If that owner keeps its share already.
-    pub fn keep(&self, owner: &K) -> Result<Option<G>, NoRoom> {
+    pub fn pin(&self, owner: &K) -> Result<Option<G>, ShareExhausted> {
         let mut hold = self.lock();
         let Firmness::Loose(guest_of) = &*hold else { return Ok(None) };
         let mut table = self.places.lock();
@@ -179,7 +179,7 @@ impl<K: Eq + Hash + Clone, G> Place<K, G> {
     }
 
     /// Gives up the right to stay: the next newcomer that needs a place may have this one.
-    pub fn loosen(&self) {
+    pub fn unpin(&self) {
         let mut hold = self.lock();
         if let Firmness::Kept(owner) = &*hold {
             let owner = owner.clone();
@@ -192,13 +192,13 @@ impl<K: Eq + Hash + Clone, G> Place<K, G> {
     }
 }
 
-impl<K: Eq + Hash, G> Place<K, G> {
+impl<K: Eq + Hash, G> Slot<K, G> {
     fn lock(&self) -> MutexGuard<'_, Firmness<K>> {
         self.hold.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K: Eq + Hash, G> Drop for Place<K, G> {
+impl<K: Eq + Hash, G> Drop for Slot<K, G> {
     fn drop(&mut self) {
         let hold = self.hold.get_mut().unwrap_or_else(PoisonError::into_inner);
         let mut table = self.places.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -217,28 +217,28 @@ impl<K: Eq + Hash, G> Drop for Place<K, G> {
 mod tests {
     use super::*;
 
-    type Held = Vec<Place<&'static str, u32>>;
+    type Held = Vec<Slot<&'static str, u32>>;
 
     /// Lets guests in, numbered as they come, and says who had to go.
     fn fill(
-        places: &Places<&'static str, u32>,
+        places: &Slots<&'static str, u32>,
         owner: &'static str,
         guests: std::ops::Range<u32>,
     ) -> (Held, Vec<u32>) {
-        let entered = guests.map(|guest| places.enter(&owner, guest).unwrap());
+        let entered = guests.map(|guest| places.admit(&owner, guest).unwrap());
         let (held, losers): (Vec<_>, Vec<_>) = entered.unzip();
         (held, losers.into_iter().flatten().collect())
     }
 
     /// How many may have to go, and how many stay.
-    fn taken<K>(places: &Places<K, u32>) -> (u64, u64) {
+    fn taken<K>(places: &Slots<K, u32>) -> (u64, u64) {
         let table = places.lock();
         (table.loose.count, table.kept.count)
     }
 
     #[test]
     fn a_flood_from_one_address_replaces_itself_and_keeps_nobody_out() {
-        let places = Places::new(10, 0);
+        let places = Slots::new(10, 0);
         let (honest, _) = fill(&places, "honest", 0..1);
         let (flood, losers) = fill(&places, "flood", 100..200);
         assert_eq!(losers, (100..191).collect::<Vec<_>>(), "the oldest of its own");
@@ -252,17 +252,17 @@ mod tests {
 
     #[test]
     fn a_kept_place_is_for_its_guest_and_counts_for_its_new_owner() {
-        let places = Places::new(8, 0);
+        let places = Slots::new(8, 0);
         let mut kept = Vec::new();
         for guest in 0..4 {
-            let (place, _) = places.enter(&"address", guest).unwrap();
-            place.keep(&"token").unwrap();
-            place.keep(&"other").unwrap();
+            let (place, _) = places.admit(&"address", guest).unwrap();
+            place.pin(&"token").unwrap();
+            place.pin(&"other").unwrap();
             kept.push(place);
         }
-        let (fifth, _) = places.enter(&"address", 4).unwrap();
-        assert_eq!(fifth.keep(&"token"), Err(NoRoom { held: 4, limit: 8 }));
-        assert_eq!(fifth.keep(&"other"), Ok(None));
+        let (fifth, _) = places.admit(&"address", 4).unwrap();
+        assert_eq!(fifth.pin(&"token"), Err(ShareExhausted { held: 4, limit: 8 }));
+        assert_eq!(fifth.pin(&"other"), Ok(None));
         let (guests, losers) = fill(&places, "address", 5..50);
         assert_eq!(losers.len(), 45 - 3, "those that are kept stay: {losers:?}");
         drop((kept, fifth, guests));
@@ -271,23 +271,23 @@ mod tests {
 
     #[test]
     fn only_when_all_are_kept_nobody_gets_in() {
-        let places = Places::new(1, 0);
-        let (only, _) = places.enter(&"a", 1).unwrap();
-        only.keep(&"token").unwrap();
-        assert_eq!(places.enter(&"b", 2).unwrap_err(), NoRoom { held: 0, limit: 1 });
-        only.loosen();
-        let (second, loser) = places.enter(&"b", 2).unwrap();
+        let places = Slots::new(1, 0);
+        let (only, _) = places.admit(&"a", 1).unwrap();
+        only.pin(&"token").unwrap();
+        assert_eq!(places.admit(&"b", 2).unwrap_err(), ShareExhausted { held: 0, limit: 1 });
+        only.unpin();
+        let (second, loser) = places.admit(&"b", 2).unwrap();
         assert_eq!(loser, Some(1));
-        assert_eq!(only.keep(&"token"), Ok(None), "it is about to go");
+        assert_eq!(only.pin(&"token"), Ok(None), "it is about to go");
         drop((only, second));
         assert_eq!(taken(&places), (0, 0));
     }
     /// Lets a guest in and keeps its place, if it may; tells the guests that lose theirs by dropping them.
-    fn keep(places: &Places<u32, u32>, held: &mut HashMap<u32, Place<u32, u32>>, owner: u32) -> bool {
+    fn keep(places: &Slots<u32, u32>, held: &mut HashMap<u32, Slot<u32, u32>>, owner: u32) -> bool {
         let guest = u32::try_from(places.lock().next).unwrap();
-        let (place, loser) = places.enter(&owner, guest).unwrap();
+        let (place, loser) = places.admit(&owner, guest).unwrap();
         loser.map(|loser| held.remove(&loser));
-        let kept = place.keep(&owner);
+        let kept = place.pin(&owner);
         if let Ok(loser) = kept {
             loser.map(|loser| held.remove(&loser).expect("it had a place"));
             held.insert(guest, place);
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn a_new_owner_keeps_a_place_however_many_have_taken_their_share() {
-        let (places, mut held) = (Places::new(64, 2), HashMap::new());
+        let (places, mut held) = (Slots::new(64, 2), HashMap::new());
         for owner in 0..20 {
             while keep(&places, &mut held, owner) {}
             assert!(taken(&places).1 <= 60, "some are left for newcomers");
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn owners_that_have_the_least_take_nothing_from_each_other() {
-        let (places, mut held) = (Places::new(16, 4), HashMap::new());
+        let (places, mut held) = (Slots::new(16, 4), HashMap::new());
         for owner in (0..30).chain(0..30) {
             while keep(&places, &mut held, owner) {}
         }

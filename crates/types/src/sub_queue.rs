@@ -10,13 +10,13 @@ pub struct Priority(u8);
 /// One of a queue's lanes: for each priority one of what is ready when it is published, and one of what is not, because it
 /// was published with a delay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Lane(u8);
+pub struct SubQueue(u8);
 
 /// A lane of a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LaneId {
+pub struct SubQueueId {
     pub queue: QueueId,
-    pub lane: Lane,
+    pub sub_queue: SubQueue,
 }
 
 /// The lanes of what was published with a delay come after the others.
@@ -46,7 +46,7 @@ impl Priority {
     }
 }
 
-impl Lane {
+impl SubQueue {
     /// The lane of what is ready at once.
     #[must_use]
     pub fn of(priority: Priority) -> Self {
@@ -77,7 +77,7 @@ impl Lane {
         Priority(self.0 % DELAYED)
     }
 
-    /// Whether nothing in it is ready unless a `Track` says so.
+    /// Whether nothing in it is ready unless a `DeliveryState` says so.
     #[must_use]
     pub fn is_delayed(self) -> bool {
         self.0 >= DELAYED
@@ -89,17 +89,17 @@ impl Lane {
     }
 }
 
-impl LaneId {
+impl SubQueueId {
     /// A lane of a queue.
     #[must_use]
-    pub fn new(queue: QueueId, lane: Lane) -> Self {
-        Self { queue, lane }
+    pub fn new(queue: QueueId, sub_queue: SubQueue) -> Self {
+        Self { queue, sub_queue }
     }
 }
 
 /// The lane of priority 0, where most queues have everything.
-impl From<QueueId> for LaneId {
+impl From<QueueId> for SubQueueId {
     fn from(queue: QueueId) -> Self {
-        Self { queue, lane: Lane::default() }
+        Self { queue, sub_queue: SubQueue::default() }
     }
 }
