@@ -10,7 +10,6 @@ pub mod cluster;
 pub mod config;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod leader;
 pub mod limits;
 pub mod middleware;
 pub mod raft;

@@ -40,13 +40,10 @@ struct Seen {
 
 /// By which part of the elapsed time a reading may differ from it, to come closer to the wall clock.
 const SLEW: u64 = 10;
-
 /// Readings closer together than this are the same: a tenth of less is nothing.
 const STEP_US: u64 = 100;
-
 /// The wall clock was corrected if it is further off than this.
 const CORRECTION_US: u128 = 60_000_000;
-
 /// 2020-01-01: a wall clock that shows less was never set.
 const SET_MS: u64 = 1_577_836_800_000;
 

@@ -14,13 +14,10 @@ use bbq_types::{
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
-use super::handle::{Handle, HandleState};
-use super::queue_metrics::QueueMetrics;
-use super::watch::StatsCopier;
-use crate::leader::calls::publish_call::{Address, PublishCall, Target};
-use crate::leader::calls::request::{NamedBinding, QueueView, Request, Settlement, Terms, TopicRequest};
-use crate::leader::inbox::Entrance;
-use crate::leader::upkeep::dead_letters::came_from;
+use super::inbox::{Handle, HandleState, InboxSender, Request, TopicRequest};
+use super::maintenance::dead_letters::dead_letter_source;
+use super::stats::{QueueMetrics, StatsCopier};
+use super::types::{Address, ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target};
 
 /// The most of an answer.
 const ANSWER_BYTES: u64 = 4 << 20;
@@ -40,7 +37,7 @@ pub struct ConfiguredBounds {
 
 /// The other end of a handle.
 pub struct Listener {
-    entrance: Arc<Entrance>,
+    entrance: Arc<InboxSender>,
     bounds: ConfiguredBounds,
     /// How often something was asked.
     pub questions: usize,
@@ -50,7 +47,7 @@ pub struct Listener {
 
 /// A way to no broker, and who listens there.
 pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
-    let entrance = Entrance::new(1, 64 << 20);
+    let entrance = InboxSender::new(1, 64 << 20);
     let handle = Handle::new(HandleState {
         queue_metrics: QueueMetrics::channel(ClockView::default()).1,
         watch: StatsCopier::new(Arc::default()).1,
@@ -197,10 +194,10 @@ impl Listener {
         assert!(content.message().len() <= self.bounds.message_bytes);
         assert!(content.envelope().is_none_or(|envelope| envelope.delay <= DELAY_MAX));
         // It is read again where it lies, by those that take it apart without decoding.
-        let _ = came_from(content);
+        let _ = dead_letter_source(content);
     }
 
-    fn terms(&self, terms: &Terms, messages: u32, bytes: u64) {
+    fn terms(&self, terms: &ConsumerOptions, messages: u32, bytes: u64) {
         if terms.credit != Credit::default() {
             assert!((1..=messages).contains(&terms.credit.messages));
             assert!((1..=bytes).contains(&terms.credit.bytes));

@@ -10,47 +10,55 @@
 //!
 //! No reply leaves before its entry is durable. On a single node, the confirm of a BUFFERED queue waits for write(2) only.
 
-mod ages;
+mod admin;
+mod batch;
 mod clock;
+mod coordinator;
+mod dispatch;
+mod error;
+mod events;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
-mod handle;
+mod gauges;
+mod inbox;
+mod leases;
+mod maintenance;
 mod node;
-mod queue_metrics;
-mod reads;
-mod recovery;
-mod subscription;
+mod publish;
+mod schedule;
+mod settings;
+mod state;
+mod stats;
 mod task;
-mod watch;
+mod types;
+mod usage;
 
-pub use ages::read_ages;
+pub use admin::explain::{Asked, Obstacle};
 pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, Wall, wall as wall_clock};
-pub use handle::Handle;
+pub use dispatch::delivery::{
+    ANSWER_BYTES, DELIVERY_OVERHEAD, Delivery, LeaseGuard, Subscription, SubscriptionEvent, Unsent,
+};
+pub use dispatch::ring::{ConsumerRing, Selector};
+pub use error::{BrokerError, Stopped};
+pub use inbox::Handle;
+pub(crate) use maintenance::dead_letters::{attribute_value as attribute, dead_letter_source};
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
-pub use queue_metrics::QueueMetrics;
-pub use recovery::{start, start_by};
-pub use subscription::{Handout, Subscription};
-pub use task::Broker;
-pub use watch::{Stats, Watch};
+pub use settings::BrokerSettings;
+pub use stats::{QueueMetrics, Stats, Watch};
+pub use task::{Broker, read_ages, start, start_with_clock};
+pub use types::{
+    Chosen, ConsumerOptions, FailedReceipt, LeaseView, MessageState, MoveResult, NamedBinding, Page, Part,
+    PartResult, Patch, PeekedMessage, QueueView, Receipts, Relocation, Routed, RunMode, Settlement,
+    Submission, Target, TopicResult, TopicView, Window,
+};
+pub use usage::{Activity, StatsRow};
 
-pub(crate) use crate::leader::attributes::value as attribute;
-pub use crate::leader::calls::error::{BrokerError, Stopped};
-pub use crate::leader::calls::obstacle::{Asked, Obstacle};
-pub use crate::leader::calls::parcel::{ANSWER_BYTES, DELIVERY_OVERHEAD, Delivery};
-pub use crate::leader::calls::publish_call::{
-    Part, PartResult, Receipts, Routed, Submission, Target, TopicResult,
-};
-pub use crate::leader::calls::request::{
-    Chosen, LeaseView, MessageState, MoveResult, NamedBinding, Page, Patch, Peeked, QueueView,
-    RefusedReceipt, Relocation, RunMode, Settlement, SubscriptionEvent, Terms, TopicView, Window,
-};
-pub use crate::leader::core::stats::{Activity, StatsRow};
-pub use crate::leader::settings::BrokerSettings;
-pub(crate) use crate::leader::upkeep::dead_letters::came_from;
 pub use crate::raft::replica::RecoveryError;
 
+#[cfg(test)]
+mod scripts;
 #[cfg(test)]
 mod tests;

@@ -9,12 +9,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::clock::{Clock, wall_us};
-use super::handle::Handle;
-use super::recovery::{open_office, recover};
+use super::error::Stopped;
+use super::gauges;
+use super::inbox::Handle;
+use super::settings::BrokerSettings;
 use super::task::BrokerEnd;
-use crate::leader::calls::error::Stopped;
-use crate::leader::gauges;
-use crate::leader::settings::BrokerSettings;
+use super::task::{open_office, recover};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
 use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, Watchers};

@@ -1,43 +1,41 @@
 //! The broker's task: wait for something, put all that has come into one entry, hand it to the journal, let go what
 //! has become durable.
 //!
-//! It owns the channels and the clock. What follows from what comes is decided by the [`Leader`].
+//! It owns the channels and the clock. What follows from what comes is decided by the [`Coordinator`].
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bbq_store::{Awaited, StoreEvent};
+use bbq_store::{Awaited, Opened, StoreEvent};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::clock::Clock;
-use super::handle::Handle;
-use super::queue_metrics::{self, QueueMetricsSender};
-use super::reads::Reads;
-use super::watch::StatsCopier;
-use crate::leader::Leader;
-use crate::leader::batch::{Batch, Stage};
-use crate::leader::calls::error::{BrokerError, Stopped};
-use crate::leader::calls::notice::Notice;
-use crate::leader::core::Core;
-use crate::leader::gauges;
-use crate::leader::inbox::Inbox;
-use crate::leader::inbox::admission::Admission;
-use crate::leader::outbox::{Mark, Outbox};
-use crate::leader::settings::BrokerSettings;
-use crate::leader::upkeep::disk::DiskWatch;
-use crate::raft::replica::Replica;
+use super::batch::{Batch, CommitBarrier, Outbox, Stage};
+use super::clock::{Clock, Wall, wall_us};
+use super::coordinator::Coordinator;
+use super::error::{BrokerError, Stopped};
+use super::events::{BrokerEvent, Reads};
+use super::gauges::DiskWatch;
+use super::inbox::{Handle, HandleState, Inbox, InboxSender};
+use super::publish::Admission;
+use super::settings::BrokerSettings;
+use super::state::State;
+use super::stats::{QueueMetrics, QueueMetricsSender, StatsCopier};
+use super::{gauges, stats};
+use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{DriverEvent, RaftDriver};
 
 /// A checkpoint that runs longer than this hangs: the largest take seconds, and minutes on a disk that is busy with other things.
 const CHECKPOINT_MAX: Duration = Duration::from_secs(600);
-
 /// How long one step takes calls. What follows from them comes on top.
 const CALLS_TIME: Duration = Duration::from_millis(20);
 
 /// The broker, to be run by one task.
 pub struct Broker {
-    core: Core,
-    leader: Leader,
+    core: State,
+    leader: Coordinator,
     admission: Admission,
     disk: DiskWatch,
     queue_metrics: QueueMetricsSender,
@@ -63,7 +61,7 @@ pub(super) enum BrokerEnd {
 
 enum Wake {
     DriverEvent(DriverEvent),
-    Notice(Option<Notice>),
+    BrokerEvent(Option<BrokerEvent>),
     /// Something was published or asked.
     Call,
     Checkpoint,
@@ -81,10 +79,10 @@ impl Broker {
         (handle, queue_metrics, stats): (&Handle, QueueMetricsSender, StatsCopier),
         settings: BrokerSettings,
     ) -> Self {
-        let mut core = Core::new(replica, settings);
+        let mut core = State::new(replica, settings);
         core.level = driver.feature_version();
         Self {
-            leader: Leader::new(core.settings.unsent_bytes_max),
+            leader: Coordinator::new(core.settings.unsent_bytes_max),
             core,
             admission: Admission::default(),
             disk: DiskWatch::default(),
@@ -124,7 +122,7 @@ impl Broker {
         let (replica, driver) = (self.core.replica, self.driver);
         if ended.is_ok() && is_deposed {
             gauges::clear();
-            queue_metrics::clear(&self.queue_metrics);
+            stats::clear(&self.queue_metrics);
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
         if hangs {
@@ -152,7 +150,7 @@ impl Broker {
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.finished() && !self.is_deposed() {
             let wake = self.wait(&mut checkpoints).await;
-            if let Wake::Notice(_) | Wake::Call = wake {
+            if let Wake::BrokerEvent(_) | Wake::Call = wake {
                 self.inbox.gather().await;
             } else if let Wake::More = wake {
                 // Or who was told something would not run until all is done.
@@ -198,7 +196,7 @@ impl Broker {
             heard = driver.next() => Wake::DriverEvent(heard),
             _ = checkpoints.tick() => Wake::Checkpoint,
             () = self.stats.due() => Wake::Stats,
-            notice = inbox.notices.recv(), if ready => Wake::Notice(notice),
+            notice = inbox.notices.recv(), if ready => Wake::BrokerEvent(notice),
             () = std::future::ready(()), if calls => Wake::Call,
             () = std::future::ready(()), if more => Wake::More,
             () = inbox.entrance.arrived(), if ready => Wake::Call,
@@ -211,7 +209,7 @@ impl Broker {
         self.driver.set_leader_time(batch.now);
         match wake {
             Wake::DriverEvent(heard) => self.on_heard(heard)?,
-            Wake::Notice(Some(notice)) => {
+            Wake::BrokerEvent(Some(notice)) => {
                 self.finishing |= self.leader.on_notice(&mut self.core, &mut batch, notice)?;
             }
             Wake::Checkpoint if self.hangs() => {
@@ -220,7 +218,7 @@ impl Broker {
             Wake::Checkpoint => {
                 self.core.census.begin();
                 self.core.to_dispatch.time_passed();
-                queue_metrics::show(&self.core, &self.queue_metrics);
+                stats::show(&self.core, &self.queue_metrics);
                 // First: a checkpoint has the state of the last entry, and nothing of the one that is being filled.
                 self.checkpoint();
                 if !self.busy() {
@@ -230,7 +228,7 @@ impl Broker {
             Wake::Stats => self.stats.step(batch.now, &self.core),
             Wake::Call | Wake::Deadline | Wake::More => {}
             // The broker holds a sender of them itself.
-            Wake::Notice(None) => self.finishing = true,
+            Wake::BrokerEvent(None) => self.finishing = true,
         }
         while let Some(event) = self.driver.try_store_event() {
             self.on_event(Some(event))?;
@@ -325,7 +323,7 @@ impl Broker {
             // Or it would be sent with the next tick.
             self.driver.advance(&mut self.core.replica)?;
         }
-        self.outbox.add(Mark { entry: self.core.replica.last().index, question }, outgoing, early);
+        self.outbox.add(CommitBarrier { entry: self.core.replica.last().index, question }, outgoing, early);
         self.let_go();
         self.core.replica.store.look_at_disk();
         if self.core.replica.store.checkpoint_due() || self.finishing {
@@ -388,7 +386,10 @@ impl Broker {
     fn let_go(&mut self) {
         let replica = &self.core.replica;
         let Replica { journal, store, .. } = replica;
-        let mark = Mark { entry: self.driver.commit_index(replica), question: self.driver.confirmed_read() };
+        let mark = CommitBarrier {
+            entry: self.driver.commit_index(replica),
+            question: self.driver.confirmed_read(),
+        };
         for outgoing in self.outbox.take(mark, journal.written()) {
             outgoing.leave(|| store.reader());
         }
@@ -398,4 +399,102 @@ impl Broker {
 /// Whether somebody waits for a step to end: with a call, or for an entry that has become durable.
 fn is_awaited(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
     inbox.len() > 0 || !outbox.is_empty() && driver.has_store_events()
+}
+
+/// Replays what the checkpoint lacks and gives the broker, to be run, and the way to it.
+///
+/// # Errors
+/// If the journal is damaged.
+pub fn start(opened: Opened, settings: BrokerSettings) -> Result<(Handle, Broker), RecoveryError> {
+    start_with_clock(Box::new(wall_us), opened, settings)
+}
+
+/// The same by another wall clock. The monotonic clock and the timers are tokio's.
+pub fn start_with_clock(
+    wall: Wall,
+    opened: Opened,
+    settings: BrokerSettings,
+) -> Result<(Handle, Broker), RecoveryError> {
+    let (replica, events) = recover(opened, &settings)?;
+    let clock = Clock::starting_after(replica.engine.record(), wall);
+    Ok(open_office(replica, RaftDriver::standalone(events), clock, settings))
+}
+
+/// Replays what the checkpoint lacks.
+pub(super) fn recover(
+    opened: Opened,
+    settings: &BrokerSettings,
+) -> Result<(Replica, UnboundedReceiver<StoreEvent>), RecoveryError> {
+    let Opened { journal, store, snapshot, replay, events } = opened;
+    let (replica, replayed) =
+        Replica::recover(journal, store, (snapshot, replay), settings.state_hashes.as_deref())?;
+    let Replica { engine, journal, store, .. } = &replica;
+    if let Some(torn) = journal.torn() {
+        tracing::warn!(
+            file = %torn.file.display(),
+            offset = torn.offset,
+            bytes = torn.bytes,
+            last = torn.last,
+            kept = %torn.kept.display(),
+            "the journal had more behind its last whole entry, which was cut off and kept: after a power cut or a kill that is \
+             nothing that was confirmed; otherwise the disk changed it, and a backup may have more"
+        );
+    }
+    if let Some(compacted) = store.compacted() {
+        gauges::compacted(compacted);
+    }
+    tracing::info!(queues = engine.queue_count(), replayed, "state recovered");
+    Ok((replica, events))
+}
+
+/// A broker over a state that is up to date, and the way to it.
+pub(super) fn open_office(
+    replica: Replica,
+    driver: RaftDriver,
+    clock: Clock,
+    settings: BrokerSettings,
+) -> (Handle, Broker) {
+    let entrance = InboxSender::new(settings.inbox_calls, settings.inbox_bytes);
+    let (notices, notice_inbox) = mpsc::unbounded_channel();
+    // Holders of different epochs must not be mistaken for one another; 2^32 calls an epoch are far off.
+    let first_holder = u64::from(replica.engine.record().epoch.0 + 1) << 32;
+    let (sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
+    let stopped = Arc::new(OnceLock::new());
+    let (stats, watch) = StatsCopier::new(Arc::clone(&stopped));
+    let handle = Handle::new(HandleState {
+        queue_metrics,
+        entrance: Arc::clone(&entrance),
+        notices,
+        holders: AtomicU64::new(first_holder),
+        stopped,
+        watch,
+        clock: clock.view().clone(),
+    });
+    let inbox = Inbox { entrance, notices: notice_inbox };
+    let broker = Broker::new((replica, driver), clock, inbox, (&handle, sender, stats), settings);
+    (handle, broker)
+}
+
+/// Messages read each time the queues are shown. If there are more to read, the others keep an older answer until it is their turn.
+const READS_MAX: usize = 200;
+
+/// Reads when they were published, until the broker ends.
+pub async fn read_ages(broker: Handle) {
+    let mut metrics = broker.queue_metrics();
+    let mut round = 1;
+    while metrics.changed().await {
+        for (id, name, head) in metrics.unread(READS_MAX) {
+            match broker.oldest(name).await {
+                Ok(oldest) => {
+                    metrics.note((id, head), oldest, round);
+                }
+                Err(BrokerError::NoQueue(_)) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "the age of a message can't be read");
+                    break;
+                }
+            }
+        }
+        round += 1;
+    }
 }

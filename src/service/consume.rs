@@ -24,7 +24,8 @@ use super::status::Invalid;
 use super::tokens::Authority;
 use super::{check, retry, status, wire};
 use crate::broker::{
-    ANSWER_BYTES, ClockView, Credit, DELIVERY_OVERHEAD, Settlement, Subscription, SubscriptionEvent, Terms,
+    ANSWER_BYTES, ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Settlement, Subscription,
+    SubscriptionEvent,
 };
 
 /// The most messages that a stream holds unless it says otherwise.
@@ -191,7 +192,7 @@ fn terms(
     credit: Credit,
     lease_duration: Option<prost_types::Duration>,
     consumer_name: String,
-) -> Result<Terms, Invalid> {
+) -> Result<ConsumerOptions, Invalid> {
     let consumer = Consumer {
         name: check::consumer_name(consumer_name)?,
         peer: caller.peer.clone(),
@@ -199,7 +200,13 @@ fn terms(
         session: None,
     };
     let lease_duration = check::lease_duration("lease_duration", lease_duration)?;
-    Ok(Terms { credit, lease_duration, consumer: Arc::new(consumer), concurrency: 0, receipts: Vec::new() })
+    Ok(ConsumerOptions {
+        credit,
+        lease_duration,
+        consumer: Arc::new(consumer),
+        concurrency: 0,
+        receipts: Vec::new(),
+    })
 }
 
 /// A session belongs to the name of the token: nobody else can take its messages over.

@@ -10,7 +10,7 @@ use http::Response;
 use tonic::body::Body;
 
 use crate::body;
-use crate::broker::Handout;
+use crate::broker::LeaseGuard;
 use crate::limits::Permit;
 
 /// Room for a large answer, until all of it has left.
@@ -18,14 +18,14 @@ pub(super) type AnswerShare = Arc<Permit<Arc<str>>>;
 
 /// A grant on its way out. Clones are the same one.
 #[derive(Clone)]
-pub(super) struct Handover(Arc<Mutex<Option<Handout>>>);
+pub(super) struct Handover(Arc<Mutex<Option<LeaseGuard>>>);
 
 impl Handover {
-    pub(super) fn new(handout: Handout) -> Self {
+    pub(super) fn new(handout: LeaseGuard) -> Self {
         Self(Arc::new(Mutex::new(Some(handout))))
     }
 
-    fn take(&self) -> Option<Handout> {
+    fn take(&self) -> Option<LeaseGuard> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
@@ -48,7 +48,7 @@ pub fn hand_over(mut response: Response<Body>) -> Response<Body> {
             Poll::Ready(Some(Err(_))) | Poll::Pending => false,
         };
         if ended {
-            handout.take().into_iter().for_each(Handout::keep);
+            handout.take().into_iter().for_each(LeaseGuard::keep);
         }
         polled
     };

@@ -16,7 +16,9 @@ use super::access::{Caller, Permission};
 use super::admin::Answers;
 use super::status::{self, Invalid};
 use super::{Services, check, proto};
-use crate::broker::{BrokerError, MessageState, MoveResult, Page, Peeked, Relocation, Window, came_from};
+use crate::broker::{
+    BrokerError, MessageState, MoveResult, Page, PeekedMessage, Relocation, Window, dead_letter_source,
+};
 
 /// The most messages and bytes of a step.
 const STEP: usize = 256;
@@ -139,7 +141,7 @@ impl RedriveRun {
     }
 
     /// The ready messages of the next page.
-    async fn page(&mut self) -> Result<Page<Peeked, Sequence>, Status> {
+    async fn page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
         let Some(chosen) = &mut self.chosen else {
             let window = Window { from: self.from, count: STEP };
             let state = Some(MessageState::Ready);
@@ -167,13 +169,13 @@ impl RedriveRun {
     /// Where a message goes, if it does not stay.
     async fn relocation(
         &mut self,
-        Peeked { message, sub_queue, .. }: Peeked,
+        PeekedMessage { message, sub_queue, .. }: PeekedMessage,
     ) -> Result<Option<Relocation>, Status> {
-        let came_from = came_from(&message.content);
-        if self.source.is_some() && self.source != came_from {
+        let dead_letter_source = dead_letter_source(&message.content);
+        if self.source.is_some() && self.source != dead_letter_source {
             return Ok(None);
         }
-        let target = self.target.clone().or(came_from);
+        let target = self.target.clone().or(dead_letter_source);
         let Some(target) = target.filter(|target| *target != self.queue) else { return Ok(None) };
         if self.target.is_none() && !self.is_there(&target).await? {
             return Ok(None);

@@ -8,7 +8,7 @@ use tonic::Status;
 use super::check::{PAGE_BYTES, PAGE_MAX};
 use super::status::Invalid;
 use super::{Services, check, proto, wire};
-use crate::broker::{Chosen, MessageState, Page, Peeked, Window, attribute};
+use crate::broker::{Chosen, MessageState, Page, PeekedMessage, Window, attribute};
 
 /// How many empty parts of a queue one call goes through.
 const PARTS_MAX: usize = 10;
@@ -34,7 +34,7 @@ impl Filter {
         Ok(Self { state, attributes })
     }
 
-    fn has(&self, peeked: &Peeked) -> bool {
+    fn has(&self, peeked: &PeekedMessage) -> bool {
         let Self { attributes, .. } = self;
         let message = (!attributes.is_empty()).then(|| peeked.message.content.message());
         message.is_none_or(|message| {
@@ -57,7 +57,7 @@ impl Services {
         queue: &QueueName,
         filter: &Filter,
         window: Window<Sequence>,
-    ) -> Result<Page<Peeked, Sequence>, Status> {
+    ) -> Result<Page<PeekedMessage, Sequence>, Status> {
         if filter.attributes.is_empty() {
             return Ok(self.broker.peek(queue.clone(), window, filter.state, PAGE_BYTES).await?);
         }
@@ -125,7 +125,7 @@ impl Services {
         &self,
         queue: &QueueName,
         sequences: Vec<u64>,
-        mut found: impl FnMut(Peeked),
+        mut found: impl FnMut(PeekedMessage),
     ) -> Result<(), Status> {
         let mut left: Vec<_> = sequences.into_iter().map(Sequence).collect();
         left.sort_unstable();
@@ -139,7 +139,7 @@ impl Services {
     }
 }
 
-fn pick(peeked: &Peeked) -> Chosen {
-    let Peeked { message, sub_queue, .. } = peeked;
+fn pick(peeked: &PeekedMessage) -> Chosen {
+    let PeekedMessage { message, sub_queue, .. } = peeked;
     Chosen { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
 }

@@ -6,7 +6,9 @@ use super::access::Permission;
 use super::time::{duration, timestamp};
 use super::tokens::{TokenGrant, TokenRecord};
 use super::{proto, queue_settings};
-use crate::broker::{ClockView, Delivery, Depth, LeaseView, MessageState, Peeked, QueueView, RefusedReceipt};
+use crate::broker::{
+    ClockView, Delivery, Depth, FailedReceipt, LeaseView, MessageState, PeekedMessage, QueueView,
+};
 
 /// As long as receipts are as a rule; a few are longer.
 const RECEIPT_BYTES: usize = 24;
@@ -60,7 +62,7 @@ pub(super) fn lost((receipt, why): &(Receipt, ReceiptFailure)) -> proto::Receipt
 }
 
 /// The failures of a settlement, with the receipts as they were sent.
-pub(super) fn failures(refused: &[RefusedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
+pub(super) fn failures(refused: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
     refused
         .iter()
         .map(|&(place, why)| proto::ReceiptFailure {
@@ -102,8 +104,8 @@ pub(super) fn stats(depth: Depth, consumers: u64) -> proto::QueueStats {
     }
 }
 
-pub(super) fn peeked(peeked: Peeked, clock: &ClockView) -> proto::PeekedMessage {
-    let Peeked { message, state, delivery_state, sub_queue: _ } = peeked;
+pub(super) fn peeked(peeked: PeekedMessage, clock: &ClockView) -> proto::PeekedMessage {
+    let PeekedMessage { message, state, delivery_state, sub_queue: _ } = peeked;
     let state = match state {
         MessageState::Ready => proto::MessageState::Ready,
         MessageState::Delayed => proto::MessageState::Delayed,

@@ -5,13 +5,13 @@
 //! restored from what was kept has the same digest. A failing seed prints its script, which becomes a test beside the
 //! engine. `BBQ_HISTORIES=100000` runs more of them.
 
-#[path = "../../src/leader/dispatch/tests/names.rs"]
+#[path = "../../src/broker/scripts/names.rs"]
 mod names;
-#[path = "../../src/leader/dispatch/tests/script.rs"]
+#[path = "../../src/broker/scripts/script.rs"]
 mod script;
-#[path = "../../src/leader/dispatch/tests/shadow.rs"]
+#[path = "../../src/broker/scripts/shadow.rs"]
 mod shadow;
-#[path = "../../src/leader/dispatch/tests/words.rs"]
+#[path = "../../src/broker/scripts/words.rs"]
 mod words;
 
 mod compare;
@@ -25,7 +25,7 @@ mod transactions;
 
 use std::sync::atomic::Ordering;
 
-use bbq::leader;
+use bbq::broker;
 use disk::{Disk, TALLY, Tally};
 use random_history::{History, Sizes};
 use shadow::Shadow;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, Credit, Handle, Terms};
+use bbq::broker::{BrokerError, ConsumerOptions, Credit, Handle};
 use bbq_types as types;
 use rand::RngExt as _;
 
@@ -50,10 +50,10 @@ impl Crowd {
     }
 }
 
-pub fn terms(messages: u32, lease_ms: u64) -> Terms {
+pub fn terms(messages: u32, lease_ms: u64) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 1 << 20 };
     let lease_duration = Some(bbq_types::Duration(lease_ms));
-    Terms { credit, lease_duration, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
+    ConsumerOptions { credit, lease_duration, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
 }
 
 impl Client {

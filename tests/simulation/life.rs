@@ -68,7 +68,7 @@ impl Life {
         };
         let replayed = opened.journal.last().index - opened.snapshot.applied.index;
         let wall = clocks.clone();
-        let (handle, broker) = broker::start_by(Box::new(move || wall.wall_us()), opened, settings)
+        let (handle, broker) = broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
             .map_err(|error| format!("it does not start: {error}"))?;
         let stopped: Arc<Mutex<Option<String>>> = Arc::default();
         let (ended, noted) = (Arc::new(AtomicU64::new(0)), Arc::clone(&stopped));

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq::broker::{
-    BrokerError, Delivery, MessageState, NamedBinding, Part, PartResult, Patch, Peeked, Relocation,
+    BrokerError, Delivery, MessageState, NamedBinding, Part, PartResult, Patch, PeekedMessage, Relocation,
     Settlement, Submission, Subscription, Target, Window,
 };
 use bbq_client::{Message, proto};
@@ -159,7 +159,7 @@ impl Link for Client {
     async fn redrive(&self, from: &str, to: &str, most: u32) -> Answer<()> {
         let window = Window { from: Sequence(0), count: most as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
-        let moved = |Peeked { message, sub_queue, .. }| Relocation {
+        let moved = |PeekedMessage { message, sub_queue, .. }| Relocation {
             sequence: message.sequence,
             size: message.content.size(),
             sub_queue,

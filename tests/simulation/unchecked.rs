@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, Chosen, Peeked, Settlement, Window};
+use bbq::broker::{BrokerError, Chosen, PeekedMessage, Settlement, Window};
 use bbq_types::{
     self, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
 };
@@ -117,7 +117,7 @@ impl Client {
         let mut page = self.handle.peek(name(queue), window, None, 10_000).await?;
         page.items.retain(|_| self.draw(|rng| rng.random_ratio(1, 3)));
         let sequences: Vec<_> = page.items.iter().map(|peeked| peeked.message.sequence).collect();
-        let candidates = page.items.into_iter().map(|Peeked { message, sub_queue, .. }| Chosen {
+        let candidates = page.items.into_iter().map(|PeekedMessage { message, sub_queue, .. }| Chosen {
             sequence: message.sequence,
             size: message.content.size(),
             sub_queue,

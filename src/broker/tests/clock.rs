@@ -30,7 +30,7 @@ impl Set {
         let passed = move || u64::try_from(begun.elapsed().as_micros()).unwrap();
         let wall = Box::new(move || set.load(Ordering::Relaxed) * 1000 + passed());
         let opened = Rig::store(path, &StoreOptions::default());
-        let (handle, broker) = start_by(wall, opened, BrokerSettings::default()).unwrap();
+        let (handle, broker) = start_with_clock(wall, opened, BrokerSettings::default()).unwrap();
         Rig { handle, task: tokio::spawn(broker.run()) }
     }
 }

@@ -4,8 +4,7 @@ use bbq_types::Attributes;
 use bbq_types::SettingsField;
 
 use super::*;
-use crate::leader::attributes;
-use crate::leader::upkeep::dead_letters::anew;
+use crate::broker::maintenance::dead_letters::anew;
 
 fn dead() -> QueueName {
     "dead".parse().unwrap()
@@ -54,10 +53,10 @@ async fn a_dead_letter_moves_in_the_entry_that_gave_it_up() {
     let view = rig.handle.show(queue.clone()).await.unwrap();
     assert_eq!((view.depth.messages(), view.depth.dead), (0, 0), "it is gone when the nack is answered");
     let letters = rig.buried(1).await;
-    let note = |key: &str| attributes::value(&letters[0].message(), &format!("bbq-dead-letter-{key}"));
+    let note = |key: &str| attribute(&letters[0].message(), &format!("bbq-dead-letter-{key}"));
     let notes = ["queue", "reason", "attempts", "sequence"].map(note);
     assert_eq!(notes.map(Option::unwrap), ["jobs", "nack", "1", "1"]);
-    assert_eq!(came_from(&letters[0]), Some(queue));
+    assert_eq!(dead_letter_source(&letters[0]), Some(queue));
     assert_eq!(anew(&letters[0], Attributes::new()), Content(Bytes::from_static(A.as_bytes())));
     rig.stop().await;
 }
@@ -121,7 +120,7 @@ async fn dead_letters_go_on_after_a_restart() {
     let mut letters = rig.subscribe(&other, 1).await;
     let got =
         tokio::time::timeout(StdDuration::from_secs(20), letters.next()).await.unwrap().unwrap().unwrap();
-    assert_eq!(came_from(&got[0].message.content), Some(queue));
+    assert_eq!(dead_letter_source(&got[0].message.content), Some(queue));
     rig.stop().await;
 }
 
@@ -190,7 +189,7 @@ async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
     while from_few < 2 {
         let batch = tokio::time::timeout(StdDuration::from_secs(20), letters.next());
         for delivery in batch.await.expect("a letter within 20 s").expect("the stream stands").unwrap() {
-            let source = came_from(&delivery.message.content).unwrap();
+            let source = dead_letter_source(&delivery.message.content).unwrap();
             *if source == few { &mut from_few } else { &mut from_many } += 1;
         }
     }

@@ -3,7 +3,6 @@
 use prost::Message as _;
 
 use super::*;
-use crate::leader::attributes;
 
 /// A message as the wire has it, as far as the broker knows it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -144,10 +143,7 @@ async fn a_backlog_on_disk_goes_by_itself_after_a_restart() {
     rig.until_messages(&dead, 700).await;
     let letters = rig.receive(&dead, 1).await;
     let content = &letters[0].message.content;
-    assert_eq!(
-        attributes::value(&content.message(), "bbq-dead-letter-reason").as_deref(),
-        Some("time_to_live")
-    );
+    assert_eq!(attribute(&content.message(), "bbq-dead-letter-reason").as_deref(), Some("time_to_live"));
     rig.stop().await;
 }
 
@@ -190,7 +186,7 @@ async fn what_is_moved_is_published_anew() {
     let letters = rig.receive(&dead, 1).await;
     let content = &letters[0].message.content;
     assert_eq!(Wire::decode(content.message()).unwrap().time_to_live, None);
-    assert_eq!(attributes::value(&content.message(), "bbq-dead-letter-attempts").as_deref(), Some("0"));
+    assert_eq!(attribute(&content.message(), "bbq-dead-letter-attempts").as_deref(), Some("0"));
     rig.stop().await;
 }
 

@@ -12,7 +12,8 @@ async fn a_consumer_that_hangs_uses_up_few_attempts() {
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["m"; 50]).await;
     let lease_duration = Some(Duration::seconds(1));
-    let mut hangs = rig.handle.subscribe(queue.clone(), Terms { lease_duration, ..terms(50) }).await.unwrap();
+    let mut hangs =
+        rig.handle.subscribe(queue.clone(), ConsumerOptions { lease_duration, ..terms(50) }).await.unwrap();
     assert_eq!(next(&mut hangs, 50).await, pairs(&["m"; 50], 1));
     rig.settles_down(&queue, (50, 0)).await;
     // It may be dead, and its transport has not noticed yet.
@@ -30,7 +31,8 @@ async fn a_consumer_that_acks_too_late_gets_the_next_message_at_once() {
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b"]).await;
     let lease_duration = Some(Duration::seconds(1));
-    let mut slow = rig.handle.subscribe(queue.clone(), Terms { lease_duration, ..terms(1) }).await.unwrap();
+    let mut slow =
+        rig.handle.subscribe(queue.clone(), ConsumerOptions { lease_duration, ..terms(1) }).await.unwrap();
     let first = slow.next().await.unwrap().unwrap();
     assert!(slow.next().now_or_never().is_none(), "its transport has taken the first");
     rig.settles_down(&queue, (2, 0)).await;

@@ -101,9 +101,15 @@ fn nack(retry: Retry) -> Settlement {
     Settlement::Nack { retry, reason: "".into() }
 }
 
-fn terms(messages: u32) -> Terms {
+fn terms(messages: u32) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 16 << 20 };
-    Terms { credit, lease_duration: None, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
+    ConsumerOptions {
+        credit,
+        lease_duration: None,
+        consumer: Arc::default(),
+        concurrency: 0,
+        receipts: Vec::new(),
+    }
 }
 
 /// The next `count` deliveries as (body, attempt).

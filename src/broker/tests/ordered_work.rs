@@ -6,7 +6,7 @@ use super::*;
 
 impl Rig {
     async fn worker(&self, queue: &QueueName) -> Subscription {
-        let terms = Terms { concurrency: 8, ..terms(10) };
+        let terms = ConsumerOptions { concurrency: 8, ..terms(10) };
         self.handle.subscribe(queue.clone(), terms).await.unwrap()
     }
 }

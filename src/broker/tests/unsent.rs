@@ -7,7 +7,7 @@ const SOON: Duration = Duration(50);
 impl Rig {
     /// A stream with short leases.
     async fn hasty(&self, queue: &QueueName, messages: u32) -> Subscription {
-        let terms = Terms { lease_duration: Some(SOON), ..terms(messages) };
+        let terms = ConsumerOptions { lease_duration: Some(SOON), ..terms(messages) };
         self.handle.subscribe(queue.clone(), terms).await.unwrap()
     }
 
@@ -162,7 +162,7 @@ async fn an_answer_to_receive_that_was_not_sent_in_time_costs_no_attempt() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(once()).await;
     rig.publish(&queue, &["a"]).await;
-    let hasty = Terms { lease_duration: Some(SOON), ..terms(1) };
+    let hasty = ConsumerOptions { lease_duration: Some(SOON), ..terms(1) };
     let (deliveries, handout) = rig.handle.receive(queue.clone(), hasty, async {}).await.unwrap();
     assert_eq!(deliveries.len(), 1);
     rig.settles_down(&queue, (1, 0)).await;

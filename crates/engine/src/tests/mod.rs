@@ -1,4 +1,4 @@
-//! Tests of how the engine remembers callers. The tests of its message handling are in `leader/dispatch/tests`.
+//! Tests of how the engine remembers callers. The tests of its message handling are in `src/broker/scripts`.
 
 mod producers;
 mod transactions;
