@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 
 use crate::history::{Event, Outcome, Verdict};
-use crate::support::ports::lasting_address;
+use crate::support::ports::non_ephemeral_address;
 use crate::support::server::GREETING;
 use crate::support::state_hashes::StateHashes;
 use crate::support::{Cli, Process, Server, Setup, eventually};
@@ -100,7 +100,7 @@ impl Rig {
             format!("broker.read_ahead_bytes={}", 1024 << rng.random_range(0..10)),
         ];
         // A publisher sends what it took after the task is gone that had it: elsewhere, or it would send it into a drain.
-        let elsewhere = self.base.clone().listen(lasting_address());
+        let elsewhere = self.base.clone().listen(non_ephemeral_address());
         sets.iter().fold(elsewhere, |setup, set| setup.args(&["--set", set]))
     }
 

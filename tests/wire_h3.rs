@@ -1,4 +1,4 @@
-//! HTTP/3 by the byte against the real server: a Subscribe call whose two directions end as the test wants.
+//! A raw HTTP/3 client for the real server, so that a test controls how each direction of a Subscribe call ends.
 
 #![allow(dead_code, reason = "each test uses a part")]
 
@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use crate::frames;
 use crate::support::{Server, within};
 
-/// A connection that speaks HTTP/3 only as far as the test does.
+/// A QUIC connection on which the test writes the HTTP/3 bytes itself.
 pub struct Raw {
     pub connection: quinn::Connection,
     profile: Profile,
@@ -23,7 +23,7 @@ pub struct Raw {
     pub endpoint: quinn::Endpoint,
 }
 
-/// A client's endpoint that trusts the server of a profile.
+/// A client endpoint that trusts the CA in `profile`.
 pub fn endpoint(profile: &Profile) -> quinn::Endpoint {
     let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile names the authority's file") };
     let mut roots = rustls::RootCertStore::empty();
@@ -42,7 +42,7 @@ pub fn endpoint(profile: &Profile) -> quinn::Endpoint {
     endpoint
 }
 
-/// A request as gRPC frames it.
+/// Encodes `request` with gRPC's length prefix.
 pub fn message(request: &impl prost::Message) -> Vec<u8> {
     let body = request.encode_to_vec();
     let length = u32::try_from(body.len()).expect("a short message").to_be_bytes();
@@ -50,9 +50,9 @@ pub fn message(request: &impl prost::Message) -> Vec<u8> {
 }
 
 impl Raw {
-    /// A connection whose calls are made by the byte.
+    /// Connects, and opens the control stream with empty SETTINGS.
     pub async fn connect(server: &Server) -> Self {
-        let mut raw = Self::connect_quietly(server).await;
+        let mut raw = Self::connect_without_streams(server).await;
         let mut control = raw.connection.open_uni().await.expect("a stream");
         control.write_all(&[0]).await.expect("the server reads");
         control.write_all(&frames::frame(frames::SETTINGS, &[])).await.expect("the server reads");
@@ -60,8 +60,8 @@ impl Raw {
         raw
     }
 
-    /// A connection on which nothing was said yet.
-    pub async fn connect_quietly(server: &Server) -> Self {
+    /// Connects without opening any stream.
+    pub async fn connect_without_streams(server: &Server) -> Self {
         let profile = server.profile();
         let endpoint = endpoint(&profile);
         let connecting = endpoint.connect(server.address, "localhost").expect("a good address");
@@ -69,7 +69,7 @@ impl Raw {
         Self { connection, profile, control: None, endpoint }
     }
 
-    /// Calls Subscribe, with a whole request, and reads nothing.
+    /// Sends a complete Subscribe request, and reads nothing.
     pub async fn subscribe(
         &self,
         request: &proto::SubscribeRequest,
@@ -81,7 +81,7 @@ impl Raw {
         let (mut send, recv) = within("a stream", self.connection.open_bi()).await.expect("a stream");
         let bytes = [call, frames::data(&message(request))].concat();
         send.write_all(&bytes).await.expect("the server reads");
-        send.finish().expect("the request is still ours to end");
+        send.finish().expect("the stream is still open");
         (send, recv)
     }
 
@@ -108,7 +108,7 @@ impl Raw {
         assert_eq!(response.status(), 200);
         begun.send(()).expect("the test waits for it");
         while let Some(data) = within("the stream's end", stream.recv_data()).await.expect("a whole body") {
-            assert!(data.remaining() > 0, "a frame of data has data");
+            assert!(data.remaining() > 0, "DATA frames are not empty");
         }
         let trailers = within("trailers", stream.recv_trailers()).await.expect("a whole response");
         let trailers = trailers.expect("a response ends with trailers");

@@ -14,7 +14,7 @@ use bbq::transport::h2::{self, H2Settings};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-use bbq::transport::{Drain, Unobserved, bind_pair};
+use bbq::transport::{Drain, NoopObserver, bind_pair};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -172,7 +172,7 @@ pub fn serve(directory: &Path) {
         let endpoint = quic::endpoint(pair.udp, &identity, &QuicSettings::default()).unwrap();
         let queues = QueueServiceServer::new(Relay::default()).max_decoding_message_size(usize::MAX);
         let routes = Routes::new(queues.max_encoding_message_size(usize::MAX)).add_service(Empty).prepare();
-        let (drain, nobody) = (Drain::new(), Arc::new(Unobserved));
+        let (drain, nobody) = (Drain::new(), Arc::new(NoopObserver));
         let over_h3 = h3::serve(
             endpoint,
             identity.clone(),

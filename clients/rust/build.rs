@@ -1,4 +1,4 @@
-//! Compiles the protobuf API into client stubs, and into the server stubs that the tests' server is made of.
+//! Compiles the protobuf API into client stubs, and into server stubs for the tests' fake server.
 
 use std::{env, fs, path::PathBuf};
 
@@ -17,7 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
-    // The generated clients don't tell what `option idempotency_level` says.
+    // tonic's stubs do not expose `idempotency_level`, so list the idempotent methods for the retry policy.
     let services = descriptors.file.iter().flat_map(|file| &file.service);
     let methods = services.flat_map(|service| &service.method);
     let repeatable = methods
@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     tonic_prost_build::configure()
         .build_server(false)
-        .codec_path("crate::codec::SizedCodec")
+        .codec_path("bbq_http3::codec::SizedCodec")
         .bytes(".bbq.v1")
         .compile_fds(descriptors.clone())?;
 
@@ -44,7 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// A method as the generated clients call it.
+/// The name of an RPC's method in the generated stubs.
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();
     for letter in name.chars() {

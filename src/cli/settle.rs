@@ -89,26 +89,28 @@ impl Extend {
 
 fn report(mut output: Output, done: &str, receipts: &[String], failed: &[FailedReceipt]) -> Result<()> {
     for receipt in receipts {
-        let outcome =
-            failed.iter().find(|failed| failed.receipt == *receipt).map_or(done, |failed| word(failed.why));
+        let outcome = failed
+            .iter()
+            .find(|failed| failed.receipt == *receipt)
+            .map_or(done, |failed| word(failed.reason));
         let json = json!({"receipt": receipt, "outcome": outcome});
         output.record(format_args!("{receipt} {outcome}"), &json)?;
     }
     match failed {
         [] => Ok(()),
-        [one] => bail!("receipt {}: {}", one.receipt, one.why),
+        [one] => bail!("receipt {}: {}", one.receipt, one.reason),
         [first, ..] => bail!(
             "{} of {} receipts changed nothing, such as {}: {}",
             failed.len(),
             receipts.len(),
             first.receipt,
-            first.why
+            first.reason
         ),
     }
 }
 
-fn word(why: ReceiptFailure) -> &'static str {
-    match why {
+fn word(reason: ReceiptFailure) -> &'static str {
+    match reason {
         ReceiptFailure::Superseded => "superseded",
         ReceiptFailure::Expired => "expired",
         ReceiptFailure::Gone => "gone",

@@ -54,7 +54,7 @@ impl Forwarder {
         match &*connection {
             Some(open) if !open.is_closed() => Ok(open.clone()),
             Some(_) | None => {
-                let open = self.dialer.calls(&self.address, self.retired.clone()).await?;
+                let open = self.dialer.connect_grpc(&self.address, self.retired.clone()).await?;
                 *connection = Some(open.clone());
                 Ok(open)
             }
@@ -78,7 +78,7 @@ impl Forwarder {
                     return elsewhere(&no_leader(&why));
                 }
             };
-        origin::pass_on(&mut request);
+        origin::set_origin_header(&mut request);
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTPS);
         uri.authority = Some(Authority::from_static("localhost"));

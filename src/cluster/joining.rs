@@ -73,7 +73,7 @@ pub async fn join(home: &NodeContext, ticket: &str) -> anyhow::Result<()> {
         key: joined.key,
     };
     tokio::task::spawn_blocking(move || {
-        tls::adopt(&directory, &made)?;
+        tls::install(&directory, &made)?;
         anyhow::Ok(membership.save(&directory)?)
     })
     .await??;

@@ -40,7 +40,7 @@ use crate::middleware::authenticator::Authenticator;
 use crate::middleware::tokens::Replicate;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
-use crate::transport::nodes::OnFrames;
+use crate::transport::nodes::FrameHandler;
 
 /// How long a change of the members may take.
 const CHANGE_MAX: Duration = Duration::from_secs(5);
@@ -192,9 +192,9 @@ impl Cluster {
 
     /// Takes what other nodes send.
     #[must_use]
-    pub fn on_frames(self: &Arc<Self>) -> OnFrames {
+    pub fn on_frames(self: &Arc<Self>) -> FrameHandler {
         let cluster = Arc::clone(self);
-        OnFrames(Arc::new(move |frames| {
+        FrameHandler(Arc::new(move |frames| {
             let cluster = Arc::clone(&cluster);
             Box::pin(async move {
                 if let Some(frames) = cluster.links.receive(frames).await

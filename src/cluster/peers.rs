@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::Transport;
 use crate::raft::{ClusterConfig, RaftMessage};
-use crate::transport::nodes::{Dialer, Frames};
+use crate::transport::nodes::{Dialer, FramedConnection};
 
 /// Letters that may wait for a link.
 const WAITING_MAX: usize = 256;
@@ -118,7 +118,7 @@ impl PeerConnections {
     }
 
     /// Takes the letters that another node sends. If that wants a copy of the state instead, returns the connection.
-    pub(super) async fn receive(&self, mut frames: Frames) -> Option<Frames> {
+    pub(super) async fn receive(&self, mut frames: FramedConnection) -> Option<FramedConnection> {
         let Ok(Some(Ok(hello))) = timeout(HELLO_MAX, frames.next()).await else { return None };
         let Hello { cluster, from, to, copy } = Hello::decode(hello).ok()?;
         let own = *self.own.borrow();
@@ -199,9 +199,9 @@ impl PeerConnections {
     }
 
     /// Connects to another node, and says who this one is.
-    async fn greet(&self, (to, address): (u64, &str), copy: bool) -> std::io::Result<Frames> {
+    async fn greet(&self, (to, address): (u64, &str), copy: bool) -> std::io::Result<FramedConnection> {
         let foreign = || std::io::Error::other("this server's certificate is not of the cluster's authority");
-        let mut frames = self.dialer().ok_or_else(foreign)?.frames(address).await?;
+        let mut frames = self.dialer().ok_or_else(foreign)?.connect_framed(address).await?;
         let (cluster, from) = *self.own.borrow();
         frames.send(Bytes::from(Hello { cluster, from, to, copy }.encode_to_vec())).await?;
         Ok(frames)
@@ -221,7 +221,11 @@ impl PeerConnections {
     }
 
     /// Asks a node for a copy of its state. Its number is 0 if it is not known.
-    pub(super) async fn request_snapshot(&self, node: u64, address: &str) -> std::io::Result<Frames> {
+    pub(super) async fn request_snapshot(
+        &self,
+        node: u64,
+        address: &str,
+    ) -> std::io::Result<FramedConnection> {
         self.greet((node, address), true).await
     }
 

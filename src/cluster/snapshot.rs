@@ -21,7 +21,7 @@ use super::peers::{PeerConnections, REMOVED};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::raft::{ClusterConfig, SyncState};
 use crate::service;
-use crate::transport::nodes::Frames;
+use crate::transport::nodes::FramedConnection;
 
 /// Where the copy goes until its rows are.
 const FILE: &str = "install.backup";
@@ -39,7 +39,7 @@ pub(super) struct Copy {
     /// The last entry that it has.
     applied: u64,
     /// Open as long as the leader has to keep what follows.
-    source: Frames,
+    source: FramedConnection,
 }
 
 /// Why there is no copy.
@@ -57,7 +57,7 @@ impl From<anyhow::Error> for NoCopy {
 }
 
 /// Sends another node a copy, if this one leads: the charter, a backup, and an empty frame.
-pub(super) async fn give(cluster: &Cluster, mut frames: Frames) -> anyhow::Result<()> {
+pub(super) async fn give(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
     let journal = Arc::new(());
     let (reply, copied) = oneshot::channel();
     cluster.send_command(NodeCommand::Snapshot(BackupOrder {

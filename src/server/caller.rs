@@ -12,7 +12,7 @@ use crate::middleware::identity::Identity;
 use crate::middleware::peer::Peer;
 use crate::middleware::refusal::{Refusal, SharedLimit};
 use crate::service::Caller;
-use crate::transport::{ConnectionPlace, PeerInfo};
+use crate::transport::{ConnectionSlot, PeerInfo};
 
 /// The other end of the connection, as the middleware calls it.
 pub(super) fn peer(request: &Request<Body>) -> Option<Peer> {
@@ -30,8 +30,8 @@ pub(super) fn peer(request: &Request<Body>) -> Option<Peer> {
 pub(super) fn keep_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Refusal> {
     audit::identified(request);
     // It is there until the first call that is authenticated.
-    let Some(place) = request.extensions_mut().remove::<Arc<ConnectionPlace>>() else { return Ok(()) };
-    let kept = place.keep(&identity.owner, identity.ended.token());
+    let Some(place) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
+    let kept = place.pin(&identity.owner, identity.ended.token());
     kept.map_err(|room| Refusal::NoShare {
         of: SharedLimit::connections(place.setting()),
         owner: identity.owner.clone(),
@@ -47,8 +47,11 @@ pub(super) fn name(mut request: Request<Body>) -> Request<Body> {
             authority: Arc::new(Bearer(Arc::clone(identity))),
             peer: peer.address.clone(),
             transport: peer.transport,
-            stream_ends_at: extensions.get::<PeerInfo>().and_then(|info| info.ends_at),
-            node_gone: extensions.get::<PeerInfo>().map(|info| info.node_gone.flag()).unwrap_or_default(),
+            stream_ends_at: extensions.get::<PeerInfo>().and_then(|info| info.expires_at),
+            node_gone: extensions
+                .get::<PeerInfo>()
+                .map(|info| info.node_disconnected.flag())
+                .unwrap_or_default(),
             about: extensions.get::<Trail>().map(|trail| trail.about.clone()).unwrap_or_default(),
         };
         extensions.insert(caller);

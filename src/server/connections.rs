@@ -13,12 +13,12 @@ struct Gauges;
 ///
 /// # Errors
 /// If there are too few to serve anyone.
-pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::TooFew> {
-    let limit = descriptors::raise();
+pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
+    let limit = descriptors::raise_limit();
     let listeners = 1 + usize::from(config.plaintext.listen.0.is_some());
     let operations = if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
     let web = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
-    let each = descriptors::connections(limit, operations.saturating_add(web), listeners)?;
+    let each = descriptors::connections_per_listener(limit, operations.saturating_add(web), listeners)?;
     let wanted = config.http2.connections_max;
     if wanted > each {
         tracing::warn!(

@@ -39,10 +39,13 @@ pub(super) fn identity(config: &Config) -> anyhow::Result<(ServerIdentity, Optio
     let (mut identity, mut ca) = (ServerIdentity::load(&made.server_files())?, Some(Pem::File(made.ca)));
     if let (Some(certificate), Some(key)) = (certificate, key) {
         private::verify_key(&key)?;
-        (identity, ca) = (identity.showing(&CertificateFiles { certificate, key, made_by: None })?, None);
+        (identity, ca) = (
+            identity.with_public_certificate(&CertificateFiles { certificate, key, generated_ca: None })?,
+            None,
+        );
     }
     if let Some(ca) = client_ca {
-        identity = identity.trusting(ClientFiles { ca, crl: client_crl, auth: client_auth })?;
+        identity = identity.with_client_auth(ClientFiles { ca, crl: client_crl, auth: client_auth })?;
     }
     Ok((identity, ca))
 }

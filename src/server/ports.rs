@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use crate::cluster::{FIRST_NODE_ID, Membership};
 use crate::config::{Config, Listen};
-use crate::transport::bind::bind_tcp;
+use crate::transport::socket::bind_tcp;
 use crate::transport::{BindError, BoundPair, bind_pair};
 
 /// How far the ports of two nodes on one machine are apart.

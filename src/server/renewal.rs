@@ -78,7 +78,7 @@ pub(super) fn reload(identity: &ServerIdentity) {
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
 pub(super) fn show_end(identity: &ServerIdentity) {
-    if let Some(ends_at) = identity.ends_at() {
+    if let Some(ends_at) = identity.expires_at() {
         metrics::gauge!("bbq_certificate_expiry_timestamp_seconds").set(ends_at as f64);
         if ends_at < UnixTime::now().as_secs() {
             tracing::error!(

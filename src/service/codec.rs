@@ -5,7 +5,7 @@
 
 use std::any::type_name;
 
-use bbq_client::codec::SizedCodec;
+use bbq_http3::codec::SizedCodec;
 use bytes::Buf as _;
 use prost::Message;
 use tokio::runtime::{Handle, RuntimeFlavor};

@@ -1,10 +1,8 @@
-//! Connections of browsers: HTTP/1.1, over TLS or on loopback without.
+//! The listener for the web UI: HTTP/1.1 over TLS, or without TLS on loopback.
 //!
-//! It never knows what is asked.
-//!
-//! Always true:
-//! - at most `web.connections_max` stand; one more ends one that has shown no token yet;
-//! - a call whose browser is gone is dropped at once, or, if the browser left without a word, once it has been silent for too long.
+//! Invariants:
+//! - At most `web.connections_max` connections are open. A new one evicts an unauthenticated one.
+//! - A call is dropped as soon as its browser disconnects, or after the TCP keepalive timeout if it vanishes.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -30,16 +28,16 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::accept;
 use super::drain::Drain;
 use super::h2::H2Settings;
 use super::observer::{ConnectionCount, StreamCount, TransportObserver};
 use super::peer::{PeerInfo, Transport};
-use super::places::{ConnectionPlace, ConnectionPlaces};
+use super::slots::{ConnectionSlot, ConnectionSlots};
+use super::socket::accept_with_retry;
 use super::tls::ServerIdentity;
 
 /// The size of the read buffer. A request's headers must fit.
-const READ_AHEAD: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The state that all browser connections share.
 struct BrowserContext<S> {
@@ -50,8 +48,8 @@ struct BrowserContext<S> {
     observer: Arc<dyn TransportObserver>,
 }
 
-/// Serves `service` until the drain begins; connections that stand then finish their calls. With an identity there is TLS. The times are
-/// those of HTTP/2. Must be called within a tokio runtime.
+/// Serves `service` until the drain begins; open connections then finish their calls. Uses TLS if `identity`
+/// is given, and the timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration can't be used; nothing is served then.
@@ -74,27 +72,27 @@ where
         }
         None => None,
     };
-    let places = ConnectionPlaces::new(connections_max, "web.connections_max");
-    let serving = Arc::new(BrowserContext { service, tls, settings, drain, observer });
+    let slots = ConnectionSlots::new(connections_max, "web.connections_max");
+    let context = Arc::new(BrowserContext { service, tls, settings, drain, observer });
     Ok(async move {
         loop {
-            let arrival = async {
+            let accepted = async {
                 loop {
-                    let (tcp, address) = accept::next(|| listener.accept()).await;
-                    if let Some(place) = places.take(Some(address)).await {
-                        return (tcp, address, place);
+                    let (tcp, address) = accept_with_retry(|| listener.accept()).await;
+                    if let Some(slot) = slots.acquire(Some(address)).await {
+                        return (tcp, address, slot);
                     }
                 }
             };
-            let (tcp, address, place) = tokio::select! {
+            let (tcp, address, slot) = tokio::select! {
                 biased;
-                () = serving.drain.begun() => return,
-                arrival = arrival => arrival,
+                () = context.drain.begun() => return,
+                accepted = accepted => accepted,
             };
-            let connection = Arc::clone(&serving);
-            serving.drain.spawn(async move {
-                if let Err(error) = connection.begin(tcp, address, place).await {
-                    tracing::debug!(%error, %address, "a browser's connection failed");
+            let connection = Arc::clone(&context);
+            context.drain.spawn(async move {
+                if let Err(error) = connection.handshake_and_serve(tcp, address, slot).await {
+                    tracing::debug!(%error, %address, "browser connection failed");
                 }
             });
         }
@@ -106,57 +104,62 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    async fn begin(&self, tcp: TcpStream, address: SocketAddr, place: ConnectionPlace) -> io::Result<()> {
-        self.notice_silence(&tcp)?;
+    async fn handshake_and_serve(
+        &self,
+        tcp: TcpStream,
+        address: SocketAddr,
+        slot: ConnectionSlot,
+    ) -> io::Result<()> {
+        self.set_keepalive(&tcp)?;
         let mut peer = PeerInfo::new(Some(address), Transport::Web);
-        let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, place).await };
+        let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, slot).await };
         let limit = Duration::from_millis(self.settings.handshake_timeout_ms);
         let stream = tokio::select! {
             stream = timeout(limit, tls.accept(tcp)) => stream??,
-            () = place.ended() => return Ok(()),
+            () = slot.evicted() => return Ok(()),
             () = self.drain.begun() => return Ok(()),
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let _trusted = identity.follow_client(chain, &mut peer, &place);
-        // A browser shows its certificate for other sites' requests too, so it gives no rights here.
-        self.run(stream, PeerInfo { certificate: None, ..peer }, place).await
+        let _certificate_watch = identity.watch_client_certificate(chain, &mut peer, &slot);
+        // A browser also presents its certificate on cross-site requests, so it must not authenticate anything.
+        self.run(stream, PeerInfo { certificate: None, ..peer }, slot).await
     }
 
-    /// Ends the connection some time after the other end has gone without a word, as pings do for HTTP/2.
-    fn notice_silence(&self, tcp: &TcpStream) -> io::Result<()> {
+    /// Detects a vanished peer with TCP keepalive, because HTTP/1.1 has no pings.
+    fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
         tcp.set_nodelay(true)?;
         let interval = Duration::from_millis(self.settings.keep_alive_ms.max(1000));
-        let patience = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
+        let probe_timeout = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
         let socket = socket2::SockRef::from(tcp);
-        socket.set_tcp_user_timeout(Some(interval + patience))?;
+        socket.set_tcp_user_timeout(Some(interval + probe_timeout))?;
         socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(interval).with_interval(interval))
     }
 
-    async fn run<IO>(&self, io: IO, peer: PeerInfo, place: ConnectionPlace) -> io::Result<()>
+    async fn run<IO>(&self, io: IO, peer: PeerInfo, slot: ConnectionSlot) -> io::Result<()>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _count = ConnectionCount::open(&self.observer, Transport::Web);
-        let place = Arc::new(place);
+        let slot = Arc::new(slot);
         let calls = service_fn(|request: Request<Incoming>| {
             let count = StreamCount::open(&self.observer, Transport::Web);
-            let cut = |error| Status::aborted(format!("the upload was cut: {error}"));
-            let mut request = request.map(|body| Body::new(body.map_err(cut)));
+            let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
+            let mut request = request.map(|body| Body::new(body.map_err(aborted)));
             peer.insert_into(request.extensions_mut());
-            place.insert_into(request.extensions_mut());
-            let answer = self.service.clone().oneshot(request);
-            answer.map_ok(|response| response.map(|body| crate::body::keeping(body, count)))
+            slot.insert_into(request.extensions_mut());
+            let response = self.service.clone().oneshot(request);
+            response.map_ok(|response| response.map(|body| crate::body::keeping(body, count)))
         });
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(Duration::from_millis(self.settings.handshake_timeout_ms))
-            .max_buf_size(READ_AHEAD);
+            .max_buf_size(READ_BUFFER_BYTES);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), calls));
         tokio::select! {
             biased;
-            () = self.drain.begun_or(peer.ends_at) => {}
-            () = place.ended() => return Ok(()),
+            () = self.drain.begun_or(peer.expires_at) => {}
+            () = slot.evicted() => return Ok(()),
             ended = &mut connection => return ended.map_err(io::Error::other),
         }
         connection.as_mut().graceful_shutdown();
@@ -171,19 +174,19 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_rustls::TlsConnector;
 
-    use super::super::observer::Unobserved;
+    use super::super::observer::NoopObserver;
     use super::super::tls::generate_if_absent;
     use super::*;
 
-    /// With a certificate asked for, a browser would ask whoever looks at the page.
+    /// Requesting a client certificate would make the browser prompt its user.
     #[tokio::test]
-    async fn beyond_loopback_there_is_tls_and_no_certificate_is_asked_for() {
+    async fn tls_is_required_and_requests_no_client_certificate() {
         let directory = tempfile::tempdir().unwrap();
         let made = generate_if_absent(directory.path(), &[]).unwrap();
         let ca = generate_if_absent(&directory.path().join("clients"), &[]).unwrap().ca;
         let clients = crate::transport::tls::ClientFiles { ca, crl: None, auth: Default::default() };
-        let identity = ServerIdentity::load(&made.server_files()).unwrap().trusting(clients).unwrap();
-        let listener = super::super::bind::bind_tcp("127.0.0.1:0".parse().unwrap()).unwrap();
+        let identity = ServerIdentity::load(&made.server_files()).unwrap().with_client_auth(clients).unwrap();
+        let listener = super::super::socket::bind_tcp("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let service = tower::service_fn(async |request: Request<Body>| {
             let peer = request.extensions().get::<PeerInfo>().unwrap();
@@ -191,9 +194,9 @@ mod tests {
             Ok(Response::new(Body::new(http_body_util::Full::new(text.into()))))
         });
         let settings = (8, H2Settings::default());
-        let (drain, observer) = (Drain::new(), Arc::new(Unobserved));
-        let serving = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
-        let serving = tokio::spawn(serving);
+        let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
+        let context = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
+        let context = tokio::spawn(context);
 
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&made.ca).unwrap()).unwrap();
@@ -211,11 +214,11 @@ mod tests {
 
         let mut plain = TcpStream::connect(address).await.unwrap();
         plain.write_all(b"GET /page HTTP/1.1\r\nhost: b\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
-        let _ = plain.read_to_end(&mut answer).await;
-        assert!(!answer.starts_with(b"HTTP"), "others could listen in");
+        let mut response = Vec::new();
+        let _ = plain.read_to_end(&mut response).await;
+        assert!(!response.starts_with(b"a plaintext request was served"), "others could listen in");
         drain.begin();
-        serving.await.unwrap();
+        context.await.unwrap();
         drain.finished().await;
     }
 }

@@ -1,10 +1,7 @@
-//! The drain signal: says once that both transports shall end, and knows the tasks that must end first.
+//! Graceful shutdown: one signal for all listeners, and a tracker for their connection tasks.
 //!
-//! It never ends a call itself: each transport stops accepting, lets the calls in flight finish within its own bound,
-//! and then cuts what is left.
-//!
-//! Always true: a connection is served by a task of [`Drain`]'s tracker, so [`Drain::finished`] returns only when no
-//! connection is left.
+//! On the signal, each listener stops accepting, gives calls in flight its `drain_ms` to finish, and then aborts
+//! the rest. Every client connection runs in a tracked task, so [`Drain::finished`] waits for all of them.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,24 +16,24 @@ use tokio_util::task::TaskTracker;
 pub struct Drain {
     signal: CancellationToken,
     connections: TaskTracker,
-    /// How long a connection lasts at most, if not for ever.
+    /// The maximum age of a connection; `None` for no limit.
     age_max: Option<Duration>,
 }
 
 impl Drain {
-    /// A signal that has not been given.
+    /// A drain that has not begun.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same signal, given to each connection alone when it has lasted so long.
+    /// Also drains each connection individually when it reaches `age_max`.
     #[must_use]
     pub fn with_connection_age(self, age_max: Duration) -> Self {
         Self { age_max: Some(age_max), ..self }
     }
 
-    /// Begins the drain. Later calls change nothing.
+    /// Begins the drain. Idempotent.
     pub fn begin(&self) {
         self.signal.cancel();
         self.connections.close();
@@ -53,17 +50,17 @@ impl Drain {
         self.signal.cancelled().await;
     }
 
-    /// When a connection that begins now is to end. Up to a tenth sooner or later, or all would come back at once.
-    pub(super) fn end_of_connection(&self) -> Option<Instant> {
+    /// When a connection opened now reaches its maximum age. ±10 % of jitter spreads out the reconnects.
+    pub(super) fn connection_expiry(&self) -> Option<Instant> {
         self.age_max.map(|age| Instant::now() + age.mul_f64(rand::random_range(0.9..=1.1)))
     }
 
-    /// Waits until the drain begins, or until this time. Cancel safe.
-    pub(super) async fn begun_or(&self, ends_at: Option<Instant>) {
-        match ends_at {
-            Some(ends_at) => tokio::select! {
+    /// Waits until the drain begins or `expires_at` is reached. Cancel safe.
+    pub(super) async fn begun_or(&self, expires_at: Option<Instant>) {
+        match expires_at {
+            Some(expires_at) => tokio::select! {
                 () = self.begun() => {}
-                () = sleep_until(ends_at) => {}
+                () = sleep_until(expires_at) => {}
             },
             None => self.begun().await,
         }

@@ -1,15 +1,17 @@
-//! How fast the calls of a connection may be cancelled early.
+//! Limits how fast a connection may open and cancel calls, against "rapid reset" attacks (CVE-2023-44487).
+//!
+//! Opening and cancelling costs the client two frames, but the server a whole call. A cancel counts only if
+//! the call is young and has no response yet, so ordinary long polls and subscriptions are not affected.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A call older than this when it is cancelled was no waste of ours: a long poll, a consumer that leaves.
+/// Cancelling a call of at least this age is not counted.
 const EARLY: Duration = Duration::from_secs(1);
 
-/// A token bucket for calls that are cancelled right after they were opened: opening and cancelling costs the client
-/// two packets and us a call each.
+/// A token bucket for the early cancels of one connection.
 pub(super) struct EarlyCancels {
     burst: f64,
     per_second: f64,
@@ -18,31 +20,31 @@ pub(super) struct EarlyCancels {
 
 struct Bucket {
     tokens: f64,
-    filled: Instant,
+    refilled_at: Instant,
 }
 
-/// The client cancels too fast.
+/// The client has exceeded its cancel rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TooMany;
+pub(super) struct RateExceeded;
 
 impl EarlyCancels {
     pub(super) fn new(burst: u32, per_second: u32, now: Instant) -> Self {
         let (burst, per_second) = (f64::from(burst), f64::from(per_second));
-        let bucket = Mutex::new(Bucket { tokens: burst, filled: now });
+        let bucket = Mutex::new(Bucket { tokens: burst, refilled_at: now });
         Self { burst, per_second, bucket }
     }
 
-    /// Counts the cancel, `now`, of a call that was opened at `opened` and had no answer yet.
-    pub(super) fn count(&self, opened: Instant, now: Instant) -> Result<(), TooMany> {
+    /// Records that a call opened at `opened` was cancelled at `now`, before its response began.
+    pub(super) fn count(&self, opened: Instant, now: Instant) -> Result<(), RateExceeded> {
         if now.duration_since(opened) >= EARLY {
             return Ok(());
         }
         let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
-        let gained = now.duration_since(bucket.filled).as_secs_f64() * self.per_second;
+        let gained = now.duration_since(bucket.refilled_at).as_secs_f64() * self.per_second;
         bucket.tokens = (bucket.tokens + gained).min(self.burst);
-        bucket.filled = now;
+        bucket.refilled_at = now;
         if bucket.tokens < 1.0 {
-            return Err(TooMany);
+            return Err(RateExceeded);
         }
         bucket.tokens -= 1.0;
         Ok(())
@@ -54,22 +56,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cancels_beyond_the_burst_are_too_many_until_the_bucket_fills_again() {
+    fn cancels_beyond_the_burst_fail_until_the_bucket_refills() {
         let start = Instant::now();
         let limiter = EarlyCancels::new(2, 10, start);
         assert_eq!(limiter.count(start, start), Ok(()));
         assert_eq!(limiter.count(start, start), Ok(()));
-        assert_eq!(limiter.count(start, start), Err(TooMany));
+        assert_eq!(limiter.count(start, start), Err(RateExceeded));
         let later = start + Duration::from_millis(150);
         assert_eq!(limiter.count(later, later), Ok(()));
-        assert_eq!(limiter.count(later, later), Err(TooMany));
+        assert_eq!(limiter.count(later, later), Err(RateExceeded));
     }
 
     #[test]
     fn the_cancel_of_an_old_call_is_free() {
         let start = Instant::now();
         let limiter = EarlyCancels::new(0, 0, start);
-        assert_eq!(limiter.count(start, start), Err(TooMany));
+        assert_eq!(limiter.count(start, start), Err(RateExceeded));
         assert_eq!(limiter.count(start, start + EARLY), Ok(()));
     }
 }

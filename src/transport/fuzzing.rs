@@ -1,17 +1,19 @@
-//! Request streams, control streams and header sections by the byte.
+//! Fuzz targets for HTTP/3 parsing: request streams, control streams and field sections.
+//!
+//! The stream targets check that the result does not depend on how the input is split into chunks.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
-use bbq_http3::{Chunks, Failure, FrameHead, FrameReader, admits, fields};
+use bbq_http3::{ChunkSource, FrameHeader, FrameReader, ReadError, fields, passes_control_guard};
 use bytes::Bytes;
 use h3::error::Code;
 
-/// A stream that is all there, in pieces.
-struct Pieces(VecDeque<Bytes>);
+/// A complete stream, already split into chunks.
+struct Chunks(VecDeque<Bytes>);
 
-impl Chunks for Pieces {
-    fn poll_next(&mut self, _cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Failure>> {
+impl ChunkSource for Chunks {
+    fn poll_next(&mut self, _cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
         Poll::Ready(Ok(self.0.pop_front()))
     }
 
@@ -20,46 +22,47 @@ impl Chunks for Pieces {
     }
 }
 
-/// Reads all frames: heads, how long each payload was, and how it ended.
-fn read(pieces: VecDeque<Bytes>) -> (Vec<(FrameHead, u64)>, Option<Failure>) {
-    let mut reader = FrameReader::new(Pieces(pieces));
+/// Returns each frame's header with the payload bytes read, and the error that ended the stream, if any.
+fn read(chunks: VecDeque<Bytes>) -> (Vec<(FrameHeader, u64)>, Option<ReadError>) {
+    let mut reader = FrameReader::new(Chunks(chunks));
     let mut cx = Context::from_waker(Waker::noop());
     let mut found = Vec::new();
     loop {
-        let head = match reader.poll_head(&mut cx) {
+        let head = match reader.poll_header(&mut cx) {
             Poll::Ready(Ok(head)) => head,
             Poll::Ready(Err(failure)) => return (found, Some(failure)),
-            Poll::Pending => unreachable!("everything is there"),
+            Poll::Pending => unreachable!("the input is complete"),
         };
-        let (FrameHead::Data(length) | FrameHead::Headers(length) | FrameHead::Unknown(length)) = head else {
+        let (FrameHeader::Data(length) | FrameHeader::Headers(length) | FrameHeader::Unknown(length)) = head
+        else {
             return (found, None);
         };
-        let mut left = length;
-        while left > 0 {
-            match reader.poll_payload(&mut cx, &mut left) {
-                Poll::Ready(Ok(piece)) => assert!(!piece.is_empty(), "it goes on"),
+        let mut remaining = length;
+        while remaining > 0 {
+            match reader.poll_payload(&mut cx, &mut remaining) {
+                Poll::Ready(Ok(chunk)) => assert!(!chunk.is_empty(), "each read makes progress"),
                 Poll::Ready(Err(failure)) => {
-                    found.push((head, length - left));
+                    found.push((head, length - remaining));
                     return (found, Some(failure));
                 }
-                Poll::Pending => unreachable!("everything is there"),
+                Poll::Pending => unreachable!("the input is complete"),
             }
         }
         found.push((head, length));
     }
 }
 
-/// A request stream, of which the first byte says how it is cut: whatever that is, it reads the same.
+/// Parses a request stream. The first byte is the chunk size.
 pub fn frames(bytes: &[u8]) {
     let Some((&step, stream)) = bytes.split_first() else { return };
     let stream = Bytes::copy_from_slice(stream);
-    let pieces = |length: usize| stream.chunks(length.max(1)).map(|piece| stream.slice_ref(piece)).collect();
-    let whole = read(pieces(stream.len()));
-    assert_eq!(whole, read(pieces(usize::from(step))));
-    assert_eq!(whole, read(pieces(1)));
+    let chunks = |length: usize| stream.chunks(length.max(1)).map(|chunk| stream.slice_ref(chunk)).collect();
+    let whole = read(chunks(stream.len()));
+    assert_eq!(whole, read(chunks(usize::from(step))));
+    assert_eq!(whole, read(chunks(1)));
 }
 
-/// The bytes of a header section.
+/// Decodes a field section, and checks that trailers survive a round trip.
 pub fn headers(bytes: &[u8]) {
     let section = Bytes::copy_from_slice(bytes);
     _ = fields::decode_request(section.clone(), 1 << 14);
@@ -70,11 +73,13 @@ pub fn headers(bytes: &[u8]) {
     }
 }
 
-/// A unidirectional stream, of which the first byte says how it is cut: whatever that is, the same is admitted.
+/// Checks a unidirectional stream with the control frame guard. The first byte is the chunk size.
 pub fn control(bytes: &[u8]) {
     let Some((&step, stream)) = bytes.split_first() else { return };
     let stream = Bytes::copy_from_slice(stream);
-    let cut = |length: usize| admits(stream.chunks(length.max(1)).map(|piece| stream.slice_ref(piece)));
+    let cut = |length: usize| {
+        passes_control_guard(stream.chunks(length.max(1)).map(|chunk| stream.slice_ref(chunk)))
+    };
     assert_eq!(cut(stream.len()), cut(usize::from(step)));
     assert_eq!(cut(stream.len()), cut(1));
 }

@@ -1,6 +1,6 @@
-//! Checks that a request is a gRPC call, on either transport.
+//! Checks that a request is a gRPC call before it reaches the service, on HTTP/3 and HTTP/2 alike.
 //!
-//! It refuses by answering, never by an error, and never looks at a path.
+//! Other requests get an HTTP error status, as gRPC's PROTOCOL-HTTP2 document recommends.
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use tonic::Status;
@@ -12,8 +12,8 @@ use super::BoxError;
 
 const GRPC: &str = "application/grpc";
 
-/// The answer to a request that is no gRPC call: 405 for another method, 415 for another content type.
-pub(super) fn refusal<B>(request: &Request<B>) -> Option<Response<Body>> {
+/// The response to a non-gRPC request: 405 for a method other than POST, 415 for another content type.
+pub(super) fn reject_non_grpc<B>(request: &Request<B>) -> Option<Response<Body>> {
     if request.method() != Method::POST {
         let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
@@ -41,13 +41,13 @@ fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
-/// Calls the service, unless the request is no gRPC.
-pub(super) async fn answer<S>(service: S, request: Request<Body>) -> Response<Body>
+/// Calls `service` if the request is gRPC. A service error becomes a gRPC status.
+pub(super) async fn call<S>(service: S, request: Request<Body>) -> Response<Body>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
 {
-    if let Some(refusal) = refusal(&request) {
-        return refusal;
+    if let Some(reject_non_grpc) = reject_non_grpc(&request) {
+        return reject_non_grpc;
     }
     service.oneshot(request).await.unwrap_or_else(|error| Status::from_error(error.into()).into_http())
 }
@@ -62,11 +62,11 @@ mod tests {
         if let Some(value) = content_type {
             request.headers_mut().insert(header::CONTENT_TYPE, value.parse().unwrap());
         }
-        refusal(&request).map(|response| response.status().as_u16())
+        reject_non_grpc(&request).map(|response| response.status().as_u16())
     }
 
     #[test]
-    fn only_posts_of_grpc_pass() {
+    fn only_grpc_posts_are_accepted() {
         assert_eq!(status(Method::POST, Some("application/grpc")), None);
         assert_eq!(status(Method::POST, Some("application/grpc+proto")), None);
         assert_eq!(status(Method::POST, Some("application/grpc; charset=utf-8")), None);

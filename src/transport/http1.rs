@@ -1,11 +1,10 @@
-//! Plain HTTP/1.1 for what operators ask: short requests, short answers, and no peer that can stay.
+//! Plain HTTP/1.1 for the operations listener (metrics and health checks).
 //!
-//! It never knows what is asked.
-//!
-//! Always true:
-//! - a connection is good for one request: whoever has another one takes another place;
-//! - at most `connections_max` connections stand; one more ends the oldest of the address that has the most;
-//! - a connection on which no request comes in time is closed, and so is any that has lasted too long, whatever it does.
+//! Invariants:
+//! - A connection serves one request; there is no keep-alive.
+//! - At most `connections_max` connections are open. A new one evicts the oldest from the busiest address.
+//! - A connection is closed after `header_timeout_ms` without a request, and after `connection_timeout_ms`
+//!   in any case.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,22 +22,21 @@ use tokio::time::timeout;
 use tower_service::Service;
 
 use crate::transport::BoxError;
-use crate::transport::accept;
-use crate::transport::places::ConnectionPlaces;
+use crate::transport::slots::ConnectionSlots;
+use crate::transport::socket::accept_with_retry;
 
-/// The longest head of a request. Monitoring sends a few hundred bytes.
+/// The largest request line and headers. Monitoring systems send a few hundred bytes.
 const HEAD_MAX: usize = 16 * 1024;
 
-/// How HTTP/1.1 connections are bounded.
+/// Limits and timeouts of HTTP/1.1 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Http1Settings {
-    /// Connections that may stand at once; one more ends the oldest. Raising it costs memory and a file descriptor for each.
+    /// The most open connections; a new one evicts the oldest. Raising it costs memory and a file descriptor for each.
     pub connections_max: usize,
-    /// How long the request may take to arrive, up to the end of its headers. Raising it lets dead connections hold
-    /// their place longer.
+    /// How long a request's headers may take to arrive. Raising it lets stalled connections hold their slot longer.
     pub header_timeout_ms: u64,
-    /// How long a connection may last, whatever happens on it. Raising it lets peers that do not read hold answers longer.
+    /// The maximum lifetime of a connection. Raising it lets a peer that does not read pin its response longer.
     pub connection_timeout_ms: u64,
 }
 
@@ -48,7 +46,7 @@ impl Default for Http1Settings {
     }
 }
 
-/// Serves `service` until it is dropped, and with it every connection.
+/// Serves `service`. Dropping the future closes the listener and every connection.
 pub async fn serve<S, B>(listener: TcpListener, service: S, settings: Http1Settings)
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
@@ -57,17 +55,17 @@ where
     B::Data: Send,
     B::Error: Into<BoxError>,
 {
-    let places = ConnectionPlaces::new(settings.connections_max, "operations.connections_max");
+    let slots = ConnectionSlots::new(settings.connections_max, "operations.connections_max");
     let mut connections = JoinSet::new();
     loop {
-        let (tcp, address) = accept::next(|| listener.accept()).await;
-        let Some(place) = places.take(Some(address)).await else { continue };
+        let (tcp, address) = accept_with_retry(|| listener.accept()).await;
+        let Some(slot) = slots.acquire(Some(address)).await else { continue };
         while connections.try_join_next().is_some() {}
         let (service, settings) = (service.clone(), settings.clone());
         connections.spawn(async move {
             tokio::select! {
                 () = connection(tcp, service, &settings) => {}
-                () = place.ended() => tracing::debug!("too many connections to the operations listener: the oldest ends"),
+                () = slot.evicted() => tracing::debug!("operations connection evicted: too many connections"),
             }
         });
     }
@@ -91,8 +89,8 @@ where
     let served = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service));
     match timeout(Duration::from_millis(settings.connection_timeout_ms), served).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "an HTTP/1.1 connection failed"),
-        Err(_) => tracing::debug!("an HTTP/1.1 connection lasted too long"),
+        Ok(Err(error)) => tracing::debug!(%error, "HTTP/1.1 connection failed"),
+        Err(_) => tracing::debug!("HTTP/1.1 connection timed out"),
     }
 }
 
@@ -108,10 +106,10 @@ mod tests {
 
     use super::*;
 
-    const ASKED: &[u8] = b"GET / HTTP/1.1\r\nhost: b\r\n\r\n";
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: b\r\n\r\n";
     const LONG: usize = 10_000;
 
-    /// Serves long answers on one end of a connection, of which this is the other one.
+    /// The client's end of an in-memory connection, and a future that serves a long response on the other end.
     fn served(settings: &Http1Settings) -> (DuplexStream, impl Future<Output = ()> + use<>) {
         let (client, server) = duplex(100);
         let service = service_fn(async |_request: Request<Incoming>| {
@@ -121,9 +119,8 @@ mod tests {
         (client, async move { connection(server, service, &settings).await })
     }
 
-    /// However long the others may stay: whoever comes last is served.
     #[tokio::test]
-    async fn one_connection_too_many_ends_the_oldest() {
+    async fn a_connection_beyond_the_limit_evicts_the_oldest() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let hour = 3_600_000;
@@ -138,10 +135,10 @@ mod tests {
             connections.push(TcpStream::connect(address).await.unwrap());
         }
         let ended = timeout(Duration::from_secs(30), connections[0].read_u8()).await;
-        ended.expect("the oldest ends").expect_err("nobody answers it");
+        ended.expect("the oldest is closed").expect_err("it gets no response");
         for mut tcp in connections.drain(1..) {
             let mut all = String::new();
-            tcp.write_all(ASKED).await.unwrap();
+            tcp.write_all(REQUEST).await.unwrap();
             tcp.read_to_string(&mut all).await.unwrap();
             assert!(all.ends_with("here"), "{all}");
         }
@@ -152,7 +149,7 @@ mod tests {
     async fn a_connection_answers_one_request() {
         let (mut client, serving) = served(&Http1Settings::default());
         let asking = async {
-            client.write_all(&ASKED.repeat(2)).await.unwrap();
+            client.write_all(&REQUEST.repeat(2)).await.unwrap();
             let mut all = String::new();
             client.read_to_string(&mut all).await.unwrap();
             all
@@ -163,21 +160,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_asks_and_does_not_read_is_cut_when_its_time_is_over() {
+    async fn a_client_that_does_not_read_is_closed_at_the_connection_timeout() {
         let settings = Http1Settings::default();
         let (mut client, serving) = served(&settings);
         let begun = Instant::now();
-        client.write_all(ASKED).await.unwrap();
+        client.write_all(REQUEST).await.unwrap();
         serving.await;
         assert_eq!(begun.elapsed(), Duration::from_millis(settings.connection_timeout_ms));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_asks_nothing_is_cut_before_that() {
+    async fn an_incomplete_request_is_closed_at_the_header_timeout() {
         let settings = Http1Settings::default();
         let (mut client, serving) = served(&settings);
         let begun = Instant::now();
-        client.write_all(&ASKED[..10]).await.unwrap();
+        client.write_all(&REQUEST[..10]).await.unwrap();
         serving.await;
         assert_eq!(begun.elapsed(), Duration::from_millis(settings.header_timeout_ms));
     }

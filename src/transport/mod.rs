@@ -1,33 +1,29 @@
-//! The transport: gRPC over HTTP/3 and HTTP/2, generic over one tower service.
+//! Listeners and TLS: serves any tower service as gRPC over HTTP/3 and HTTP/2. Nothing here knows about queues.
 //!
-//! It decides how bytes become calls and when a call has ended. It never knows a queue, an RPC's name or a message.
+//! Invariants:
+//! - When a client cancels a call or disconnects, the handler's future and the response body are dropped
+//!   immediately, even if the call is idle. That is what releases leases.
+//! - A truncated request body never looks complete.
+//! - Every client connection runs in a task that the drain waits for.
+//! - Every buffer, queue and wait is bounded.
 //!
-//! Always true:
-//! - a call whose client is gone (cancelled, reset, connection lost or closed) is dropped at once, idle or not: its
-//!   handler's future and its response body; that is what releases leases;
-//! - an upload that was cut short never looks complete;
-//! - every task belongs to a tracker that a drain waits for;
-//! - every buffer, queue and wait has a bound, named in the settings.
-//!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`bind`] | sockets: one port number for UDP and TCP |
-//! | [`tls`] | the certificate of both listeners, made, loaded and reloaded |
-//! | [`quic`] | quinn's settings, and h3's transport traits over quinn |
-//! | [`h3`] | calls over HTTP/3 |
-//! | [`h2`] | calls over HTTP/2, with TLS or on loopback and unix sockets without |
+//! | [`socket`] | binding UDP and TCP to one port number; accepting |
+//! | [`tls`] | certificates: generating, loading, reloading, verifying clients |
+//! | [`quic`] | quinn's configuration |
+//! | [`h3`] | gRPC over HTTP/3 |
+//! | [`h2`] | gRPC over HTTP/2 |
 //! | [`nodes`] | connections between the nodes of a cluster |
-//! | [`browsers`] | what browsers ask, over HTTP/1.1 |
-//! | [`http1`] | what operators ask, over plain HTTP/1.1 |
-//! | [`descriptors`] | how many connections there can be |
-//! | [`drain`] | the signal that ends both, and the tasks it waits for |
-//! | [`peer`] | who is calling |
-//! | [`origin`] | who is calling from behind a proxy or another node |
-//! | `places` | how many connections there are, whose, and which goes when there is none left |
-//! | [`observer`] | counts of connections and streams, for metrics |
+//! | [`browsers`] | HTTP/1.1 for the web UI |
+//! | [`http1`] | HTTP/1.1 for metrics and health checks |
+//! | [`descriptors`] | the file descriptor budget |
+//! | [`drain`] | graceful shutdown |
+//! | [`peer`] | the caller's address and certificate |
+//! | [`origin`] | the original caller behind a proxy or another node |
+//! | `slots` | connection limits and eviction |
+//! | [`observer`] | connection and stream counts, for metrics |
 
-mod accept;
-pub mod bind;
 pub mod browsers;
 pub mod descriptors;
 pub mod drain;
@@ -42,15 +38,16 @@ pub mod nodes;
 pub mod observer;
 pub mod origin;
 pub mod peer;
-mod places;
 pub mod quic;
+mod slots;
+pub mod socket;
 pub mod tls;
 
-pub use bind::{BindError, BoundPair, bind_pair};
 pub use drain::Drain;
-pub use observer::{TransportObserver, Unobserved};
+pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
-pub use places::ConnectionPlace;
+pub use slots::ConnectionSlot;
+pub use socket::{BindError, BoundPair, bind_pair};
 
-/// Any error, as tower services return them.
+/// The error type of tower services.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,7 +1,7 @@
-//! Connections between the nodes of a cluster. They come in where clients do, over TCP, and ask for a protocol of their own. Both ends show
-//! a certificate of the cluster's authority.
+//! Connections between the nodes of a cluster. They use the clients' TCP port, and are told apart by ALPN.
+//! Both ends present a certificate signed by the cluster's CA.
 //!
-//! Always true: a connection whose other end is gone ends within seconds.
+//! Invariant: a connection to a vanished peer fails within a few seconds.
 
 use std::fmt;
 use std::future::Future;
@@ -22,37 +22,38 @@ use tonic::body::Body;
 
 use super::tls::{IdentityError, ServerIdentity};
 
-/// Frames in both directions.
-pub(super) const FRAMES: &[u8] = b"bbq-peer/1";
-/// Calls over HTTP/2.
-pub(super) const CALLS: &[u8] = b"bbq-call/1";
+/// The ALPN protocol for length-delimited frames, which carry Raft messages and snapshots.
+pub(super) const ALPN_FRAMES: &[u8] = b"bbq-peer/1";
+/// The ALPN protocol for gRPC calls over HTTP/2.
+pub(super) const ALPN_GRPC: &[u8] = b"bbq-call/1";
 
-/// Every certificate has it, whatever the node's address is.
-const NAME: &str = "localhost";
-/// A connection ends if sent data stays unacknowledged for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// The largest frame: an entry with one call may be as large as that.
+/// The TLS server name. Every generated certificate includes it, whatever the node's address is.
+const SERVER_NAME: &str = "localhost";
+/// How long connecting may take, and how long sent data or a ping may stay unacknowledged.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest frame. One log entry, holding one large request, must fit.
 const FRAME_BYTES_MAX: usize = 1 << 30;
-/// The flow control windows in bytes: for one stream, and for the whole connection.
-const WINDOWS: (u32, u32) = (4 << 20, 64 << 20);
+/// The HTTP/2 flow control windows, in bytes.
+const STREAM_WINDOW: u32 = 4 << 20;
+const CONNECTION_WINDOW: u32 = 64 << 20;
 
-/// A connection that carries frames.
-pub type Frames = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
+/// A connection that carries length-delimited frames.
+pub type FramedConnection = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
 
-/// Takes connections of other nodes.
+/// Handles the framed connections that other nodes open.
 #[derive(Clone)]
-pub struct OnFrames(pub Arc<Take>);
+pub struct FrameHandler(pub Arc<ServeFrames>);
 
-/// Takes a connection, and whatever comes over it.
-pub type Take = dyn Fn(Frames) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync;
+/// Serves one framed connection until it ends.
+pub type ServeFrames = dyn Fn(FramedConnection) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync;
 
-impl fmt::Debug for OnFrames {
+impl fmt::Debug for FrameHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnFrames(..)")
+        f.write_str("FrameHandler(..)")
     }
 }
 
-pub(super) fn frames(stream: TlsStream<TcpStream>) -> Frames {
+pub(super) fn frames(stream: TlsStream<TcpStream>) -> FramedConnection {
     LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_framed(stream)
 }
 
@@ -64,10 +65,10 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// With this node's certificate; none if that is not of an authority that a server made.
+    /// A dialer that presents this node's certificate; `None` if the server has no generated certificate.
     ///
     /// # Errors
-    /// If the authority can't be read.
+    /// If the CA certificate cannot be read.
     pub fn new(identity: &ServerIdentity) -> Result<Option<Self>, IdentityError> {
         let Some((_, client)) = identity.node_configs()? else { return Ok(None) };
         let connector = |protocol: &[u8]| {
@@ -75,55 +76,59 @@ impl Dialer {
             client.alpn_protocols = vec![protocol.to_vec()];
             TlsConnector::from(Arc::new(client))
         };
-        Ok(Some(Self { frames: connector(FRAMES), calls: connector(CALLS) }))
+        Ok(Some(Self { frames: connector(ALPN_FRAMES), calls: connector(ALPN_GRPC) }))
     }
 
-    /// Connects to a node, for frames.
+    /// Opens a framed connection to the node at `address` (`host:port`).
     ///
     /// # Errors
-    /// If it can't be reached, or is not of the cluster.
-    pub async fn frames(&self, address: &str) -> io::Result<Frames> {
+    /// If the node is unreachable, or its certificate is not signed by the cluster's CA.
+    pub async fn connect_framed(&self, address: &str) -> io::Result<FramedConnection> {
         connect(&self.frames, address).await.map(frames)
     }
 
-    /// Connects to a node, for calls. They end once `retired` is cancelled.
+    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `retired` closes it and fails its calls.
     ///
     /// # Errors
-    /// If it can't be reached, or is not of the cluster.
-    pub async fn calls(&self, address: &str, retired: CancellationToken) -> io::Result<SendRequest<Body>> {
+    /// If the node is unreachable, or its certificate is not signed by the cluster's CA.
+    pub async fn connect_grpc(
+        &self,
+        address: &str,
+        retired: CancellationToken,
+    ) -> io::Result<SendRequest<Body>> {
         let stream = connect(&self.calls, address).await?;
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(SILENCE_MAX / 2)
-            .keep_alive_timeout(SILENCE_MAX)
+            .keep_alive_interval(PEER_TIMEOUT / 2)
+            .keep_alive_timeout(PEER_TIMEOUT)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(WINDOWS.0)
-            .initial_connection_window_size(WINDOWS.1)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
             .max_concurrent_reset_streams(1024)
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-        // How it ends, its calls are told.
+        // A connection error reaches the calls themselves, so the result is not needed here.
         tokio::spawn(async move { retired.run_until_cancelled(connection).await });
         Ok(sender)
     }
 }
 
 async fn connect(connector: &TlsConnector, address: &str) -> io::Result<TlsStream<TcpStream>> {
-    let connected = timeout(SILENCE_MAX, async {
+    let connected = timeout(PEER_TIMEOUT, async {
         let stream = TcpStream::connect(address).await?;
-        bound(&stream)?;
-        let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
+        set_keepalive(&stream)?;
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         connector.connect(name, stream).await
     });
     let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map(TlsStream::Client)
 }
 
-/// Ends it soon after the other end has gone without a word.
-pub(super) fn bound(stream: &TcpStream) -> io::Result<()> {
+/// Enables TCP keepalive and `TCP_USER_TIMEOUT` to detect a vanished peer, and disables Nagle's algorithm.
+pub(super) fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
-    let keepalive = socket2::TcpKeepalive::new().with_time(SILENCE_MAX).with_interval(SILENCE_MAX / 2);
+    socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
+    let keepalive = socket2::TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT / 2);
     socket.set_tcp_keepalive(&keepalive)
 }

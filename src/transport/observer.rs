@@ -1,31 +1,29 @@
-//! Counts of connections and streams for whoever keeps metrics.
+//! Reports connections and streams as they open and close, for metrics.
 //!
-//! It never decides anything: an observer is told, and must not block.
-//!
-//! Always true: each `opened` is followed by exactly one `closed`, however the connection or stream ends.
+//! Invariant: each `opened` is followed by exactly one `closed`, however the connection or stream ends.
 
 use std::sync::Arc;
 
 use crate::transport::peer::Transport;
 
-/// Told of every connection and stream. All methods do nothing by default and must return at once.
+/// Receives connection and stream events. The methods do nothing by default, and must not block.
 pub trait TransportObserver: Send + Sync + 'static {
     /// A connection has finished its handshake.
     fn connection_opened(&self, transport: Transport) {
         let _ = transport;
     }
 
-    /// A connection is over.
+    /// A connection has closed.
     fn connection_closed(&self, transport: Transport) {
         let _ = transport;
     }
 
-    /// A stream carries a call from here on.
+    /// A call has started.
     fn stream_opened(&self, transport: Transport) {
         let _ = transport;
     }
 
-    /// A call is over: its handler and its response body are dropped.
+    /// A call has ended: its handler and its response body have been dropped.
     fn stream_closed(&self, transport: Transport) {
         let _ = transport;
     }
@@ -33,11 +31,11 @@ pub trait TransportObserver: Send + Sync + 'static {
 
 /// The observer that ignores everything.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Unobserved;
+pub struct NoopObserver;
 
-impl TransportObserver for Unobserved {}
+impl TransportObserver for NoopObserver {}
 
-/// Counts a connection for as long as it lives.
+/// Counts a connection as open until dropped.
 pub(super) struct ConnectionCount(Arc<dyn TransportObserver>, Transport);
 
 impl ConnectionCount {
@@ -53,7 +51,7 @@ impl Drop for ConnectionCount {
     }
 }
 
-/// Counts a stream for as long as it lives.
+/// Counts a stream as open until dropped.
 pub(super) struct StreamCount(Arc<dyn TransportObserver>, Transport);
 
 impl StreamCount {

@@ -1,9 +1,10 @@
 //! The original caller of a call that a proxy or another node forwards.
 //!
-//! Headers say so, and anybody can send headers. So `x-forwarded-client-cert` counts only from the proxies that the configuration
-//! names, and `bbq-origin` only from nodes.
+//! The caller is identified by headers, which any client can forge. So `x-forwarded-client-cert` (Envoy's
+//! format) is trusted only from configured proxies, and `bbq-origin` only from other nodes.
 //!
-//! `bbq-origin` reads `ADDRESS;MILLISECONDS UNTIL THE CONNECTION ENDS;NAME NAME`. The first two may be empty, the last absent.
+//! `bbq-origin` is `<address>;<milliseconds until the connection expires>;<space-separated certificate names>`.
+//! The first two fields may be empty. The third is omitted without a certificate.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use super::peer::{PeerInfo, Transport};
 const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const ORIGIN: HeaderName = HeaderName::from_static("bbq-origin");
 
-/// How a proxy is recognised.
+/// Identifies a trusted proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Proxy {
@@ -27,12 +28,12 @@ pub enum Proxy {
     Network(IpNet),
     /// By its client certificate.
     Certificate(CertificatePattern),
-    /// It uses the Unix socket.
+    /// Any peer on the Unix socket.
     UnixSocket,
 }
 
 impl Proxy {
-    fn is(&self, peer: &PeerInfo) -> bool {
+    fn matches(&self, peer: &PeerInfo) -> bool {
         match self {
             Self::Network(network) => {
                 peer.address.is_some_and(|at| network.contains(&at.ip().to_canonical()))
@@ -54,7 +55,7 @@ impl TryFrom<String> for Proxy {
         }
         let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         network.map(Self::Network).or_else(|_| text.parse().map(Self::Certificate)).map_err(|_| {
-            format!("{text:?} is no proxy; give an address, a network such as 10.0.0.0/8, the name in its certificate, or `unix`")
+            format!("{text:?} is not a valid proxy; give an address, a network such as 10.0.0.0/8, the name in its certificate, or `unix`")
         })
     }
 }
@@ -69,14 +70,14 @@ impl From<Proxy> for String {
     }
 }
 
-/// Makes the request's [`PeerInfo`] that of the client behind a proxy or a node.
+/// Replaces the request's [`PeerInfo`] with the original caller's, if it came through a trusted proxy or a node.
 pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     let Some(peer) = request.extensions().get::<PeerInfo>() else { return };
     let resolved = match peer.transport {
-        Transport::Node => behind_node(request.headers(), peer),
-        // Without the header the client has no certificate: it never gets the proxy's.
-        Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.is(peer)) => {
-            Some(PeerInfo { certificate: behind_proxy(request.headers()), ..peer.clone() })
+        Transport::Node => origin_from_node(request.headers(), peer),
+        // Without the header the client has no certificate. It must never inherit the proxy's.
+        Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.matches(peer)) => {
+            Some(PeerInfo { certificate: certificate_from_proxy(request.headers()), ..peer.clone() })
         }
         Transport::H3 | Transport::H2 | Transport::H2c | Transport::Web => None,
     };
@@ -85,56 +86,60 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     }
 }
 
-/// Tells the next node who made the call, in place of anything that the client says.
-pub fn pass_on<B>(request: &mut Request<B>) {
+/// Sets `bbq-origin` before forwarding a request to another node. Removes identity headers sent by the client.
+pub fn set_origin_header<B>(request: &mut Request<B>) {
     request.headers_mut().remove(FORWARDED);
     request.headers_mut().remove(ORIGIN);
-    let Some(PeerInfo { address, ends_at, certificate, .. }) = request.extensions().get() else { return };
+    let Some(PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
     let address = address.map(|address| address.to_string()).unwrap_or_default();
-    let left = ends_at.map(|at| (at - Instant::now()).as_millis().to_string()).unwrap_or_default();
+    let remaining = expires_at.map(|at| (at - Instant::now()).as_millis().to_string()).unwrap_or_default();
     let names = certificate.as_ref().map(|names| format!(";{names}")).unwrap_or_default();
-    if let Ok(value) = HeaderValue::try_from(format!("{address};{left}{names}")) {
+    if let Ok(value) = HeaderValue::try_from(format!("{address};{remaining}{names}")) {
         request.headers_mut().insert(ORIGIN, value);
     }
 }
 
-fn behind_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
+fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
     let mut parts = headers.get(ORIGIN)?.to_str().ok()?.split(';');
-    let (address, left) = (parts.next()?.parse().ok(), parts.next()?.parse().ok());
-    let ends_at = left.and_then(|left| Instant::now().checked_add(Duration::from_millis(left)));
+    let (address, remaining) = (parts.next()?.parse().ok(), parts.next()?.parse().ok());
+    let expires_at =
+        remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_millis(remaining)));
     Some(PeerInfo {
         address,
-        ends_at,
+        expires_at,
         certificate: parts.next().map(CertificateNames::parse),
         ..node.clone()
     })
 }
 
-/// Each proxy on the way may add an element. Only the last one is from the proxy that we know.
-fn behind_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
+/// Each proxy appends an element to the header. Only the last one comes from the proxy that we trust.
+fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
     let header = String::from_utf8_lossy(headers.get_all(FORWARDED).iter().next_back()?.as_bytes());
     let pairs = split(split(&header, b',')?.pop()?, b';')?;
     let values = |key: &'static str| {
         let pairs = pairs.iter().filter_map(|pair| pair.trim().split_once('='));
-        pairs.filter(move |(its, _)| its.eq_ignore_ascii_case(key)).map(|(_, value)| value.trim_matches('"'))
+        pairs
+            .filter(move |(name, _)| name.eq_ignore_ascii_case(key))
+            .map(|(_, value)| value.trim_matches('"'))
     };
     Some(CertificateNames::new(values("URI"), values("DNS")))
 }
 
-/// Splits outside of quotes. None unless each pair of quotes is around a whole value: a client could hide the proxy's element in others.
-fn split(text: &str, at: u8) -> Option<Vec<&str>> {
+/// Splits at `separator` outside quotes. Returns `None` unless every pair of quotes encloses a whole value,
+/// because a client could otherwise hide the proxy's element inside an open quote.
+fn split(text: &str, separator: u8) -> Option<Vec<&str>> {
     let (mut parts, mut from, mut is_quoted) = (Vec::new(), 0, false);
     let mut bytes = text.bytes().enumerate();
-    while let Some((place, byte)) = bytes.next() {
+    while let Some((index, byte)) = bytes.next() {
         match byte {
             b'\\' if is_quoted => _ = bytes.next(),
-            b'"' if !is_quoted && text[..place].ends_with('=') => is_quoted = true,
-            b'"' if is_quoted && matches!(text.as_bytes().get(place + 1), None | Some(b';' | b',')) => {
+            b'"' if !is_quoted && text[..index].ends_with('=') => is_quoted = true,
+            b'"' if is_quoted && matches!(text.as_bytes().get(index + 1), None | Some(b';' | b',')) => {
                 is_quoted = false;
             }
             b'"' => return None,
-            _ if byte == at && !is_quoted => {
-                parts.push(&text[std::mem::replace(&mut from, place + 1)..place]);
+            _ if byte == separator && !is_quoted => {
+                parts.push(&text[std::mem::replace(&mut from, index + 1)..index]);
             }
             _ => {}
         }
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_named_proxy_speaks_for_a_client() {
+    fn only_a_configured_proxy_is_trusted() {
         let header = (&FORWARDED, "By=spiffe://a/bbq;Hash=ab;URI=spiffe://a/mail;DNS=mail.a");
         for (proxy, address, transport, counts) in [
             ("10.0.0.1", "10.0.0.1:5", Transport::H2, true),
@@ -196,9 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_passes_on_the_client_that_it_saw() {
+    fn a_node_forwards_the_identity_that_it_verified() {
         let mut request = request("[::1]:5", Transport::H3, (&ORIGIN, "10.0.0.9:1;;spiffe://a/admin"));
-        pass_on(&mut request);
+        set_origin_header(&mut request);
         let client = request.extensions_mut().insert(PeerInfo::new(None, Transport::Node)).unwrap();
         resolve(&mut request, &[]);
         let seen = request.extensions().get::<PeerInfo>().unwrap();

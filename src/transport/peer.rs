@@ -1,7 +1,7 @@
 //! The address, the transport and the client certificate of a connection.
 //!
-//! It never decides who may do what. A [`PeerInfo`] is in the extensions of every request; so is tonic's
-//! `TcpConnectInfo` where there is an address, so that `Request::remote_addr` works.
+//! Every request has a [`PeerInfo`] in its extensions. If the peer has an address, it also has tonic's
+//! `TcpConnectInfo`, so that `Request::remote_addr` works.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use bbq_types::CertificateNames;
 use tokio::time::Instant;
 use tonic::transport::server::TcpConnectInfo;
 
-/// How a call came in.
+/// The protocol that a call arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transport {
     /// HTTP/3 over QUIC.
@@ -22,7 +22,7 @@ pub enum Transport {
     H2c,
     /// From a browser.
     Web,
-    /// From another node of the cluster, which passes it on for somebody or calls itself.
+    /// From another node of the cluster: a forwarded call, or one of its own.
     Node,
 }
 
@@ -45,45 +45,51 @@ impl Transport {
 pub struct PeerInfo {
     /// The peer's address when the connection was made; `None` on a unix socket.
     pub address: Option<SocketAddr>,
-    /// How the call came in.
     pub transport: Transport,
     /// The peer's verified certificate, if it presented one.
     pub certificate: Option<CertificateNames>,
-    /// When the server ends the connection, if it may not last for ever. Streams are to end then; other calls may finish.
-    pub ends_at: Option<Instant>,
-    /// Whether the node is gone that passed the call on.
-    pub node_gone: Gone,
+    /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming calls
+    /// should end by then; unary calls may finish.
+    pub expires_at: Option<Instant>,
+    /// For a forwarded call: set when the forwarding node disconnects.
+    pub node_disconnected: DisconnectFlag,
 }
 
-/// Says that the other end of a connection is gone, before its calls are dropped. Clones are the same.
+/// Set when a connection breaks, before its calls are dropped. Clones share the flag.
 #[derive(Clone, Debug, Default)]
-pub struct Gone(Arc<AtomicBool>);
+pub struct DisconnectFlag(Arc<AtomicBool>);
 
-impl Gone {
+impl DisconnectFlag {
     pub(super) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// The flag behind it.
+    /// The shared flag; true means disconnected.
     #[must_use]
     pub fn flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.0)
     }
 }
 
-impl PartialEq for Gone {
+impl PartialEq for DisconnectFlag {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Gone {}
+impl Eq for DisconnectFlag {}
 
 impl PeerInfo {
-    /// A peer without a certificate, whose connection may last for ever.
+    /// A peer without a certificate, whose connection does not expire.
     #[must_use]
     pub fn new(address: Option<SocketAddr>, transport: Transport) -> Self {
-        Self { address, transport, certificate: None, ends_at: None, node_gone: Gone::default() }
+        Self {
+            address,
+            transport,
+            certificate: None,
+            expires_at: None,
+            node_disconnected: DisconnectFlag::default(),
+        }
     }
 
     pub(super) fn insert_into(&self, extensions: &mut http::Extensions) {

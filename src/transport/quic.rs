@@ -1,43 +1,43 @@
-//! QUIC: quinn's settings.
+//! quinn's configuration for the server's endpoint.
 //!
-//! It never knows a call. 0-RTT is off, because a replayed Publish would be a duplicate; migration is on, because a
-//! consumer that changes networks keeps its streams and leases.
+//! 0-RTT is off, because a replayed Publish would be a duplicate. Connection migration is on, so that a consumer
+//! that changes networks keeps its streams and leases.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_http3::{Closable, packets};
+use bbq_http3::{ClosableCubic, udp};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{IdleTimeout, ServerConfig, TransportConfig, VarInt};
 use serde::{Deserialize, Serialize};
 
-use crate::transport::bind::{BindError, bind_udp};
+use crate::transport::socket::{BindError, bind_udp};
 use crate::transport::tls::ServerIdentity;
 
-/// Unidirectional streams that a peer may open: control, two for QPACK, and a few that are reserved.
+/// Unidirectional streams that a peer may open: control, two for QPACK, and spares (RFC 9114 §6.2).
 const UNI_STREAMS: u32 = 8;
 
-/// How QUIC connections behave.
+/// QUIC transport parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuicSettings {
-    /// A connection from which nothing came for so long is lost. Raising it delays the release of a dead consumer's
-    /// messages.
+    /// A connection is considered lost after this long without a packet. Raising it delays the release of a dead
+    /// consumer's messages.
     pub idle_timeout_ms: u64,
-    /// How often an idle connection is probed; well below a third of the idle timeout. Raising it saves packets and
-    /// makes a lossy path look dead sooner.
+    /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves packets,
+    /// but a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
-    /// Bytes that a client may send ahead on one stream. Raising it costs as much memory for every stream.
+    /// The receive window of a stream. Raising it costs as much memory for every stream.
     pub stream_window_bytes: u32,
-    /// Bytes that a client may send ahead on one connection. Raising it costs as much memory for every connection.
+    /// The receive window of a connection. Raising it costs as much memory for every connection.
     pub connection_window_bytes: u32,
-    /// Bytes sent and not yet acknowledged that we keep for one connection. Raising it costs as much memory for every
-    /// connection and helps only paths with a large product of bandwidth and delay.
+    /// The most unacknowledged bytes per connection. Raising it costs as much memory for every connection, and
+    /// helps only on paths with a large bandwidth-delay product.
     pub send_window_bytes: u32,
-    /// Calls that a client may always have open on one connection, and up to a seventh more. Raising it costs a task and its
-    /// buffers for each.
+    /// The concurrent calls that a connection is guaranteed; up to a seventh more are allowed. Raising it costs a
+    /// task and its buffers for each.
     pub streams_max: u32,
     /// Size of the socket's send and receive buffers. Raising it costs kernel memory, once; the kernel may grant less
     /// (`net.core.rmem_max`, `net.core.wmem_max`).
@@ -59,18 +59,17 @@ impl Default for QuicSettings {
 }
 
 impl QuicSettings {
-    /// The streams that QUIC grants, so that a client which holds `streams_max` of them open, less one, can go on making calls.
+    /// The stream limit given to quinn: `streams_max` plus headroom.
     ///
-    /// quinn gives a client back the places of streams that have ended once they are more than an eighth of all. Until then
-    /// they are missing: without those granted here besides, 1,000 subscriptions of 1,024 would leave a connection 24 calls, and
-    /// then none, for ever.
+    /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the headroom, a
+    /// client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would then block forever.
     fn streams_granted(&self) -> u32 {
         self.streams_max.saturating_add(self.streams_max / 7)
     }
 
     fn transport(&self) -> TransportConfig {
         let mut transport = TransportConfig::default();
-        // Zero would mean never, to QUIC.
+        // QUIC interprets zero as no timeout.
         let idle = VarInt::from_u64(self.idle_timeout_ms.max(1)).unwrap_or(VarInt::MAX);
         transport
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
@@ -81,15 +80,15 @@ impl QuicSettings {
             .max_idle_timeout(Some(IdleTimeout::from(idle)))
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))
             .datagram_receive_buffer_size(None)
-            .mtu_discovery_config(Some(packets::discovery()))
-            .congestion_controller_factory(Arc::new(Closable))
-            // Streams take turns. Otherwise a large one holds up all others of its connection until it has nothing to send.
+            .mtu_discovery_config(Some(udp::mtu_discovery()))
+            .congestion_controller_factory(Arc::new(ClosableCubic))
+            // Round-robin between streams. Otherwise a large response starves the connection's other calls.
             .send_fairness(true);
         transport
     }
 }
 
-/// Binds UDP `address` and makes a QUIC endpoint of it. Must be called within a tokio runtime.
+/// Binds `address` and creates a QUIC endpoint on it. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// See [`BindError`]; a port in use is named with its address.
@@ -101,7 +100,7 @@ pub fn bind(
     endpoint(bind_udp(address)?, identity, settings)
 }
 
-/// Makes a QUIC endpoint of a bound socket. Must be called within a tokio runtime.
+/// Creates a QUIC endpoint on a bound socket. Must be called within a tokio runtime.
 pub fn endpoint(
     socket: UdpSocket,
     identity: &ServerIdentity,
@@ -117,5 +116,5 @@ pub fn endpoint(
     config.transport_config(Arc::new(settings.transport()));
     config.migration(true);
     let buffer = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
-    packets::endpoint(socket, buffer, Some(config)).map_err(failed)
+    udp::endpoint(socket, buffer, Some(config)).map_err(failed)
 }

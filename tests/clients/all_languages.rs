@@ -61,9 +61,9 @@ fn the_scenarios_are_those_of_the_page() {
 /// What is packaged from a client's directory has the licences with it, and has them as they are.
 #[test]
 fn the_clients_have_the_licences_with_them() {
-    for language in ["rust", "python", "go"] {
+    for package in ["clients/rust", "crates/http3", "clients/python", "clients/go"] {
         for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
-            let copy = root().join("clients").join(language).join(file);
+            let copy = root().join(package).join(file);
             let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
             assert!(text(&copy) == text(&root().join(file)), "{} is not a copy of ./{file}", copy.display());
         }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::support::Server;
-use crate::support::ports::lasting_address;
+use crate::support::ports::non_ephemeral_address;
 use crate::support::process::Process;
 use crate::support::within;
 
@@ -27,7 +27,7 @@ pub struct Envoy {
 impl Envoy {
     pub async fn start(binary: &Path, server: &Server) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let address = lasting_address();
+        let address = non_ephemeral_address();
         let config = directory.path().join("envoy.json");
         std::fs::write(&config, configuration(server, address.port()).to_string()).unwrap();
         let profile = std::fs::read_to_string(server.profile_path()).unwrap();

@@ -16,7 +16,7 @@ use bbq::transport::h2::{self, H2Settings};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::{ServerIdentity, generate_if_absent};
-use bbq::transport::{Drain, Unobserved, bind_pair};
+use bbq::transport::{Drain, NoopObserver, bind_pair};
 use bbq_client::Profile;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -63,7 +63,7 @@ impl Refusing {
             H2Settings::default(),
             Some(address.port()),
             drain.clone(),
-            Arc::new(Unobserved),
+            Arc::new(NoopObserver),
         )
         .expect("it serves");
         let mut serving = JoinSet::new();
@@ -73,7 +73,7 @@ impl Refusing {
             routes,
             H3Settings::default(),
             drain,
-            Arc::new(Unobserved),
+            Arc::new(NoopObserver),
         ));
         serving.spawn(over_h2);
         let mut profile = Profile::new(format!("https://{address}"));

@@ -49,7 +49,7 @@ async fn garbage_on_both_ports_hurts_nobody() {
             }
         }
         for _ in 0..200 * scale() {
-            let raw = Raw::connect_quietly(server).await;
+            let raw = Raw::connect_without_streams(server).await;
             for _ in 0..4 {
                 let Ok((mut send, _recv)) = raw.connection.open_bi().await else { break };
                 let _ = send.write_all(&bytes(&mut rng, 2000)).await;

@@ -188,7 +188,7 @@ async fn floods_of_small_frames_hold_up_nobody() {
 /// Connections to open at once: 10,000 in the long run, if this process may have so many files open.
 fn as_many_as_can_be() -> usize {
     const OTHER_FILES: usize = 500;
-    (1000 * scale()).min(bbq::transport::descriptors::raise().saturating_sub(OTHER_FILES))
+    (1000 * scale()).min(bbq::transport::descriptors::raise_limit().saturating_sub(OTHER_FILES))
 }
 
 /// Connections without TLS, with half of it, and with nothing but TLS: none keeps others out.

@@ -59,7 +59,7 @@ pub async fn attack<T>(name: &str, args: &[&str], harm: impl AsyncFnOnce(&Server
 pub async fn attack_on<T>(setup: Setup, name: &str, harm: impl AsyncFnOnce(&Server) -> T) {
     let _alone = ALONE.lock().await;
     // Of these processes, this one has the most connections open.
-    let _ = bbq::transport::descriptors::raise();
+    let _ = bbq::transport::descriptors::raise_limit();
     let mut server = setup.start().await;
     let peace = Meter::start(&server).await;
     peace.rounds(60).await;

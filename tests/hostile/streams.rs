@@ -149,7 +149,7 @@ async fn claims_of_a_gibibyte_are_refused_by_their_length() {
         let mut control = raw.connection.open_uni().await.unwrap();
         // A second control stream is an error of its own; this one is a push stream, which no client may open.
         let _ = control.write_all(&[1]).await;
-        let raw = Raw::connect_quietly(server).await;
+        let raw = Raw::connect_without_streams(server).await;
         let mut control = raw.connection.open_uni().await.unwrap();
         control
             .write_all(&[vec![0], frames::frame(frames::SETTINGS, &[]), head(UNKNOWN, 1 << 30)].concat())

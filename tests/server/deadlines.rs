@@ -54,7 +54,7 @@ impl Call<'_> {
     }
 
     async fn over_http_3(&self, server: &Server) -> HeaderMap {
-        let raw = Raw::connect_quietly(server).await;
+        let raw = Raw::connect_without_streams(server).await;
         let connection = h3_quinn::Connection::new(raw.connection.clone());
         let (mut driver, mut sender) = h3::client::new(connection).await.unwrap();
         let driver = tokio::spawn(async move { std::future::poll_fn(|cx| driver.poll_close(cx)).await });

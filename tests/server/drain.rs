@@ -110,7 +110,7 @@ fn request() -> proto::SubscribeRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_ends_with_unavailable_over_http3() {
     let (mut server, _client) = server(Setup::new()).await;
-    let raw = Raw::connect_quietly(&server).await;
+    let raw = Raw::connect_without_streams(&server).await;
     let (begun, begins) = oneshot::channel();
     let call = tokio::spawn(async move { raw.subscribe_to_the_end(&request(), begun).await });
     within("the subscription", begins).await.unwrap();

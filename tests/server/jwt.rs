@@ -69,7 +69,7 @@ async fn settings_that_would_let_strangers_in_are_refused() {
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=http://example.com/keys"], "https URL"),
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=nowhere.json"], "nowhere.json"),
         (&["tls.client_auth=required"], "tls.client_ca"),
-        (&["auth.proxies=[*]"], "is no proxy"),
+        (&["auth.proxies=[*]"], "is not a valid proxy"),
     ] {
         let setup = settings.iter().fold(Setup::new(), |setup, setting| setup.args(&["--set", setting]));
         let refused = setup.run().await.refused();

@@ -305,8 +305,8 @@ async fn a_hangup_does_not_bring_in_a_damaged_certificate() {
     std::fs::write(&path, damaged).unwrap();
     server.signal(Signal::HUP);
     server.process.stderr.contains("certificate not reloaded; the old one stays in use").await;
-    server.process.stderr.contains("server.pem: is not as it was signed by ca.pem").await;
-    server.process.stderr.contains("the server made that file: put a copy of it back").await;
+    server.process.stderr.contains("server.pem: has no valid signature by ca.pem").await;
+    server.process.stderr.contains("the server generated that file: put a copy of it back").await;
     for transport in [Transport::Http3, Transport::Http2] {
         server.client_over(transport).await.all_queues("").await.unwrap();
     }

@@ -170,7 +170,7 @@ async fn a_receipt_that_settles_nothing_says_why() {
         taken[0].receipt().to_owned()
     };
     let why =
-        |failed: Vec<bbq_client::FailedReceipt>| failed.into_iter().map(|one| one.why).collect::<Vec<_>>();
+        |failed: Vec<bbq_client::FailedReceipt>| failed.into_iter().map(|one| one.reason).collect::<Vec<_>>();
     let foreign = take("other", None).await;
     let garbage =
         ["", "x", "1.1.1", "1.1.1.1.1", "01.1.1.1", "1.ffff.1.1", "999.1.1.1", "-1.1.1.1", &"f".repeat(5000)];
@@ -225,7 +225,7 @@ async fn a_receipt_of_a_queue_that_was_deleted_is_unknown_to_its_namesake() {
     client.publish("q", "first").await.unwrap();
     client.receive("q", 1, Duration::ZERO, None).await.unwrap();
     let failed = client.ack("q", &[&old]).await.unwrap();
-    assert_eq!(failed.iter().map(|one| one.why).collect::<Vec<_>>(), [ReceiptFailure::Invalid]);
+    assert_eq!(failed.iter().map(|one| one.reason).collect::<Vec<_>>(), [ReceiptFailure::Invalid]);
     unharmed(&server).await;
 }
 
@@ -304,7 +304,7 @@ async fn tls_where_there_is_none_and_none_where_it_is_needed_are_named() {
     let right = server.profile_of(server.profile().token.as_deref(), Transport::Http2);
     for (url, words) in [
         (format!("http://{}", server.address), &["https://"][..]),
-        (format!("https://{}", server.operations), &["speaks no TLS", "port"]),
+        (format!("https://{}", server.operations), &["does not speak TLS", "port"]),
     ] {
         Profile { url, ..right.clone() }.save(file.path()).unwrap();
         for command in [&["queue", "list"][..], &["publish", "q", "x"], &["subscribe", "q"]] {

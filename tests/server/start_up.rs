@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::support::ports::lasting_address;
+use crate::support::ports::non_ephemeral_address;
 use crate::support::{Output, Server, Setup};
 
 /// One line on standard error that says why, exit code 1, and no greeting.
@@ -34,7 +34,7 @@ async fn a_second_server_is_kept_out_of_a_data_directory() {
 
 /// A port that both listeners can have, while this test runs alone on it.
 fn free_port() -> (TcpListener, UdpSocket) {
-    let address = lasting_address();
+    let address = non_ephemeral_address();
     (TcpListener::bind(address).unwrap(), UdpSocket::bind(address).unwrap())
 }
 

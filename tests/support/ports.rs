@@ -14,7 +14,7 @@ static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(rand::random(
 ///
 /// Port 0 would do for a server that starts once. One that starts again on its port may find a connection of another
 /// test there.
-pub fn lasting_address() -> SocketAddr {
+pub fn non_ephemeral_address() -> SocketAddr {
     let span = UNASKED.end - UNASKED.start;
     let port = || UNASKED.start + NEXT.fetch_add(1, Ordering::Relaxed) % span;
     let address = || SocketAddr::from((Ipv4Addr::LOCALHOST, port()));

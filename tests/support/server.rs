@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use super::command::{Cli, Output, bbq, binary, words};
-use super::ports::lasting_address;
+use super::ports::non_ephemeral_address;
 use super::process::Process;
 use super::waiting::{eventually, within};
 
@@ -62,7 +62,7 @@ impl Setup {
             tempfile::Builder::new().prefix("bbq-test-").tempdir().expect("a temporary directory");
         Self {
             directory: Directory::Temporary(Arc::new(directory)),
-            listen: lasting_address().to_string(),
+            listen: non_ephemeral_address().to_string(),
             operations_listen: "127.0.0.1:0".to_owned(),
             args: Vec::new(),
             // By itself it may take a port that another test's server had, and needs when it starts again.

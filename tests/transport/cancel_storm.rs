@@ -1,6 +1,6 @@
-//! 100,000 cancelled calls leave nothing behind. By itself, because it measures its own memory.
+//! 100,000 cancelled calls leak no task and no memory.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bbq::transport::h3::H3Settings;
 
@@ -11,12 +11,12 @@ use crate::support::{Server, Setup, eventually, resident_kib, within};
 const WARM_UP: usize = 10_000;
 const TOTAL: usize = 100_000;
 const CONNECTIONS: usize = 4;
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// Opens and cancels `calls` idle streams, some by STOP_SENDING, some by RESET_STREAM, some by both, and some before
 /// their headers are whole.
 async fn storm(connection: quinn::Connection, calls: usize) {
-    let gate = std::sync::Arc::new(tokio::sync::Semaphore::new(AT_ONCE));
+    let gate = std::sync::Arc::new(tokio::sync::Semaphore::new(CONCURRENCY));
     let mut tasks = tokio::task::JoinSet::new();
     for index in 0..calls {
         let permit = gate.clone().acquire_owned().await.unwrap();
@@ -62,16 +62,16 @@ async fn storm_all(connections: &[Raw], calls: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_calls_leave_no_task_and_no_memory_behind() {
-    // It measures the memory of its process, so it runs again in one without other tests.
+    // The test measures process memory, so it re-runs itself in a process without other tests.
     if !std::env::args().any(|argument| argument == "--exact") {
         let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
         let output = alone
             .args(["--exact", "cancel_storm::cancelled_calls_leave_no_task_and_no_memory_behind"])
             .output();
-        let said = String::from_utf8(output.unwrap().stdout).unwrap();
-        return assert!(said.contains("ok. 1 passed"), "{said}");
+        let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
+        return assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     }
-    // The storm is what the limit is there to end.
+    // Disable the early-cancel limit, which would otherwise end the storm.
     let h3 = H3Settings { early_cancels_burst: u32::MAX, ..H3Settings::default() };
     let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
     let swallow = tokio::spawn(async move { while events.recv().await.is_some() {} });
@@ -90,7 +90,7 @@ async fn cancelled_calls_leave_no_task_and_no_memory_behind() {
     storm_all(&connections, TOTAL - WARM_UP).await;
     eventually("no stream is left", || server.counts.open_streams() == 0).await;
     let opened = server.counts.streams_opened.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(opened, TOTAL / 4 * 3, "every whole call reached the service");
+    assert_eq!(opened, TOTAL / 4 * 3, "every complete request reached the service");
     eventually("no task is left", || metrics.num_alive_tasks() <= tasks_before).await;
     let hot = resident_kib();
     assert!(hot * 10 <= warm * 11, "{warm} KiB after {WARM_UP} calls, {hot} KiB after {TOTAL}");

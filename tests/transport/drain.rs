@@ -1,6 +1,6 @@
-//! The drain: calls in flight finish, new ones are refused, all within a bound.
+//! Graceful shutdown over HTTP/3: calls in flight finish within the drain timeout, and new ones are rejected.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use bbq::transport::h3::H3Settings;
 
 use crate::support::client::{Client, Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA};
-use crate::support::probe::{Event, LONG_ANSWER, until};
+use crate::support::probe::{Event, LONG_RESPONSE, until};
 use crate::support::relay::Relay;
 use crate::support::{Server, Setup, within};
 
@@ -21,7 +21,7 @@ fn called(path: &str) -> Event {
     Event::Called(path.to_owned())
 }
 
-/// Reads the server's control stream up to its first GOAWAYs; gives the ids that they announce.
+/// Returns the ids of the first `count` GOAWAY frames on the server's control stream.
 async fn goaways(connection: &quinn::Connection, count: usize) -> Vec<u64> {
     let mut ids = Vec::new();
     loop {
@@ -67,13 +67,13 @@ async fn calls_in_flight_finish_and_later_ones_are_rejected_as_unprocessed() {
 
     server.drain.begin();
     let ids = goaways(&raw.connection, 2).await;
-    assert!(ids[0] > ids[1], "the first leaves room for what is under way: {ids:?}");
+    assert!(ids[0] > ids[1], "the first GOAWAY allows for requests in transit: {ids:?}");
     assert_eq!(ids[1], 4, "above the one stream that is processed");
 
     let mut late = raw.send_all(&frames::call("/t/Echo")).await;
     assert_eq!(reset_code(&mut late).await, REQUEST_REJECTED);
 
-    server.probe.go.add_permits(1);
+    server.probe.gate.add_permits(1);
     assert_eq!(response_frames(&mut waiting).await[1], (DATA, b"done".to_vec()));
     assert_eq!(raw.closed().await, NO_ERROR);
     within("the end", server.served).await.unwrap();
@@ -82,7 +82,7 @@ async fn calls_in_flight_finish_and_later_ones_are_rejected_as_unprocessed() {
 }
 
 #[tokio::test]
-async fn a_connection_without_calls_is_told_and_closed() {
+async fn an_idle_connection_gets_goaway_and_is_closed() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     crate::support::eventually("it is open", || server.counts.open_connections() == 1).await;
@@ -93,7 +93,7 @@ async fn a_connection_without_calls_is_told_and_closed() {
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_finish_is_cut_at_the_bound() {
+async fn an_unfinished_call_is_aborted_at_the_drain_timeout() {
     let setup = Setup {
         h3: H3Settings { drain_ms: 200, ..H3Settings::default() },
         h2: H2Settings { drain_ms: 200, ..H2Settings::default() },
@@ -109,9 +109,9 @@ async fn a_call_that_does_not_finish_is_cut_at_the_bound() {
     within("the end", server.served).await.unwrap();
 }
 
-/// Nothing more may leave until acknowledgements come, except the close.
+/// The client's acknowledgements are dropped, so only CONNECTION_CLOSE may bypass the congestion window.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_that_is_cut_with_a_full_congestion_window_is_told() {
+async fn the_close_reaches_a_client_despite_a_full_congestion_window() {
     let h3 = H3Settings { drain_ms: 200, ..H3Settings::default() };
     let (server, _events) = Server::with(Setup { h3, ..Setup::default() });
     let relay = Relay::to(server.address).await;
@@ -125,25 +125,25 @@ async fn a_consumer_that_is_cut_with_a_full_congestion_window_is_told() {
 
 /// Closing a QUIC connection discards what was not acknowledged, so the close must wait.
 #[tokio::test]
-async fn the_last_answer_arrives_whole_before_the_close() {
+async fn the_last_response_arrives_in_full_before_the_close() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let mut waiting = raw.send_all(&frames::call("/t/WaitLong")).await;
     until(&mut events, &called("/t/WaitLong")).await;
     server.drain.begin();
     goaways(&raw.connection, 2).await;
-    // Past the grace, so that nothing but the acknowledgement keeps the connection open.
+    // Wait out the GOAWAY grace period, so that only the missing acknowledgement keeps the connection open.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    server.probe.go.add_permits(1);
+    server.probe.gate.add_permits(1);
     until(&mut events, &Event::BodyDropped("/t/WaitLong".to_owned())).await;
-    let answer = response_frames(&mut waiting).await;
-    let bytes: usize = answer.iter().filter(|(kind, _)| *kind == DATA).map(|(_, data)| data.len()).sum();
-    assert_eq!(bytes, LONG_ANSWER);
+    let response = response_frames(&mut waiting).await;
+    let bytes: usize = response.iter().filter(|(kind, _)| *kind == DATA).map(|(_, data)| data.len()).sum();
+    assert_eq!(bytes, LONG_RESPONSE);
     assert_eq!(raw.closed().await, NO_ERROR);
     within("the end", server.served).await.unwrap();
 }
 
-/// A request that was on its way when the drain began is served, not refused.
+/// A request that was in transit when the drain began is served, not rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_under_load_loses_no_call() {
     let (server, mut events) = Server::start();
@@ -162,12 +162,15 @@ async fn a_drain_under_load_loses_no_call() {
                 let _ = stream.finish().await;
                 match stream.recv_response().await {
                     Ok(_) => {
-                        assert!(stream.recv_data().await.unwrap().is_some(), "a begun answer is whole");
+                        assert!(
+                            stream.recv_data().await.unwrap().is_some(),
+                            "a response that has begun is complete"
+                        );
                         served += 1;
                     }
                     Err(error) => {
                         let error = format!("{error:?}");
-                        // A client that was slow to hear the GOAWAY has it by the time of the close.
+                        // A client that had not yet read the GOAWAY sees the close instead.
                         let refused = ["H3_REQUEST_REJECTED", "H3_NO_ERROR"];
                         assert!(refused.iter().any(|code| error.contains(code)), "otherwise: {error}");
                         return served;
@@ -185,7 +188,7 @@ async fn a_drain_under_load_loses_no_call() {
     while let Ok(event) = events.try_recv() {
         uploaded += usize::from(event == Event::Uploaded(1));
     }
-    assert_eq!(uploaded, served, "what was processed was answered, and nothing else was");
+    assert_eq!(uploaded, served, "exactly the processed calls got a response");
 }
 
 #[tokio::test]
@@ -199,6 +202,6 @@ async fn new_connections_are_refused_while_draining() {
     let endpoint = crate::support::client::endpoint(&server, None);
     let refused = within("an answer", endpoint.connect(server.address, "localhost").unwrap()).await;
     assert!(matches!(refused, Err(quinn::ConnectionError::ConnectionClosed(_))), "{refused:?}");
-    server.probe.go.add_permits(1);
+    server.probe.gate.add_permits(1);
     within("the end", server.served).await.unwrap();
 }

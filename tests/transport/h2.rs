@@ -1,6 +1,6 @@
 //! Calls over HTTP/2, with TLS and without.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ async fn call(channel: &Channel, path: &str, body: &[u8]) -> (HeaderMap, Bytes, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_comes_back_and_http_3_is_announced() {
+async fn a_body_is_echoed_and_http_3_is_advertised() {
     let (server, _events) = Server::start();
     let channel = channel(&server).await;
     let (headers, body, trailers) = call(&channel, "/t/Echo", &[7; 300_000]).await;
@@ -67,7 +67,7 @@ async fn an_upload_comes_back_and_http_3_is_announced() {
 }
 
 #[tokio::test]
-async fn the_service_learns_who_calls() {
+async fn the_service_sees_the_peer_info() {
     let (server, _events) = Server::start();
     let (headers, _, _) = call(&channel(&server).await, "/t/Peer", b"").await;
     assert_eq!(headers["transport"], "h2");
@@ -94,7 +94,7 @@ async fn binary_metadata_is_accepted_with_and_without_padding() {
 }
 
 #[tokio::test]
-async fn a_panic_is_internal_and_the_connection_lives_on() {
+async fn a_panic_is_internal_and_the_connection_survives() {
     let (server, _events) = Server::start();
     let channel = channel(&server).await;
     let (headers, _, _) = call(&channel, "/t/Panic", b"").await;
@@ -129,9 +129,9 @@ async fn a_lost_connection_ends_all_its_calls() {
     eventually("no task is left", || server.drain.connections() == 0).await;
 }
 
-/// tonic takes CANCELLED, which is what a client's RST_STREAM gives, for a clean end of the upload.
+/// RST_STREAM would map to CANCELLED, which tonic treats as a clean end of the request body.
 #[tokio::test]
-async fn a_cut_upload_is_aborted() {
+async fn a_reset_upload_is_aborted() {
     let (server, mut events) = Server::start();
     let channel = channel(&server).await;
     let (sender, pieces) = tokio::sync::mpsc::unbounded_channel();
@@ -146,7 +146,7 @@ async fn a_cut_upload_is_aborted() {
     assert_eq!(both[1], Event::UploadFailed(tonic::Code::Aborted), "{both:?}");
 }
 
-/// A header block of literals, as HPACK writes them.
+/// An HPACK header block of literal fields.
 fn hpack(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in fields {
@@ -174,7 +174,7 @@ fn cancelled(stream: u32) -> Vec<u8> {
     frame(3, 0, stream, &[0, 0, 0, 8])
 }
 
-/// A connection after TLS and our preface, which is left to its own devices.
+/// A TLS connection that has sent the preface and SETTINGS, and does nothing else by itself.
 async fn raw(server: &Server) -> TlsStream<TcpStream> {
     let config = crate::support::client::tls(&server.ca, b"h2", None);
     let tcp = TcpStream::connect(server.address).await.unwrap();
@@ -185,8 +185,8 @@ async fn raw(server: &Server) -> TlsStream<TcpStream> {
     tls
 }
 
-/// Reads until a frame of a kind comes; false if it does not, and the connection ends.
-async fn comes(tls: &mut TlsStream<TcpStream>, kind: u8, stream: u32) -> bool {
+/// Reads until a frame of type `kind` arrives on `stream`; false if the connection ends first.
+async fn wait_for_frame(tls: &mut TlsStream<TcpStream>, kind: u8, stream: u32) -> bool {
     loop {
         let mut head = [0; 9];
         if within("a frame", tls.read_exact(&mut head)).await.is_err() {
@@ -201,9 +201,9 @@ async fn comes(tls: &mut TlsStream<TcpStream>, kind: u8, stream: u32) -> bool {
     }
 }
 
-/// A server that had no time for a moment learns of many calls and of their ends at once. That is no attack.
+/// A server that was briefly busy reads many calls together with their resets. That is not an attack.
 #[tokio::test]
-async fn calls_that_come_cancelled_in_one_piece_cost_no_connection() {
+async fn a_batch_of_already_cancelled_calls_does_not_close_the_connection() {
     let (server, _events) = Server::start();
     let mut tls = raw(&server).await;
     let mut bytes = Vec::new();
@@ -213,7 +213,7 @@ async fn calls_that_come_cancelled_in_one_piece_cost_no_connection() {
     }
     bytes.extend(opened(1001, "/t/Idle"));
     tls.write_all(&bytes).await.unwrap();
-    assert!(comes(&mut tls, 1, 1001).await, "the connection ended");
+    assert!(wait_for_frame(&mut tls, 1, 1001).await, "the connection ended");
 }
 
 #[tokio::test]
@@ -236,20 +236,20 @@ async fn calls_cancelled_too_fast_end_the_connection() {
     assert!((51..=200).contains(&calls), "{calls} calls");
 }
 
-/// Long polls that end and consumers that leave are not an attack.
+/// Finished long polls and departing consumers are not an attack.
 #[tokio::test]
-async fn cancelling_answered_calls_is_never_too_fast() {
+async fn cancels_after_the_response_began_are_not_rate_limited() {
     let h2 = H2Settings { early_cancels_burst: 5, early_cancels_per_second: 1, ..H2Settings::default() };
     let (server, _events) = Server::with(Setup { h2, ..Setup::default() });
     let mut tls = raw(&server).await;
     for stream in (1..101).step_by(2) {
         tls.write_all(&opened(stream, "/t/Idle")).await.unwrap();
-        assert!(comes(&mut tls, 1, stream).await, "the connection ended");
+        assert!(wait_for_frame(&mut tls, 1, stream).await, "the connection ended");
         tls.write_all(&cancelled(stream)).await.unwrap();
     }
 }
 
-/// The peer is there as far as TCP knows, and answers nothing: a frozen process, a dead network.
+/// The TCP connection stays up but the peer never replies, as with a frozen process.
 #[tokio::test]
 async fn a_silent_client_is_noticed_by_pings() {
     let h2 = H2Settings { keep_alive_ms: 1_500, keep_alive_timeout_ms: 3_000, ..H2Settings::default() };
@@ -265,18 +265,18 @@ async fn a_silent_client_is_noticed_by_pings() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_does_not_come_is_given_up() {
+async fn a_stalled_handshake_is_closed() {
     let h2 = H2Settings { handshake_timeout_ms: 3_000, handshakes_max: 1, ..H2Settings::default() };
     let (server, _events) = Server::with(Setup { h2, ..Setup::default() });
     let mut mute = TcpStream::connect(server.address).await.unwrap();
-    // The only place for a handshake is taken until then.
+    // The silent connection holds the only handshake slot.
     let channel = channel(&server).await;
     assert_eq!(call(&channel, "/t/Echo", b"next").await.1, "next");
     assert_eq!(within("its end", mute.read(&mut [0])).await.unwrap(), 0);
 }
 
 #[tokio::test]
-async fn a_connection_beyond_the_limit_ends_an_older_one() {
+async fn a_connection_beyond_the_limit_evicts_an_older_one() {
     let h2 = H2Settings { connections_max: 2, ..H2Settings::default() };
     let (server, _events) = Server::with(Setup { h2, ..Setup::default() });
     let mut held = Vec::new();
@@ -310,7 +310,7 @@ async fn a_drain_lets_calls_finish_and_refuses_connections() {
     until(&mut events, &Event::Called("/t/Wait".to_owned())).await;
     server.drain.begin();
     eventually("the port is closed", || std::net::TcpStream::connect(server.address).is_err()).await;
-    server.probe.go.add_permits(1);
+    server.probe.gate.add_permits(1);
     let (_, body, trailers) = within("the answer", waiting).await.unwrap();
     assert_eq!(body, "done");
     assert_eq!(trailers["grpc-status"], "0");
@@ -319,7 +319,7 @@ async fn a_drain_lets_calls_finish_and_refuses_connections() {
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_finish_is_cut_at_the_bound() {
+async fn an_unfinished_call_is_aborted_at_the_drain_timeout() {
     let h2 = H2Settings { drain_ms: 200, ..H2Settings::default() };
     let (server, mut events) = Server::with(Setup { h2, ..Setup::default() });
     let channel = channel(&server).await;
@@ -363,7 +363,7 @@ async fn loopback_serves_without_tls_and_announces_nothing() {
 }
 
 #[tokio::test]
-async fn plain_http_2_is_refused_where_others_can_listen_in() {
+async fn plaintext_is_refused_beyond_loopback() {
     let refused = PlainListener::tcp(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap_err();
     assert!(matches!(refused, BindError::NotLoopback { .. }));
     assert!(refused.to_string().starts_with("0.0.0.0:0 is not a loopback address"));
@@ -378,7 +378,7 @@ async fn unix_channel(path: PathBuf) -> Channel {
 }
 
 #[tokio::test]
-async fn a_unix_socket_serves_its_owner_and_goes_with_its_server() {
+async fn a_unix_socket_is_private_and_removed_with_its_server() {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("bbq.sock");
@@ -400,7 +400,7 @@ async fn a_unix_socket_serves_its_owner_and_goes_with_its_server() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_socket_is_not_replaced() {
+async fn a_file_that_is_not_a_socket_is_not_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("precious");
     std::fs::write(&path, "data").unwrap();

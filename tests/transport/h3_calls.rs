@@ -1,6 +1,6 @@
-//! Calls over HTTP/3: what a client sees of answers, errors and refusals.
+//! Calls over HTTP/3: responses, errors and rejections as the client sees them.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bbq::transport::quic::QuicSettings;
 use bytes::Buf as _;
@@ -17,22 +17,22 @@ const INTERNAL_ERROR: u64 = 0x102;
 const REQUEST_CANCELLED: u64 = 0x10c;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_comes_back_with_trailers() {
+async fn a_body_is_echoed_with_trailers() {
     let (server, _events) = Server::start();
     let mut client = Client::connect(&server).await;
     for size in [0, 5, 1024, 1025, 100_000, 3_000_000] {
-        let answer = client.call("/t/Echo", &vec![7; size]).await;
-        assert_eq!(answer.status, 200);
-        assert_eq!(answer.headers["content-type"], "application/grpc");
-        assert_eq!(answer.body, vec![7; size]);
-        assert_eq!(answer.trailers["grpc-status"], "0");
-        assert!(answer.headers.get("alt-svc").is_none(), "HTTP/3 has nothing to announce");
+        let response = client.call("/t/Echo", &vec![7; size]).await;
+        assert_eq!(response.status, 200);
+        assert_eq!(response.headers["content-type"], "application/grpc");
+        assert_eq!(response.body, vec![7; size]);
+        assert_eq!(response.trailers["grpc-status"], "0");
+        assert!(response.headers.get("alt-svc").is_none(), "HTTP/3 has nothing to announce");
     }
 }
 
-/// Other languages' clients say how large a packet they take. That of quinn's default is 1,472 bytes.
+/// Clients advertise `max_udp_payload_size`; quinn's default is 1,472 bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_gets_no_larger_packets_than_it_takes() {
+async fn packets_respect_the_clients_maximum_size() {
     let (server, _events) = Server::start();
     let relay = Relay::to(server.address).await;
     let mut client = Client::with(endpoint(&server, None), relay.address).await;
@@ -53,12 +53,12 @@ async fn another_content_type_gets_415_and_another_method_405() {
     assert_eq!(client.send(get.body(()).unwrap(), b"").await.unwrap().status, 405);
 }
 
-/// Counts what the large one brings meanwhile: more than every buffer on the way holds means that the small one never has its turn.
+/// If the downloads deliver more than all buffers can hold while the small call waits, it is being starved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_small_call_is_answered_beside_downloads_that_never_end() {
+async fn endless_downloads_do_not_starve_a_small_call() {
     const BUFFERED_MAX: usize = 128 << 20;
     let (server, _events) = Server::start();
-    // The window of the first is wide enough for the server to always have something of the download to send.
+    // With the 64 MiB windows, the server always has download data ready to send.
     for (window, downloads, read_bytes) in
         [(64 << 20, 1, usize::MAX), (64 << 20, 4, usize::MAX), (1 << 20, 4, 1024)]
     {
@@ -70,8 +70,9 @@ async fn a_small_call_is_answered_beside_downloads_that_never_end() {
         }
         let mut read = 0;
         for _ in 0..10 {
-            let mut answer = raw.send_all(&[frames::call("/t/Echo"), frames::data(b"small")].concat()).await;
-            let mut answered = std::pin::pin!(response_frames(&mut answer));
+            let mut response =
+                raw.send_all(&[frames::call("/t/Echo"), frames::data(b"small")].concat()).await;
+            let mut answered = std::pin::pin!(response_frames(&mut response));
             let before = read;
             let frames = loop {
                 let chunks = floods.iter_mut().map(|flood| Box::pin(flood.read_chunk(read_bytes, true)));
@@ -88,9 +89,9 @@ async fn a_small_call_is_answered_beside_downloads_that_never_end() {
     }
 }
 
-/// The places of calls that have ended are given back in lots; a connection with all but one place held never waits for a lot.
+/// quinn replenishes stream credit in batches. A client below `streams_max` must never wait for a batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_free_place_is_enough_for_any_number_of_calls() {
+async fn one_free_stream_is_enough_for_any_number_of_calls() {
     for streams_max in [2, 16, 100] {
         let quic = QuicSettings { streams_max, ..QuicSettings::default() };
         let (server, _events) = Server::with(Setup { quic, ..Setup::default() });
@@ -106,19 +107,19 @@ async fn one_free_place_is_enough_for_any_number_of_calls() {
     }
 }
 
-/// Envoy with an HTTP/3 upstream does not understand trailers-only answers.
+/// Envoy with an HTTP/3 upstream mishandles trailers-only responses.
 #[tokio::test]
 async fn an_error_goes_out_as_headers_and_then_trailers() {
     let (server, _events) = Server::start();
     let mut client = Client::connect(&server).await;
-    let answer = client.call("/t/Fail", b"").await;
-    assert_eq!(answer.status, 200);
+    let response = client.call("/t/Fail", b"").await;
+    assert_eq!(response.status, 200);
     for name in ["grpc-status", "grpc-message", "grpc-status-details-bin"] {
-        assert!(answer.headers.get(name).is_none(), "{name} is no header");
+        assert!(response.headers.get(name).is_none(), "{name} is no header");
     }
-    assert_eq!(answer.trailers["grpc-status"], "5");
-    assert_eq!(answer.trailers["grpc-message"], "no%20such%20queue");
-    assert_eq!(answer.trailers["grpc-status-details-bin"], "d2h5");
+    assert_eq!(response.trailers["grpc-status"], "5");
+    assert_eq!(response.trailers["grpc-message"], "no%20such%20queue");
+    assert_eq!(response.trailers["grpc-status-details-bin"], "d2h5");
 
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&frames::call("/t/Fail")).await;
@@ -126,9 +127,9 @@ async fn an_error_goes_out_as_headers_and_then_trailers() {
     assert_eq!(kinds, [HEADERS, HEADERS]);
 }
 
-/// GREASE is legal, and some peers take it for something else at the end of a stream.
+/// GREASE frames are legal, but confuse some peers at the end of a stream.
 #[tokio::test]
-async fn an_answer_has_frames_of_no_other_kind() {
+async fn a_response_has_only_headers_and_data_frames() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&[frames::call("/t/Echo"), frames::data(b"hi")].concat()).await;
@@ -143,27 +144,27 @@ async fn binary_metadata_is_accepted_with_and_without_padding() {
     for value in ["AAECAw==", "AAECAw"] {
         let mut request = Client::request("/t/Metadata");
         request.headers_mut().insert("key-bin", value.parse().unwrap());
-        let answer = client.send(request, b"").await.unwrap();
-        assert_eq!(answer.headers["length"], "4", "{value}");
+        let response = client.send(request, b"").await.unwrap();
+        assert_eq!(response.headers["length"], "4", "{value}");
     }
 }
 
 #[tokio::test]
-async fn the_service_learns_who_calls() {
+async fn the_service_sees_the_peer_info() {
     let (server, _events) = Server::start();
     let mut client = Client::connect(&server).await;
-    let answer = client.call("/t/Peer", b"").await;
-    assert_eq!(answer.headers["transport"], "h3");
-    assert_eq!(answer.headers["address"], client.endpoint.local_addr().unwrap().to_string().as_str());
-    assert!(answer.headers.get("subject").is_none());
+    let response = client.call("/t/Peer", b"").await;
+    assert_eq!(response.headers["transport"], "h3");
+    assert_eq!(response.headers["address"], client.endpoint.local_addr().unwrap().to_string().as_str());
+    assert!(response.headers.get("subject").is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_is_internal_and_the_connection_lives_on() {
+async fn a_panic_is_internal_and_the_connection_survives() {
     let (server, _events) = Server::start();
     let mut client = Client::connect(&server).await;
-    let answer = client.call("/t/Panic", b"").await;
-    assert_eq!(answer.trailers["grpc-status"], "13");
+    let response = client.call("/t/Panic", b"").await;
+    assert_eq!(response.trailers["grpc-status"], "13");
     let error = client.send(Client::request("/t/PanicBody"), b"").await.unwrap_err();
     assert!(format!("{error:?}").contains("H3_INTERNAL_ERROR"), "{error:?}");
     assert_eq!(client.call("/t/Echo", b"still here").await.body, b"still here");
@@ -181,8 +182,8 @@ async fn a_panic_after_headers_resets_with_internal_error() {
 async fn a_body_that_fails_is_a_status_before_headers_and_a_cancel_after() {
     let (server, _events) = Server::start();
     let mut client = Client::connect(&server).await;
-    let answer = client.call("/t/BreakAtOnce", b"").await;
-    assert_eq!(answer.trailers["grpc-status"], "4");
+    let response = client.call("/t/BreakAtOnce", b"").await;
+    assert_eq!(response.trailers["grpc-status"], "4");
 
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&frames::call("/t/BreakBody")).await;
@@ -191,7 +192,7 @@ async fn a_body_that_fails_is_a_status_before_headers_and_a_cancel_after() {
 
 /// The request side of a call that has failed is stopped too.
 #[tokio::test]
-async fn a_reset_answer_stops_the_upload() {
+async fn a_reset_response_stops_the_upload() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (send, mut recv) = raw.send(&frames::call("/t/BreakBody")).await;
@@ -201,7 +202,7 @@ async fn a_reset_answer_stops_the_upload() {
 }
 
 #[tokio::test]
-async fn an_answer_before_the_upload_ended_stops_it_without_error() {
+async fn an_early_response_stops_the_upload_with_no_error() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (send, mut recv) = raw.send(&[frames::call("/t/Early"), frames::head(0, 1 << 20)].concat()).await;
@@ -211,9 +212,9 @@ async fn an_answer_before_the_upload_ended_stops_it_without_error() {
     assert_eq!(stopped.map(quinn::VarInt::into_inner), Some(NO_ERROR));
 }
 
-/// Stock clients take any STOP_SENDING for the end of the call, so an upload that is nearly through may end in peace.
+/// Common clients treat any STOP_SENDING as a failed call, so a nearly complete upload may finish.
 #[tokio::test]
-async fn an_upload_that_ends_right_after_its_answer_is_not_stopped() {
+async fn an_upload_that_ends_right_after_the_response_is_not_stopped() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (mut send, mut recv) = raw.send(&[frames::call("/t/Early"), frames::data(&[0; 1000])].concat()).await;
@@ -223,9 +224,8 @@ async fn an_upload_that_ends_right_after_its_answer_is_not_stopped() {
     assert_eq!(within("its end", send.stopped()).await.unwrap(), None);
 }
 
-/// One that goes on and on is.
 #[tokio::test]
-async fn a_long_upload_is_stopped_once_it_is_answered() {
+async fn an_endless_upload_is_stopped_after_the_response() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (mut send, mut recv) = raw.send(&[frames::call("/t/Early"), frames::head(0, 1 << 40)].concat()).await;
@@ -244,7 +244,7 @@ async fn a_long_upload_is_stopped_once_it_is_answered() {
 }
 
 #[tokio::test]
-async fn headers_leave_before_the_first_message() {
+async fn headers_are_sent_before_the_first_message() {
     let (server, mut events) = Server::start();
     let mut client = Client::connect(&server).await;
     let mut stream = client.sender.send_request(Client::request("/t/Idle")).await.unwrap();
@@ -255,15 +255,14 @@ async fn headers_leave_before_the_first_message() {
     until(&mut events, &Event::BodyDropped("/t/Idle".to_owned())).await;
 }
 
-/// A client that reads slowly holds one stream's answer back, and no other's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_reader_blocks_only_its_own_stream() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
     let _unread = raw.send_all(&frames::call("/t/Flood")).await;
     let mut recv = raw.send_all(&[frames::call("/t/Echo"), frames::data(b"quick")].concat()).await;
-    let answer = response_frames(&mut recv).await;
-    assert_eq!(answer[1], (frames::DATA, b"quick".to_vec()));
+    let response = response_frames(&mut recv).await;
+    assert_eq!(response[1], (frames::DATA, b"quick".to_vec()));
 }
 
 #[tokio::test]
@@ -291,9 +290,9 @@ async fn many_calls_at_once_are_all_answered() {
     crate::support::eventually("streams are counted down", || server.counts.open_streams() == 0).await;
 }
 
-/// h3 forgets a request only once it has decoded its headers, so one that is cut before them must not count for ever.
+/// Includes a request that ends inside its headers, which h3's own accounting would count as open forever.
 #[tokio::test]
-async fn a_client_that_says_goodbye_is_let_go_when_its_calls_are_over() {
+async fn after_the_clients_goaway_the_connection_closes_when_its_calls_end() {
     let (server, mut events) = Server::start();
     let mut raw = Raw::connect(&server).await;
     let mut cut = raw.send_all(&frames::call("/t/Echo")[..10]).await;
@@ -301,7 +300,7 @@ async fn a_client_that_says_goodbye_is_let_go_when_its_calls_are_over() {
     let mut waiting = raw.send_all(&frames::call("/t/Wait")).await;
     until(&mut events, &Event::Called("/t/Wait".to_owned())).await;
     raw.control.write_all(&frames::frame(7, &[0])).await.unwrap();
-    server.probe.go.add_permits(1);
+    server.probe.gate.add_permits(1);
     assert_eq!(response_frames(&mut waiting).await[1], (frames::DATA, b"done".to_vec()));
     assert_eq!(raw.closed().await, NO_ERROR);
 }

@@ -1,6 +1,6 @@
-//! The end of a call over HTTP/3 by its client: noticed at once, idle or not.
+//! Cancellation over HTTP/3: the server drops a call immediately, even if its stream is idle.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ async fn a_reset_of_an_unfinished_upload_ends_an_idle_stream_whatever_its_code()
 }
 
 #[tokio::test]
-async fn a_call_that_was_never_answered_ends_with_either() {
+async fn stop_sending_or_a_reset_ends_a_call_without_a_response() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&frames::call("/t/Hang")).await;
@@ -75,9 +75,9 @@ async fn a_call_that_was_never_answered_ends_with_either() {
     eventually("no stream is left", || server.counts.open_streams() == 0).await;
 }
 
-/// The upload is read in a task of the handler's own, and the reset must reach both it and the call.
+/// The handler reads the body in a separate task. The reset must wake both that task and the request task.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_reaches_the_call_and_a_reader_elsewhere() {
+async fn a_reset_reaches_the_call_and_a_reader_in_another_task() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (mut send, _recv) = raw.send(&frames::call("/t/Reader")).await;
@@ -93,7 +93,7 @@ async fn a_reset_reaches_the_call_and_a_reader_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_stop_reaches_a_stream_whose_upload_nobody_reads() {
+async fn stop_sending_ends_a_call_whose_body_is_unread() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (_send, mut recv) = raw.send(&[frames::call("/t/Idle"), frames::data(&[0; 1000])].concat()).await;
@@ -102,9 +102,8 @@ async fn a_stop_reaches_a_stream_whose_upload_nobody_reads() {
     until(&mut events, &body_dropped("/t/Idle")).await;
 }
 
-/// A stream that is full, not idle: the response waits for the client's window.
 #[tokio::test]
-async fn a_stop_ends_a_stream_that_waits_for_its_window() {
+async fn stop_sending_ends_a_call_blocked_on_flow_control() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&frames::call("/t/Flood")).await;
@@ -132,12 +131,12 @@ async fn a_closed_connection_ends_all_its_calls() {
     eventually("no task is left", || server.drain.connections() == 0).await;
 }
 
-/// The client's process is gone or its network is: nothing more comes, not even a close.
+/// The client or its network vanishes without sending a close.
 #[tokio::test]
 async fn a_silent_client_is_noticed_by_the_idle_timeout() {
     let quic = QuicSettings { idle_timeout_ms: 4_000, keep_alive_ms: 500, ..QuicSettings::default() };
     let (server, mut events) = Server::with(Setup { quic, ..Setup::default() });
-    // The client's runtime stops with everything in it; its socket stays open and silent.
+    // The client gets its own runtime, so that it can be frozen while its socket stays open.
     let client = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let raw = {
         let _context = client.enter();
@@ -184,8 +183,8 @@ async fn calls_cancelled_too_fast_end_the_connection() {
     }
 }
 
-/// The download fills the congestion window; the close must leave all the same. How full it is at that moment is up to chance, so
-/// there are several connections.
+/// The close must be sent although the download fills the congestion window. Whether the window is full at
+/// that moment is a matter of chance, so the test uses several connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_of_cancelled_calls_beside_a_download_gets_a_close() {
     let h3 = H3Settings { early_cancels_burst: 50, early_cancels_per_second: 1, ..H3Settings::default() };
@@ -204,7 +203,7 @@ async fn a_burst_of_cancelled_calls_beside_a_download_gets_a_close() {
             let _ = recv.stop(0_u32.into());
             let _ = send.reset(0_u32.into());
         }
-        // Where the close is lost, the next packet is answered by a reset.
+        // If the close is lost, the client's next packet gets a stateless reset.
         match within("the end of the connection", raw.connection.closed()).await {
             quinn::ConnectionError::ApplicationClosed(close) => {
                 assert_eq!(close.error_code.into_inner(), EXCESSIVE_LOAD);
@@ -214,9 +213,9 @@ async fn a_burst_of_cancelled_calls_beside_a_download_gets_a_close() {
     }
 }
 
-/// Long polls that end and consumers that leave are not an attack.
+/// Finished long polls and departing consumers are not an attack.
 #[tokio::test]
-async fn cancelling_answered_calls_is_never_too_fast() {
+async fn cancels_after_the_response_began_are_not_rate_limited() {
     let h3 = H3Settings { early_cancels_burst: 5, early_cancels_per_second: 1, ..H3Settings::default() };
     let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
     let raw = Raw::connect(&server).await;

@@ -1,6 +1,6 @@
-//! Uploads over HTTP/3: whole ones pass however they are framed, cut ones never look whole.
+//! Request bodies over HTTP/3: a complete one arrives however it is framed, a truncated one never looks complete.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use tonic::Code;
 
@@ -35,7 +35,7 @@ async fn echoes(raw: &Raw, events: &mut crate::support::Events, more: &[u8], exp
 }
 
 #[tokio::test]
-async fn an_empty_data_frame_is_nothing_wherever_it_stands() {
+async fn empty_data_frames_are_ignored_at_any_position() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (empty, ab, cd) = (frames::data(b""), frames::data(b"ab"), frames::data(b"cd"));
@@ -73,7 +73,7 @@ async fn unknown_frames_and_trailers_are_skipped() {
 }
 
 #[tokio::test]
-async fn a_call_that_comes_byte_by_byte_is_whole() {
+async fn a_request_sent_byte_by_byte_is_complete() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let (mut send, mut recv) = raw.send(&[]).await;
@@ -88,7 +88,7 @@ async fn a_call_that_comes_byte_by_byte_is_whole() {
     response_frames(&mut recv).await;
 }
 
-/// tonic takes CANCELLED for a clean end of the upload, so a cut one must be ABORTED.
+/// tonic treats CANCELLED as a clean end of the request body, so the error must be ABORTED.
 #[tokio::test]
 async fn an_upload_that_is_reset_is_aborted_wherever_it_is_cut() {
     let (server, mut events) = Server::start();
@@ -121,9 +121,9 @@ async fn an_upload_that_ends_inside_a_frame_is_aborted_wherever_it_is_cut() {
         assert_eq!(next(&mut events).await, called());
         assert_eq!(next(&mut events).await, Event::UploadFailed(Code::Aborted), "after {length} bytes");
         let kinds: Vec<u64> = response_frames(&mut recv).await.into_iter().map(|(kind, _)| kind).collect();
-        assert_eq!(kinds, [HEADERS, HEADERS], "the handler may still say why");
+        assert_eq!(kinds, [HEADERS, HEADERS], "the handler can still send a status");
     }
-    assert!(raw.connection.close_reason().is_none(), "the other calls go on");
+    assert!(raw.connection.close_reason().is_none(), "other calls are not affected");
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn a_stream_that_ends_before_its_headers_is_incomplete() {
 }
 
 #[tokio::test]
-async fn frames_that_may_not_stand_on_a_request_stream_end_the_connection() {
+async fn a_forbidden_frame_on_a_request_stream_closes_the_connection() {
     for bad in [
         frames::data(b"before headers"),
         [frames::call("/t/Echo"), frames::frame(frames::SETTINGS, b"")].concat(),
@@ -193,9 +193,8 @@ async fn trailers_that_are_too_long_are_refused() {
     assert_eq!(reset_code(&mut recv).await, EXCESSIVE_LOAD);
 }
 
-/// A claim is believed and waited for, not allocated.
 #[tokio::test]
-async fn a_data_frame_may_claim_a_gibibyte_and_costs_nothing() {
+async fn the_declared_length_of_a_data_frame_is_not_allocated() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
     let before = crate::support::resident_kib();

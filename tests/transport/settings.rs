@@ -1,6 +1,6 @@
-//! Settings: defaults that stand, and no unknown keys.
+//! Transport settings: every key has a default, and unknown keys are rejected.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bbq::transport::h2::H2Settings;
 use bbq::transport::h3::H3Settings;
@@ -24,7 +24,7 @@ fn settings_have_defaults_and_refuse_unknown_keys() {
     check::<H2Settings>("keep_alive_ms = 5");
 }
 
-/// A silent peer must be noticed within 10 s on either transport: its messages wait for it.
+/// A vanished consumer's messages are not redelivered until its connection times out.
 #[test]
 fn a_silent_peer_is_noticed_within_ten_seconds() {
     let (quic, h2) = (QuicSettings::default(), H2Settings::default());

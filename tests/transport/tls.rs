@@ -1,12 +1,12 @@
-//! Certificates and ports: what is shown, what is verified, what is taken.
+//! TLS and sockets: certificate reloads, client certificates, 0-RTT and bind errors.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::net::SocketAddr;
 
 use bbq::transport::quic::{self, QuicSettings};
 use bbq::transport::tls::generate_if_absent;
-use bbq::transport::{bind, bind_pair};
+use bbq::transport::{bind_pair, socket};
 use rcgen::{CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,13 +15,13 @@ use crate::support::client::{Client, Identity};
 use crate::support::probe::{Event, until};
 use crate::support::{Server, Setup, within};
 
-fn shown(connection: &quinn::Connection) -> CertificateDer<'static> {
+fn server_certificate(connection: &quinn::Connection) -> CertificateDer<'static> {
     let chain = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
     chain[0].clone()
 }
 
 #[tokio::test]
-async fn a_reload_shows_the_new_certificate_and_loses_no_connection() {
+async fn a_reload_presents_the_new_certificate_and_keeps_connections() {
     let (mut server, mut events) = Server::start();
     let mut old = Client::connect(&server).await;
     let mut idle = old.sender.send_request(Client::request("/t/Idle")).await.unwrap();
@@ -38,27 +38,30 @@ async fn a_reload_shows_the_new_certificate_and_loses_no_connection() {
     assert_eq!(old.call("/t/Echo", b"old").await.body, b"old");
     server.ca = crate::support::ca_of(fresh.path());
     let new = Client::connect(&server).await;
-    assert_ne!(shown(&new.connection), shown(&old.connection));
-    assert_eq!(shown(&new.connection), CertificateDer::from_pem_file(&files.certificate).unwrap());
+    assert_ne!(server_certificate(&new.connection), server_certificate(&old.connection));
+    assert_eq!(
+        server_certificate(&new.connection),
+        CertificateDer::from_pem_file(&files.certificate).unwrap()
+    );
     let tcp = crate::support::client::tls(&server.ca, b"h2", None);
     let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(tcp));
     let stream = tokio::net::TcpStream::connect(server.address).await.unwrap();
     let tls = within("TCP shows the new one too", connector.connect("localhost".try_into().unwrap(), stream));
     tls.await.unwrap();
 
-    // The old stream still stands.
+    // The old stream is still open.
     idle.stop_sending(h3::error::Code::H3_REQUEST_CANCELLED);
     until(&mut events, &Event::BodyDropped("/t/Idle".to_owned())).await;
 }
 
-/// A call in early data could be sent again by whoever recorded it: a client that comes back is offered none.
+/// Early data can be replayed by an eavesdropper, so the server must not offer it.
 #[tokio::test]
-async fn a_resumed_session_sends_nothing_early() {
+async fn a_resumed_session_cannot_use_0_rtt() {
     let (server, _events) = Server::start();
     let mut tls = crate::support::client::tls(&server.ca, b"h3", None);
     tls.enable_early_data = true;
     let endpoint = crate::support::client::endpoint_with(tls);
-    // Its session's ticket is there before the answer is.
+    // The session ticket arrives before the response does.
     let mut first = Client::with(endpoint.clone(), server.address).await;
     assert_eq!(first.call("/t/Echo", b"first").await.body, b"first");
     let again = endpoint.connect(server.address, "localhost").unwrap().into_0rtt();
@@ -96,8 +99,8 @@ async fn client_certificates_are_verified_named_and_optional() {
 
     let endpoint = crate::support::client::endpoint(&server, Some(client_identity(&ca, "orders")));
     let mut known = Client::with(endpoint, server.address).await;
-    let answer = known.call("/t/Peer", b"").await;
-    assert_eq!(answer.headers["names"], "orders");
+    let response = known.call("/t/Peer", b"").await;
+    assert_eq!(response.headers["names"], "orders");
 
     let mut unknown = Client::connect(&server).await;
     assert!(unknown.call("/t/Peer", b"").await.headers.get("names").is_none());
@@ -105,7 +108,7 @@ async fn client_certificates_are_verified_named_and_optional() {
     let stranger = client_identity(&client_ca("another CA"), "orders");
     let endpoint = crate::support::client::endpoint(&server, Some(stranger));
     let connecting = within("an end", endpoint.connect(server.address, "localhost").unwrap()).await;
-    // The client may think that it is connected until the server's verdict arrives.
+    // In TLS 1.3 the client's handshake completes before the server has verified its certificate.
     if let Ok(connection) = connecting {
         let error = within("the refusal", connection.closed()).await;
         assert!(matches!(error, quinn::ConnectionError::ConnectionClosed(_)), "{error:?}");
@@ -113,7 +116,7 @@ async fn client_certificates_are_verified_named_and_optional() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named_with_a_way_out() {
+async fn a_bind_error_names_the_address_and_the_remedy() {
     let (server, _events) = Server::start();
     let taken = server.address;
     let udp = quic::bind(taken, &server.identity, &QuicSettings::default()).unwrap_err().to_string();
@@ -123,7 +126,7 @@ async fn a_port_in_use_is_named_with_a_way_out() {
             "UDP {taken} is in use: another server may be running there; stop it, or choose another address"
         )
     );
-    let tcp = bind::bind_tcp(taken).unwrap_err().to_string();
+    let tcp = socket::bind_tcp(taken).unwrap_err().to_string();
     assert!(tcp.starts_with(&format!("TCP {taken} is in use")), "{tcp}");
     let foreign: SocketAddr = "203.0.113.1:0".parse().unwrap();
     let message = bind_pair(foreign).unwrap_err().to_string();

@@ -1,13 +1,13 @@
-//! A service of tonic's own behind both transports.
+//! A stock tonic service (gRPC health) behind both transports.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::sync::Arc;
 
 use bbq::transport::h2::{self, H2Settings, PlainListener};
 use bbq::transport::h3::{self, H3Settings};
 use bbq::transport::quic::{self, QuicSettings};
-use bbq::transport::{Drain, Unobserved};
+use bbq::transport::{Drain, NoopObserver};
 use tonic::service::Routes;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
@@ -26,12 +26,12 @@ fn health() -> (Routes, tonic_health::server::HealthReporter) {
     (Routes::new(service).prepare(), reporter)
 }
 
-/// gRPC's head of an empty message.
+/// The gRPC length prefix of an empty message.
 const EMPTY: [u8; 5] = [0; 5];
 
 #[tokio::test]
 async fn tonic_is_served_over_http_3() {
-    // Its identity and its client settings are what we need of it.
+    // Only for its certificate, which the test client trusts.
     let (mut server, _events) = Server::start();
     let (routes, _reporter) = health();
     let endpoint =
@@ -44,17 +44,17 @@ async fn tonic_is_served_over_http_3() {
         routes,
         H3Settings::default(),
         drain.clone(),
-        Arc::new(Unobserved),
+        Arc::new(NoopObserver),
     );
     let served = tokio::spawn(serving);
 
     let raw = Raw::connect(&server).await;
     let mut recv = raw.send_all(&[frames::call(CHECK), frames::data(&EMPTY)].concat()).await;
-    let answer = response_frames(&mut recv).await;
+    let response = response_frames(&mut recv).await;
     // Field 1 is 1: SERVING.
-    assert_eq!(answer[1], (DATA, vec![0, 0, 0, 0, 2, 8, 1]));
+    assert_eq!(response[1], (DATA, vec![0, 0, 0, 0, 2, 8, 1]));
 
-    // A stream of tonic's that is idle ends with its client; the drain would wait for it otherwise.
+    // Cancelling an idle tonic stream must end it, or the drain would wait for it.
     let mut watching = raw.send_all(&[frames::call(WATCH), frames::data(&EMPTY)].concat()).await;
     within("the first message", watching.read_exact(&mut [0; 16])).await.unwrap();
     watching.stop(0_u32.into()).unwrap();
@@ -69,12 +69,12 @@ async fn tonic_is_served_over_http_2() {
     let (routes, reporter) = health();
     let drain = Drain::new();
     let serving =
-        h2::serve_plain(listener, routes, H2Settings::default(), drain.clone(), Arc::new(Unobserved));
+        h2::serve_plain(listener, routes, H2Settings::default(), drain.clone(), Arc::new(NoopObserver));
     let served = tokio::spawn(serving);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = HealthClient::new(within("a connection", endpoint.connect()).await.unwrap());
-    let answer = client.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-    assert_eq!(answer.status(), ServingStatus::Serving);
+    let response = client.check(HealthCheckRequest::default()).await.unwrap().into_inner();
+    assert_eq!(response.status(), ServingStatus::Serving);
     let mut watching = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(watching.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
     reporter.set_service_status("", tonic_health::ServingStatus::NotServing).await;

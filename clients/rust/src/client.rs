@@ -1,73 +1,55 @@
-//! The client: one connection, a deadline, and the way that every call is made.
+//! [`Client`]: connecting, configuring and closing.
 //!
-//! It decides deadlines and which calls are repeated after which failures. What calls there are, `publish`, `receive`
-//! and `admin` say.
-//!
-//! Always true:
-//! - a call that would do its work twice is repeated only if the server certainly did nothing: see `retry`;
-//! - nothing is sent once the client is closed.
+//! Its calls are defined by feature, in `publish`, `publisher`, `receive`, `subscription`, `work`, `ensure` and
+//! `admin`. All of them go through [`Rpc`], which applies the deadline and retries.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
-use tonic::{Request, Response, Status};
 
-use crate::{
-    Error, Profile, Protocol,
-    connect::Wire,
-    producer::Producer,
-    proto::{
-        admin_service_client::AdminServiceClient, cluster_service_client::ClusterServiceClient,
-        queue_service_client::QueueServiceClient,
-    },
-    retry::{Backoff, Repeat, Taken, after_doubt, unconnected},
-    settle::Settlers,
-    spans,
-};
+use crate::connection::Channel;
+use crate::producer::Producer;
+use crate::retry::{Backoff, RetryPolicy};
+use crate::rpc::Rpc;
+use crate::settle::SettlerRegistry;
+use crate::{Error, Profile, Protocol};
 
-/// How long a call may take unless the client is told otherwise.
+/// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The largest answer that is read. A server's answers stay below 4 MiB unless a single message is larger.
-const RESPONSE_MAX: usize = 64 * 1024 * 1024;
-
-/// How long [`Client::close`] waits for what publishers took: losing that loses messages.
+/// How long [`Client::close`] waits for unconfirmed publishes. It is generous, because giving up loses messages.
 const CLOSE_PUBLISHERS: Duration = Duration::from_secs(10);
-/// How long it waits for settlements: losing one only brings its message again.
+/// How long [`Client::close`] waits for settlements. Giving up only causes a redelivery.
 const CLOSE_SETTLERS: Duration = Duration::from_secs(1);
 
-/// Makes a call of a generated client, again as far as the API says that it may be repeated.
-macro_rules! call {
-    ($client:expr, $service:ident, $method:ident, $request:expr) => {
-        $client.repeated($crate::retry::Repeat::of(stringify!($method)), $request, |request| {
-            let mut calls = $client.$service();
-            async move { calls.$method(request).await }
-        })
-    };
-}
-pub(crate) use call;
-
-/// A client of one server. Clones are cheap and share the connection, and its end.
+/// A client of a BBQ server or cluster. Clones are cheap and share the connection; closing one closes all.
 ///
-/// Each call may take [`DEADLINE`], or what [`Client::with_deadline`] says. Until then a call that failed because the server can't be
-/// reached or is busy is tried again, with backoff and jitter. Calls that would do their work twice are not tried again once they may
-/// have reached the server: deleting, purging, receiving, making tokens. Publishing is safe: the server knows a call that comes again.
+/// # Deadlines and retries
+/// Each call has a deadline: [`DEADLINE`], or the one set with [`Client::with_deadline`]. Until then, a call that
+/// fails because the server is unreachable or busy is retried with exponential backoff and jitter. Calls that
+/// are not idempotent (deleting, purging, receiving, creating tokens) are retried only if the server certainly
+/// did not process them. Publishes are always retried, because the server deduplicates the retries.
+///
+/// # Errors of any call
+/// Any call can fail with [`Error::Connect`], [`Error::Certificate`], [`Error::Unavailable`],
+/// [`Error::DeadlineExceeded`], [`Error::Unauthenticated`], [`Error::PermissionDenied`],
+/// [`Error::InvalidArgument`], [`Error::ResourceExhausted`], [`Error::Internal`] or [`Error::Closed`].
 #[derive(Clone)]
 pub struct Client {
-    wire: Wire,
-    deadline: Duration,
+    pub(crate) rpc: Rpc,
     consumer_name: Arc<str>,
-    pub(crate) settlers: Settlers,
+    pub(crate) settlers: SettlerRegistry,
     pub(crate) producer: Producer,
-    /// The messages that publishers accepted and the server has not answered yet.
-    pub(crate) messages: TaskTracker,
+    /// Tracks the messages that publishers have accepted and the server has not yet confirmed.
+    pub(crate) unconfirmed: TaskTracker,
 }
 
 impl Client {
-    /// Connects to the server that the profile names. Waits up to 30 s for one that is not there yet.
+    /// Connects to the server in `profile`, retrying for up to 30 s if it is not up yet.
     ///
-    /// The connection is made again whenever it is lost; calls wait for that within their deadline.
+    /// A lost connection is re-established automatically; calls wait for that within their deadline.
     ///
     /// Cancel safe.
     ///
@@ -78,7 +60,7 @@ impl Client {
         Self::connect_within(DEADLINE, profile).await
     }
 
-    /// Like [`Client::connect`], but waits so long for a server that is not there yet; with [`Duration::ZERO`], it tries once.
+    /// Like [`Client::connect`], but retries for up to `wait`. [`Duration::ZERO`] means a single attempt.
     ///
     /// Cancel safe.
     ///
@@ -88,16 +70,17 @@ impl Client {
         let client = Self::connect_lazily(&profile)?;
         let end = Instant::now() + wait;
         let mut backoff = Backoff::new();
-        while let Err(error) = client.wire.connect().await {
+        while let Err(error) = client.rpc.channel.connect().await {
             match backoff.within(end.saturating_duration_since(Instant::now()), &error) {
-                Some(delay) if Repeat::Unprocessed.allows(&error) => client.pause(delay).await,
+                Some(delay) if RetryPolicy::IfUnprocessed.allows(&error) => client.rpc.sleep(delay).await,
                 _ => return Err(error),
             }
         }
         Ok(client)
     }
 
-    /// Connects as the profile says that `BBQ_PROFILE` names, or else the one that `bbq serve` wrote here, `bbq-data/client.toml`.
+    /// Connects with the profile that `BBQ_PROFILE` names, or else `./bbq-data/client.toml`, which `bbq serve`
+    /// writes. See [`Profile::find`].
     ///
     /// Cancel safe.
     ///
@@ -107,158 +90,75 @@ impl Client {
         Self::connect(Profile::find(None)?).await
     }
 
-    /// Like [`Client::connect`], but connects with the first call.
+    /// Like [`Client::connect`], but defers connecting until the first call.
     ///
     /// # Errors
     /// [`Error::Profile`] if the profile cannot be used.
     pub fn connect_lazily(profile: &Profile) -> Result<Self, Error> {
         Ok(Self {
-            wire: Wire::new(profile)?,
-            deadline: DEADLINE,
+            rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE },
             consumer_name: "".into(),
-            settlers: Settlers::default(),
+            settlers: SettlerRegistry::default(),
             producer: Producer::new(),
-            messages: TaskTracker::new(),
+            unconfirmed: TaskTracker::new(),
         })
     }
 
-    /// A client on the same connection whose calls may take so long.
+    /// A clone whose calls have this deadline. It shares the connection.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { deadline, ..self.clone() }
+        Self { rpc: self.rpc.with_deadline(deadline), ..self.clone() }
     }
 
-    /// A client on the same connection whose consumers `bbq leases` shows under this name, unless a subscription has its
-    /// own; at most 128 bytes.
+    /// A clone whose consumers appear under `name` (at most 128 bytes) in `bbq leases`. A subscription or a
+    /// worker can override it.
     #[must_use]
     pub fn with_consumer_name(&self, name: &str) -> Self {
         Self { consumer_name: name.into(), ..self.clone() }
     }
 
-    /// The name of this client's consumers.
     pub(crate) fn consumer_name(&self) -> &str {
         &self.consumer_name
     }
 
-    /// Where this client connects to, as the profile has it.
+    /// The profile's URL.
     #[must_use]
     pub fn url(&self) -> &str {
-        self.wire.url()
+        self.rpc.channel.url()
     }
 
     /// The protocol of the connection. `None` while there is no connection.
     #[must_use]
     pub fn protocol(&self) -> Option<Protocol> {
-        self.wire.protocol()
+        self.rpc.channel.protocol()
     }
 
-    /// Closes the client. It first waits up to 10 s for publishers' messages, and up to 1 s for pending settlements.
-    /// After closing, it waits up to 1 s until the server knows.
-    /// A process that exits without it may lose pending messages and settlements. Its leases may then last until the server's idle timeout.
+    /// Closes the client and all its clones.
     ///
-    /// Afterwards all calls and subscriptions of the client and its clones end with [`Error::Closed`], including those under way.
-    /// Each message's [`Confirmation`](crate::Confirmation) tells whether it was published.
+    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements, and then up to 1 s to
+    /// notify the server. A process that exits without calling this may lose both, and its leases may last until
+    /// the server's idle timeout.
     ///
-    /// Cancel safe: dropped early, it may have closed nothing.
+    /// Afterwards every call and subscription fails with [`Error::Closed`], including those in progress. Each
+    /// message's [`Confirmation`](crate::Confirmation) reports whether it was published.
+    ///
+    /// Cancel safe: if the future is dropped early, the client may still be open.
     pub async fn close(&self) {
         self.close_within(CLOSE_PUBLISHERS, CLOSE_SETTLERS).await;
     }
 
-    /// Closes the client as [`Client::close`] does, but waits so long at most for what publishers took, and for settlements.
-    ///
-    /// Cancel safe: dropped early, it may have closed nothing.
+    /// Like [`Client::close`], with your own timeouts for unconfirmed publishes and for pending settlements.
     pub async fn close_within(&self, publishers: Duration, settlements: Duration) {
         let _: (Result<(), _>, Result<(), _>) = tokio::join!(
-            tokio::time::timeout(publishers, empty(&self.messages)),
-            tokio::time::timeout(settlements, empty(&self.settlers.on_their_way)),
+            tokio::time::timeout(publishers, wait_until_empty(&self.unconfirmed)),
+            tokio::time::timeout(settlements, wait_until_empty(&self.settlers.pending)),
         );
-        self.wire.close().await;
-    }
-
-    /// How long each call may take.
-    pub(crate) fn deadline(&self) -> Duration {
-        self.deadline
-    }
-
-    /// The generated client of the data plane.
-    pub(crate) fn queue_service(&self) -> QueueServiceClient<Wire> {
-        QueueServiceClient::new(self.wire.clone()).max_decoding_message_size(RESPONSE_MAX)
-    }
-
-    /// The generated client of the control plane.
-    pub(crate) fn admin_service(&self) -> AdminServiceClient<Wire> {
-        AdminServiceClient::new(self.wire.clone()).max_decoding_message_size(RESPONSE_MAX)
-    }
-
-    /// The generated client of the cluster's service.
-    pub(crate) fn cluster_service(&self) -> ClusterServiceClient<Wire> {
-        ClusterServiceClient::new(self.wire.clone()).max_decoding_message_size(RESPONSE_MAX)
-    }
-
-    /// Makes a call, again where `repeat` allows it, until the deadline.
-    pub(crate) async fn repeated<M, R, F, Fut>(&self, repeat: Repeat, message: M, call: F) -> Result<R, Error>
-    where
-        M: Clone,
-        F: Fn(Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let end = Instant::now() + self.deadline;
-        let mut backoff = Backoff::new();
-        // When the first try began that may have had its effect, although it failed.
-        let mut doubtful = None;
-        let mut before = None;
-        loop {
-            let mut request = Request::new(message.clone());
-            request.set_timeout(end.saturating_duration_since(Instant::now()));
-            spans::sign(request.metadata_mut());
-            let (begun, taken) = (Instant::now(), Taken::default());
-            request.extensions_mut().insert(taken.clone());
-            // Boxed, or every future around this one would have its size, and be copied with it.
-            let error = match tokio::time::timeout_at(end, Box::pin(call(request))).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => Error::from(status),
-                Err(_) if doubtful.is_some() || taken.is_so() => {
-                    return Err(Error::no_answer(self.deadline, before.as_ref()));
-                }
-                Err(_) => return Err(unconnected(self.deadline, before.as_ref())),
-            };
-            // That this try did nothing says nothing about the one before.
-            if let (Error::Closed(_), Some(before)) = (&error, before) {
-                return Err(before);
-            }
-            if !error.is_unprocessed() {
-                doubtful.get_or_insert(begun);
-            }
-            let delay = backoff.within(end.saturating_duration_since(Instant::now()), &error);
-            let is_known = |delay| doubtful.is_none_or(|first| repeat.allows_after(first.elapsed() + delay));
-            let Some(delay) = delay.filter(|delay| repeat.allows(&error) && is_known(*delay)) else {
-                return Err(if doubtful.is_some() { after_doubt(error) } else { error });
-            };
-            tracing::debug!(%error, ?delay, "trying again");
-            self.pause(delay).await;
-            before = Some(error);
-        }
-    }
-
-    /// Waits so long, or until the client is closed: the next call says so.
-    pub(crate) async fn pause(&self, delay: Duration) {
-        self.wire.until_closed(tokio::time::sleep(delay)).await;
-    }
-
-    /// Opens a stream, waiting for its beginning no longer than for a call.
-    pub(crate) async fn open<R>(
-        &self,
-        opening: impl Future<Output = Result<Response<tonic::Streaming<R>>, Status>>,
-    ) -> Result<tonic::Streaming<R>, Error> {
-        match tokio::time::timeout(self.deadline, opening).await {
-            Ok(opened) => Ok(opened?.into_inner()),
-            Err(_) => Err(Error::no_answer(self.deadline, None)),
-        }
+        self.rpc.channel.close().await;
     }
 }
 
-/// Waits until nothing is on its way any more. What begins later is not waited for, once there was a moment without.
-async fn empty(on_their_way: &TaskTracker) {
-    on_their_way.close();
-    on_their_way.wait().await;
+/// Waits until `pending` is empty for the first time.
+async fn wait_until_empty(pending: &TaskTracker) {
+    pending.close();
+    pending.wait().await;
 }

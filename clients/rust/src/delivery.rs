@@ -1,41 +1,33 @@
-//! Deliveries: messages in this consumer's hands.
+//! [`Delivery`]: a received message, and the ways to settle it.
 //!
-//! It decides what settling or dropping one means.
-//!
-//! Always true: a delivery is settled at most once, because settling consumes it.
+//! Invariant: a delivery is settled at most once, because every settling method consumes it. Acks and nacks are
+//! batched by `settle`, and leases are extended by `leases`.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, SystemTime},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Client, Error, Message,
-    leases::{Held, Leases},
-    producer::random_id,
-    proto::{self, publish_request::Target},
-    settle::{Settlement, Settler, Verdict},
-    spans::{self, Sent},
-};
+use crate::leases::LeaseTracker;
+use crate::producer::random_id;
+use crate::proto::publish_request::Target;
+use crate::settle::{AckHandle, Disposition, Settlement, Settler};
+use crate::spans::MessageTrace;
+use crate::{Client, Error, Message, Nack, proto, spans};
 
-/// A message, leased to this consumer until it is settled or the lease ends.
+/// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
 ///
-/// While a delivery of a [`Subscription`](crate::Subscription) is alive its lease is extended, unless that was switched
-/// off. Dropping one unsettled gives nothing back: its lease is no longer extended, and the message comes back when the
-/// lease ends, or with the end of the subscription. To give it back at once, [`nack`](Delivery::nack) it.
+/// A [`Subscription`](crate::Subscription) extends the lease for as long as the `Delivery` exists, unless
+/// `auto_extend` is off. Dropping an unsettled delivery does not requeue it: the message is redelivered when the
+/// lease expires or the subscription ends. To requeue it right away, [`nack`](Delivery::nack) it.
 ///
-/// A delivery of an at-most-once queue is settled already: acking it does nothing.
+/// A delivery from an at-most-once queue is already settled, so acking it does nothing.
 #[derive(Debug)]
 pub struct Delivery {
-    origin: Arc<Origin>,
-    claim: Arc<Claim>,
+    source: Arc<SourceQueue>,
+    handle: Arc<AckHandle>,
     sequence: u64,
     attempt: u32,
     last_attempt: bool,
@@ -44,92 +36,16 @@ pub struct Delivery {
     message: Message,
 }
 
-/// The right to settle one message, until it is used.
-#[derive(Debug)]
-pub(crate) struct Claim {
-    pub(crate) receipt: Arc<str>,
-    pub(crate) sent: Sent,
-    held: Option<Held>,
-    settled: AtomicBool,
-    /// Crashes may be using up the message's attempts.
-    pub(crate) is_at_risk: bool,
-    /// Cancelled when nobody should work on the message any more.
-    pub(crate) lost: CancellationToken,
-}
-
-/// How to give messages back.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Nack {
-    /// How long they wait before their next attempt; the queue's backoff if none.
-    pub delay: Option<Duration>,
-    /// Dead-letter them now instead of another attempt.
-    pub dead_letter: bool,
-    /// Kept with dead-lettered messages; what is beyond 1 KiB is cut off.
-    pub reason: String,
-    /// Nobody began to work on them: they are ready at once, and the attempt doesn't count. Not together with the others.
-    pub unstarted: bool,
-}
-
-/// Where deliveries come from and go back to.
-pub(crate) struct Origin {
+/// The queue that deliveries came from, with the means to settle them.
+pub(crate) struct SourceQueue {
     client: Client,
     queue: String,
     settler: Settler,
 }
 
-impl Nack {
-    /// Back into the queue, with its own backoff.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Back into the queue after so long.
-    #[must_use]
-    pub fn after(delay: Duration) -> Self {
-        Self { delay: Some(delay), ..Self::default() }
-    }
-
-    /// To the dead-letter queue, with a reason.
-    #[must_use]
-    pub fn dead_letter(reason: impl Into<String>) -> Self {
-        Self { dead_letter: true, reason: reason.into(), ..Self::default() }
-    }
-
-    /// Back into the queue at once, as if nobody had had them.
-    #[must_use]
-    pub fn unstarted() -> Self {
-        Self { unstarted: true, ..Self::default() }
-    }
-}
-
-impl Claim {
-    /// Whether the lease is lost or has run out.
-    pub(crate) fn is_over(&self) -> bool {
-        self.held.as_ref().is_some_and(Held::is_over)
-    }
-
-    /// Whether the stream has called the message lost.
-    pub(crate) fn is_taken_back(&self) -> bool {
-        self.held.as_ref().is_some_and(Held::is_taken_back)
-    }
-
-    /// Whether the application has settled the message.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.settled.load(Ordering::Acquire)
-    }
-
-    /// The message is settled, or nobody can settle it: its lease is kept no longer.
-    pub(crate) fn release(&self) {
-        if let Some(held) = &self.held {
-            held.release();
-        }
-    }
-}
-
-impl Origin {
+impl SourceQueue {
     pub(crate) fn new(client: Client, queue: &str) -> Self {
-        let settler = client.settlers.of(&client, queue);
+        let settler = client.settlers.settler_for(&client.rpc, queue);
         Self { client, queue: queue.to_owned(), settler }
     }
 
@@ -142,28 +58,31 @@ impl Origin {
     }
 }
 
-impl std::fmt::Debug for Origin {
+impl std::fmt::Debug for SourceQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Origin").field("queue", &self.queue).finish_non_exhaustive()
     }
 }
 
 impl Delivery {
-    /// A message that came just now; its lease is kept, if it has one and there is a book for it.
-    pub(crate) fn new(origin: Arc<Origin>, delivery: proto::Delivery, leases: Option<&Leases>) -> Self {
+    /// Wraps a delivery that just arrived, and registers its lease, if any, with `leases`.
+    pub(crate) fn new(
+        source: Arc<SourceQueue>,
+        delivery: proto::Delivery,
+        leases: Option<&LeaseTracker>,
+    ) -> Self {
         let time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let receipt: Arc<str> = delivery.receipt.into();
-        let held = leases.filter(|_| !receipt.is_empty()).map(|leases| {
+        let lease = leases.filter(|_| !receipt.is_empty()).map(|leases| {
             let remaining = delivery.lease_remaining.and_then(|left| Duration::try_from(left).ok());
             leases.hold(Arc::clone(&receipt), remaining)
         });
-        let lost = held.as_ref().map_or_else(CancellationToken::new, |held| held.lost.clone());
         let message: Message = delivery.message.unwrap_or_default().into();
         let is_at_risk = delivery.attempt > 1 || delivery.last_attempt;
-        let sent = Sent::new(delivery.sequence, &message.attributes);
+        let trace = MessageTrace::new(delivery.sequence, &message.attributes);
         Self {
-            origin,
-            claim: Arc::new(Claim { receipt, sent, held, settled: AtomicBool::new(false), is_at_risk, lost }),
+            source,
+            handle: Arc::new(AckHandle::new(receipt, trace, lease, is_at_risk)),
             sequence: delivery.sequence,
             attempt: delivery.attempt,
             last_attempt: delivery.last_attempt,
@@ -194,38 +113,39 @@ impl Delivery {
     /// The queue it came from.
     #[must_use]
     pub fn queue(&self) -> &str {
-        &self.origin.queue
+        &self.source.queue
     }
 
-    /// Names this attempt at this message; settles it from anywhere. Empty in an at-most-once queue.
+    /// Identifies this delivery attempt. Any client can settle the message with it. Empty in an at-most-once queue.
     #[must_use]
     pub fn receipt(&self) -> &str {
-        &self.claim.receipt
+        &self.handle.receipt
     }
 
-    /// The message's number in its queue.
+    /// The message's sequence number in its queue.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// 1 for the first attempt. A delivery that nobody began to work on doesn't count.
+    /// The attempt number, starting at 1. Deliveries that were returned unstarted do not count.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// Whether the queue allows no further attempt: if this one fails, the message is dead-lettered.
+    /// Whether this is the last attempt. If it fails, the message is dead-lettered, or dropped if the queue has no
+    /// dead-letter queue.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
         self.last_attempt
     }
 
-    /// Cancelled when the message is lost: its lease was, or its handler is cancelled. Give it to what you spawn; a handler
-    /// needs none, because it is dropped.
+    /// A token that is cancelled when the lease is lost or the worker cancels the handler. Pass it to tasks that
+    /// you spawn. The handler itself does not need it, because its future is dropped.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
-        self.claim.lost.clone()
+        self.handle.lost.clone()
     }
 
     /// When the message was published, by the server's clock.
@@ -234,52 +154,52 @@ impl Delivery {
         self.published_at
     }
 
-    /// When the lease ends unless it is extended, by the server's clock; as of the delivery. None in an at-most-once
-    /// queue.
+    /// The lease's deadline at the time of delivery, by the server's clock. Extensions do not update it. `None` in
+    /// an at-most-once queue.
     #[must_use]
     pub fn lease_expires_at(&self) -> Option<SystemTime> {
         self.lease_expires_at
     }
 
-    /// Settles the message for good. The ack is on its way when this returns; awaiting the settlement tells what became
-    /// of it.
+    /// Acknowledges the message, which deletes it. The ack is queued for sending before this returns; await the
+    /// [`Settlement`] for its result.
     pub fn ack(self) -> Settlement {
-        self.settle(Verdict::Ack)
+        self.settle(Disposition::Ack)
     }
 
-    /// Settles the message for good and forgets about it. What becomes of the ack is not told; if it is lost, the
-    /// message comes back.
+    /// Like [`ack`](Self::ack), but does not report the result. If the ack fails, the message is redelivered.
     pub fn ack_later(self) {
-        self.settle_later(Verdict::Ack);
+        self.settle_later(Disposition::Ack);
     }
 
-    /// Gives the message back for another attempt, after the queue's backoff.
+    /// Requeues the message for another attempt, after the queue's retry backoff. Await the [`Settlement`] for
+    /// the result.
     pub fn nack(self) -> Settlement {
-        self.settle(Verdict::Nack(Nack::new()))
+        self.settle(Disposition::Nack(Nack::new()))
     }
 
-    /// Gives the message back in a way of its own.
-    pub fn nack_with(self, how: Nack) -> Settlement {
-        self.settle(Verdict::Nack(how))
+    /// Like [`nack`](Self::nack), with options such as a delay or dead-lettering.
+    pub fn nack_with(self, options: Nack) -> Settlement {
+        self.settle(Disposition::Nack(options))
     }
 
-    /// Gives the message back and forgets about it.
-    pub fn nack_later(self, how: Nack) {
-        self.settle_later(Verdict::Nack(how));
+    /// Like [`nack_with`](Self::nack_with), but does not report the result.
+    pub fn nack_later(self, options: Nack) {
+        self.settle_later(Disposition::Nack(options));
     }
 
-    /// Settles the message for good and publishes another one to a queue of the same namespace: both or neither.
+    /// Atomically acks this message and publishes another to `queue`, which must be in the same namespace.
     ///
-    /// Not cancel safe: dropped, it may or may not have happened.
+    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed.
     ///
     /// # Errors
-    /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. Nothing was settled then, unless the error leaves
-    /// that open: see [`Error::is_unprocessed`].
+    /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. If
+    /// [`Error::is_unprocessed`] is true, nothing was acked or published; otherwise the outcome is unknown.
     pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<(), Error> {
         self.ack_and(Target::Queue(queue.to_owned()), "", message.into()).await
     }
 
-    /// The same to a topic.
+    /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`.
     ///
     /// # Errors
     /// Those of [`Delivery::ack_and_publish`].
@@ -294,8 +214,8 @@ impl Delivery {
 
     async fn ack_and(self, target: Target, routing_key: &str, message: Message) -> Result<(), Error> {
         let ack = proto::AckRequest {
-            queue: self.origin.queue.clone(),
-            receipts: vec![self.claim.receipt.to_string()],
+            queue: self.source.queue.clone(),
+            receipts: vec![self.handle.receipt.to_string()],
         };
         let (Target::Queue(to) | Target::Topic(to)) = &target;
         let mut messages = vec![proto::Message::from(message)];
@@ -306,61 +226,60 @@ impl Delivery {
             messages,
             ..Default::default()
         };
-        // A message of an at-most-once queue is settled already.
-        let acks = if self.claim.receipt.is_empty() { Vec::new() } else { vec![ack] };
-        let acking = (!acks.is_empty()).then(|| spans::settle("ack", &self.origin.queue, &self.claim.sent));
+        // A message from an at-most-once queue has no receipt to ack.
+        let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
+        let acking = (!acks.is_empty()).then(|| spans::settle("ack", &self.source.queue, &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
-        let done = sending.around(self.origin.client.transact(request)).await;
+        let done = sending.instrument(self.source.client.transact(request)).await;
         sending.end(&done);
         if let Some(acking) = acking {
             acking.end(&done);
         }
         done?;
-        self.claim.settled.store(true, Ordering::Release);
-        self.claim.release();
+        self.handle.mark_settled();
+        self.handle.release();
         Ok(())
     }
 
-    /// Moves the end of the lease to `lease` from now: 1 s to 12 h.
+    /// Sets the lease's deadline to `lease` (1 s to 12 h) from now.
     ///
     /// Cancel safe and safe to repeat.
     ///
     /// # Errors
-    /// [`Error::Receipt`] if the lease is not held any more, and those of any call.
+    /// [`Error::Receipt`] if the lease is no longer held, and those of any call.
     pub async fn extend(&self, lease: Duration) -> Result<(), Error> {
-        if self.claim.receipt.is_empty() {
+        if self.handle.receipt.is_empty() {
             return Ok(());
         }
-        let receipt = [&self.claim.receipt];
-        let failed = self.origin.client.extend(&self.origin.queue, &receipt, Some(lease)).await?;
+        let receipt = [&self.handle.receipt];
+        let failed = self.source.client.extend(&self.source.queue, &receipt, Some(lease)).await?;
         match failed.into_iter().next() {
             None => Ok(()),
-            Some(failed) => Err(Error::Receipt { receipt: failed.receipt, why: failed.why }),
+            Some(failed) => Err(Error::Receipt { receipt: failed.receipt, reason: failed.reason }),
         }
     }
 
-    /// The message alone. Like dropping the delivery, this settles nothing.
+    /// Takes the message out. Like dropping the delivery, this does not settle it.
     #[must_use]
     pub fn into_message(self) -> Message {
         self.message
     }
 
-    /// The claim can settle the message after the delivery is gone.
-    pub(crate) fn claim(&self) -> &Arc<Claim> {
-        &self.claim
+    pub(crate) fn handle(&self) -> &Arc<AckHandle> {
+        &self.handle
     }
 
-    pub(crate) fn origin(&self) -> &Arc<Origin> {
-        &self.origin
+    pub(crate) fn source(&self) -> &Arc<SourceQueue> {
+        &self.source
     }
 
-    fn settle(self, verdict: Verdict) -> Settlement {
-        self.claim.settled.store(true, Ordering::Release);
-        self.origin.settler.settle(verdict, self.claim)
+    fn settle(self, disposition: Disposition) -> Settlement {
+        self.handle.mark_settled();
+        self.source.settler.settle(disposition, self.handle)
     }
 
-    fn settle_later(self, verdict: Verdict) {
-        self.claim.settled.store(true, Ordering::Release);
-        self.origin.settler.settle_later(verdict, self.claim);
+    fn settle_later(self, disposition: Disposition) {
+        self.handle.mark_settled();
+        self.source.settler.settle_later(disposition, self.handle);
     }
 }

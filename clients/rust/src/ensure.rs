@@ -1,6 +1,7 @@
-//! Queues as the application needs them.
+//! [`Client::ensure_queue`]: declares a queue idempotently.
 //!
-//! It decides nothing but how to get there: settings that are not named stay as they are, or take their defaults.
+//! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a mask
+//! of the settings that the caller set, so all others keep their values.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -8,22 +9,24 @@ use futures_util::{FutureExt, future::BoxFuture};
 
 use crate::{
     Client, Error,
-    message::wire_duration,
+    message::proto_duration,
     proto::{self, DeliveryMode, Durability, Ordering, Overflow},
 };
 
-/// A queue that is to be there; made by [`Client::ensure_queue`]. Await it.
+/// A builder for a queue declaration, created by [`Client::ensure_queue`]. Awaiting it returns the queue.
 #[must_use = "nothing is done before this is awaited"]
 #[derive(Clone)]
 pub struct EnsureQueue {
     client: Client,
     name: String,
     settings: proto::QueueSettings,
-    named: Vec<&'static str>,
+    mask_paths: Vec<&'static str>,
 }
 
 impl Client {
-    /// Makes a queue, or changes one that is there, so that it is as asked. Settings that are not named stay as they are.
+    /// Creates a queue, or updates an existing one to match. Settings that you do not set keep their current
+    /// values, or get their defaults in a new queue. It fails as [`Client::create_queue`] and
+    /// [`Client::update_queue`] do.
     ///
     /// ```no_run
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
@@ -33,17 +36,17 @@ impl Client {
     /// ```
     pub fn ensure_queue(&self, name: impl Into<String>) -> EnsureQueue {
         let settings = proto::QueueSettings::default();
-        EnsureQueue { client: self.clone(), name: name.into(), settings, named: Vec::new() }
+        EnsureQueue { client: self.clone(), name: name.into(), settings, mask_paths: Vec::new() }
     }
 }
 
 macro_rules! settings {
-    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) = $wire:expr;)*) => {
+    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) = $channel:expr;)*) => {
         impl EnsureQueue {$(
             $(#[$doc])*
             pub fn $name(mut self, $value: $type) -> Self {
-                self.settings.$name = $wire;
-                self.named.push(stringify!($name));
+                self.settings.$name = $channel;
+                self.mask_paths.push(stringify!($name));
                 self
             }
         )*}
@@ -51,55 +54,55 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The order that the queue promises; none by default. Only an empty queue can change it.
+    /// The delivery order that the queue guarantees; none by default. It can be changed only while the queue is empty.
     ordering(ordering: Ordering) = ordering.into();
-    /// How often a message may be delivered; until it is acked by default.
+    /// At least once (the default) or at most once.
     delivery(mode: DeliveryMode) = mode.into();
     /// The durability of a confirmed publish. By default it survives a power cut.
     durability(durability: Durability) = durability.into();
-    /// How long a lease lasts: 1 s to 12 h, 30 s by default.
-    lease_duration(lease: Duration) = Some(wire_duration(lease));
-    /// After so many attempts a message is dead-lettered or dropped; 0, the default, for no limit.
+    /// The default lease duration: 1 s to 12 h, 30 s by default.
+    lease_duration(lease: Duration) = Some(proto_duration(lease));
+    /// A message is dead-lettered or dropped after this many attempts; 0, the default, for no limit.
     max_attempts(attempts: u32) = attempts;
-    /// The queue that takes what could not be handled, in the same namespace; empty for none.
+    /// The queue, in the same namespace, that receives dead-lettered messages; empty, the default, for none.
     dead_letter_queue(queue: impl Into<String>) = queue.into();
     /// How long a message may wait to be delivered; zero, the default, for no limit.
-    time_to_live(time: Duration) = Some(wire_duration(time));
+    time_to_live(time: Duration) = Some(proto_duration(time));
     /// The most messages the queue may hold; 0, the default, for no limit.
     max_messages(messages: u64) = messages;
     /// The most bytes the queue may hold; 0, the default, for no limit.
     max_bytes(bytes: u64) = bytes;
     /// How a full queue handles a publish. By default the publish fails.
     overflow(overflow: Overflow) = overflow.into();
-    /// For how long deduplication ids are remembered, at most 24 h; zero, the default, for not at all.
-    deduplication_window(window: Duration) = Some(wire_duration(window));
-    /// One consumer at a time gets messages; the others wait for their turn.
+    /// How long deduplication ids are remembered, at most 24 h; zero, the default, disables deduplication.
+    deduplication_window(window: Duration) = Some(proto_duration(window));
+    /// Whether only one consumer at a time receives messages, with the others on standby; false by default.
     single_active_consumer(single: bool) = single;
-    /// Publishes go in, nothing goes out.
+    /// Whether delivery is paused; false by default. A paused queue still accepts publishes.
     paused(paused: bool) = paused;
-    /// The purpose of the queue, in your words: up to 256 bytes.
+    /// A free-form description of up to 256 bytes.
     description(text: impl Into<String>) = text.into();
 }
 
 impl EnsureQueue {
-    /// The delay before the second attempt, by how much each further one grows (1 to 1,000), and the longest.
+    /// Exponential backoff between attempts: the first delay, its growth factor (1 to 1,000), and the longest delay.
     pub fn retry_backoff(mut self, initial: Duration, multiplier: f64, max: Duration) -> Self {
         let backoff = proto::RetryBackoff {
-            initial: Some(wire_duration(initial)),
+            initial: Some(proto_duration(initial)),
             multiplier,
-            max: Some(wire_duration(max)),
+            max: Some(proto_duration(max)),
         };
         self.settings.retry_backoff = Some(backoff);
-        self.named.push("retry_backoff");
+        self.mask_paths.push("retry_backoff");
         self
     }
 
     async fn run(self) -> Result<proto::Queue, Error> {
-        let Self { client, name, settings, named } = self;
+        let Self { client, name, settings, mask_paths } = self;
         match client.create_queue(&name, settings.clone()).await {
-            Err(Error::AlreadyExists(_)) if named.is_empty() => client.get_queue(&name).await,
+            Err(Error::AlreadyExists(_)) if mask_paths.is_empty() => client.get_queue(&name).await,
             Err(Error::AlreadyExists(_)) => {
-                let mask = named.into_iter().map(str::to_owned).collect();
+                let mask = mask_paths.into_iter().map(str::to_owned).collect();
                 client.update_queue(&name, settings, mask).await
             }
             done => done,

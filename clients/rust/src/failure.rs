@@ -1,6 +1,7 @@
-//! Failures of handlers, and what they say about the message.
+//! Errors that a worker's handler returns, and the nack that each one leads to.
 //!
-//! It decides how to give a message back whose handler failed. It never does it.
+//! [`Permanent`] and [`RetryAfter`] are recognised anywhere in an error's source chain, so they can be wrapped,
+//! for example by `anyhow`. Any other error requeues the message with the queue's backoff.
 
 use std::{borrow::Cow, error::Error as StdError, fmt, time::Duration};
 
@@ -9,7 +10,7 @@ use crate::Nack;
 /// The error of a handler. Any error converts into it.
 pub type HandlerError = Box<dyn StdError + Send + Sync>;
 
-/// Fails a handler for good: the message is dead-lettered at once, with this as the reason.
+/// A handler error that dead-letters the message immediately, with this error as the reason.
 ///
 /// ```
 /// use bbq_client::{Delivery, Permanent};
@@ -22,11 +23,11 @@ pub type HandlerError = Box<dyn StdError + Send + Sync>;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permanent {
-    why: String,
-    verdict: Verdict,
+    reason: String,
+    action: Action,
 }
 
-/// Fails a handler for now: the message comes again after so long, instead of the queue's own delay.
+/// A handler error that requeues the message after the given delay, instead of the queue's backoff.
 ///
 /// ```
 /// use std::time::Duration;
@@ -39,91 +40,92 @@ pub struct Permanent {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetryAfter {
-    why: String,
-    verdict: Verdict,
+    reason: String,
+    action: Action,
 }
 
-/// The outcome for the message. It is the source of the errors above, because some wrappers expose only the source of the wrapped error.
+/// What to do with the message. It is the `source` of the errors above, because some wrappers, such as
+/// `io::Error`, hide the wrapped error and expose only its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Action {
     DeadLetter,
     RetryAfter(Duration),
 }
 
 impl Permanent {
-    /// With this reason, which may be another error.
+    /// `reason` is stored with the dead-lettered message. It may be another error.
     #[must_use]
-    pub fn new(why: impl fmt::Display) -> Self {
-        Self { why: why.to_string(), verdict: Verdict::DeadLetter }
+    pub fn new(reason: impl fmt::Display) -> Self {
+        Self { reason: reason.to_string(), action: Action::DeadLetter }
     }
 }
 
 impl RetryAfter {
-    /// After so long, with this reason, which may be another error.
+    /// Retries after `delay`. `reason` is logged, and may be another error.
     #[must_use]
-    pub fn new(delay: Duration, why: impl fmt::Display) -> Self {
-        Self { why: why.to_string(), verdict: Verdict::RetryAfter(delay) }
+    pub fn new(delay: Duration, reason: impl fmt::Display) -> Self {
+        Self { reason: reason.to_string(), action: Action::RetryAfter(delay) }
     }
 }
 
 impl fmt::Display for Permanent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(&self.reason)
     }
 }
 
 impl fmt::Display for RetryAfter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(&self.reason)
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::DeadLetter => f.write_str("no other attempt"),
-            Self::RetryAfter(delay) => write!(f, "again after {delay:?}"),
+            Self::DeadLetter => f.write_str("do not retry"),
+            Self::RetryAfter(delay) => write!(f, "retry after {delay:?}"),
         }
     }
 }
 
 impl StdError for Permanent {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&self.verdict)
+        Some(&self.action)
     }
 }
 
 impl StdError for RetryAfter {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&self.verdict)
+        Some(&self.action)
     }
 }
 
-impl StdError for Verdict {}
+impl StdError for Action {}
 
-/// How to give back a message whose handler failed so.
+/// The nack for a message whose handler failed with `error`.
 pub(crate) fn nack(error: &(dyn StdError + 'static)) -> Nack {
     let mut nack = Nack { reason: in_one_line(error), ..Nack::new() };
-    match causes(error).find_map(<dyn StdError>::downcast_ref::<Verdict>) {
-        Some(Verdict::DeadLetter) => nack.dead_letter = true,
-        Some(Verdict::RetryAfter(delay)) => nack.delay = Some(*delay),
+    match causes(error).find_map(<dyn StdError>::downcast_ref::<Action>) {
+        Some(Action::DeadLetter) => nack.dead_letter = true,
+        Some(Action::RetryAfter(delay)) => nack.delay = Some(*delay),
         None => {}
     }
     nack
 }
 
-/// An error with its causes, where it does not name them itself.
+/// Formats `error` and its causes on one line, skipping causes that the text already contains.
 fn in_one_line(error: &(dyn StdError + 'static)) -> String {
     let mut text = String::new();
-    for cause in causes(error).filter(|cause| !cause.is::<Verdict>()) {
-        let said = cause.to_string();
-        let said: Cow<'_, str> = if said.contains('\n') {
-            said.lines().map(str::trim).collect::<Vec<_>>().join(" ").into()
+    for cause in causes(error).filter(|cause| !cause.is::<Action>()) {
+        let message = cause.to_string();
+        let message: Cow<'_, str> = if message.contains('\n') {
+            message.lines().map(str::trim).collect::<Vec<_>>().join(" ").into()
         } else {
-            said.into()
+            message.into()
         };
-        if !text.contains(said.as_ref()) {
-            text = if text.is_empty() { said.into_owned() } else { format!("{text}: {said}") };
+        if !text.contains(message.as_ref()) {
+            text = if text.is_empty() { message.into_owned() } else { format!("{text}: {message}") };
         }
     }
     text
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_becomes_of_the_message_however_it_is_wrapped() {
+    fn a_wrapped_failure_still_decides_the_nack() {
         let permanent = || Permanent::new("it is empty");
         let dead = Nack::dead_letter("it is empty");
         assert_eq!(of(permanent()), dead);
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn any_error_is_a_reason_of_one_line() {
+    fn any_error_becomes_a_one_line_reason() {
         assert_eq!(of("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
         let io = std::io::Error::other(Permanent::new("deep inside"));
         assert!(of(io).dead_letter);

@@ -17,69 +17,57 @@
 //! }
 //! ```
 //!
-//! [`Client::work`] makes a worker; [`Client::subscribe`] gives you the messages themselves.
+//! [`Client::work`] runs a handler for each message; [`Client::subscribe`] returns the messages as a stream.
 //!
-//! It speaks gRPC over HTTP/3, and over HTTP/2 where UDP does not get through. A lost connection is made again, and
-//! subscriptions with it, which keep what they have. What is confirmed is stored: [`Client::publish`] returns, and a [`Confirmation`] resolves, when
-//! the message survives what its queue's durability promises. What is delivered is leased, and [`Delivery`] says what
-//! becomes of it.
+//! The client speaks gRPC over HTTP/3, and falls back to HTTP/2 where UDP is blocked. It reconnects
+//! automatically, and subscriptions resume with the leases that they held. When [`Client::publish`] returns or a
+//! [`Confirmation`] resolves, the message is as durable as its queue promises. A received message is leased until
+//! it is settled; see [`Delivery`].
 //!
-//! Everything here needs a tokio runtime with time and I/O.
+//! The client needs a tokio runtime with the time and I/O drivers enabled.
 
 #![deny(missing_docs)]
 
 mod admin;
-mod alert;
-mod certificates;
 mod client;
-mod closing;
-mod cluster;
-#[doc(hidden)]
-pub mod codec;
-mod connect;
+mod connection;
 mod delivery;
 mod ensure;
 mod error;
 mod failure;
-mod h2;
-mod h3;
 mod leases;
 mod message;
-mod nodes;
-mod pauses;
 mod producer;
 mod profile;
 mod publish;
 mod publisher;
 mod reader;
+mod receipts;
 mod receive;
 mod retry;
+mod rpc;
 mod settle;
 #[cfg(feature = "opentelemetry")]
 mod spans;
 #[cfg(not(feature = "opentelemetry"))]
 #[path = "spans/off.rs"]
 mod spans;
-mod stop;
 mod subscription;
-mod target;
-mod tcp;
-mod token;
 mod work;
 
 pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
-pub use connect::Protocol;
-pub use delivery::{Delivery, Nack};
+pub use connection::Protocol;
+pub use delivery::Delivery;
 pub use ensure::EnsureQueue;
-pub use error::{Error, ReceiptFailure, Refusal};
+pub use error::{CallError, Error, ReceiptFailure};
 pub use failure::{HandlerError, Permanent, RetryAfter};
 pub use message::Message;
 pub use profile::{PROFILE_PATH, PROFILE_VARIABLE, Pem, Profile, Transport};
 pub use proto::{DeliveryMode, Durability, Ordering, Overflow};
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};
-pub use receive::FailedReceipt;
+pub use receipts::{FailedReceipt, Nack};
 pub use settle::Settlement;
 pub use subscription::{SubscribeBuilder, Subscription};
 pub use tokio_util::sync::CancellationToken;

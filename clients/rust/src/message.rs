@@ -1,6 +1,6 @@
-//! Messages, as a producer hands them over and a consumer gets them.
+//! [`Message`], and its conversions from bodies and to protobuf.
 //!
-//! It decides nothing: limits are the server's to check.
+//! The limits in the field documentation are checked by the server, not here.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::proto;
 
-/// A message: a body and what goes with it.
+/// A message: a body, attributes and delivery options. Strings and byte buffers convert into it.
 ///
 /// ```
 /// use bbq_client::Message;
@@ -17,19 +17,20 @@ use crate::proto;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
-    /// The payload, opaque to the server. At most 4 MiB unless the server says otherwise.
+    /// The payload, opaque to the server. At most 4 MiB by default.
     pub body: Bytes,
-    /// Small facts: at most 64 entries and 64 KiB in all. Keys that begin with `bbq-` are the server's.
+    /// Metadata: at most 64 entries and 64 KiB in total. Keys that start with `bbq-` are reserved for the server.
     pub attributes: HashMap<String, String>,
     /// Messages of one key keep their order in a BY_KEY queue. At most 256 bytes; empty for none.
     pub ordering_key: String,
-    /// 0 to 9; higher goes first.
+    /// 0 (the default) to 9. Higher priorities are delivered first.
     pub priority: u32,
-    /// How long the message waits before it can be delivered.
+    /// How long the message waits before it can be delivered; `None` for no delay.
     pub delay: Option<Duration>,
-    /// How long the message may wait to be delivered.
+    /// How long the message may wait for delivery before it expires; `None` for the queue's setting.
     pub time_to_live: Option<Duration>,
-    /// The same id within the queue's deduplication window is stored once. At most 256 bytes; empty for none.
+    /// Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes; empty
+    /// for none.
     pub deduplication_id: String,
 }
 
@@ -61,14 +62,14 @@ impl Message {
         self
     }
 
-    /// Holds the message back for so long.
+    /// Delays the first delivery by `delay`.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = Some(delay);
         self
     }
 
-    /// Lets the message wait for so long at most.
+    /// Expires the message if it has not been delivered within `time_to_live`.
     #[must_use]
     pub fn time_to_live(mut self, time_to_live: Duration) -> Self {
         self.time_to_live = Some(time_to_live);
@@ -114,8 +115,8 @@ impl From<Message> for proto::Message {
             attributes: message.attributes,
             ordering_key: message.ordering_key,
             priority: message.priority,
-            delay: message.delay.map(wire_duration),
-            time_to_live: message.time_to_live.map(wire_duration),
+            delay: message.delay.map(proto_duration),
+            time_to_live: message.time_to_live.map(proto_duration),
             deduplication_id: message.deduplication_id,
         }
     }
@@ -135,7 +136,7 @@ impl From<proto::Message> for Message {
     }
 }
 
-/// A duration for the wire; one that does not fit is as long as can be.
-pub(crate) fn wire_duration(duration: Duration) -> prost_types::Duration {
+/// Converts to a protobuf duration, saturating on overflow.
+pub(crate) fn proto_duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }

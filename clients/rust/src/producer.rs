@@ -1,8 +1,8 @@
-//! Publish calls that may be repeated: each has a number, by which the server knows it again.
+//! Sequence numbers for publish requests, which let the server deduplicate retries, as with Kafka's idempotent
+//! producer.
 //!
-//! It decides numbers, and holds new calls back while too many are open. It never makes a call.
-//!
-//! Always true: no call has a number that another one had, and the server is told the lowest that is open.
+//! Invariant: a sequence number is never reused. Each request also carries the lowest unconfirmed number, so that
+//! the server can forget the results below it.
 
 use std::{
     collections::BTreeSet,
@@ -11,89 +11,88 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// The server keeps so many calls of one producer apart.
-const OPEN_MAX: u64 = 10_000;
+/// The server remembers this many requests per producer, counted from the lowest unconfirmed one.
+const WINDOW_MAX: u64 = 10_000;
 
-/// Numbers the publish calls of a client and its clones.
+/// Assigns sequence numbers to the publish requests of a client and its clones.
 #[derive(Clone)]
 pub(crate) struct Producer {
     id: Arc<str>,
-    calls: Arc<Mutex<Calls>>,
-    /// Rings when the lowest open call is answered.
-    moved: Arc<Notify>,
+    window: Arc<Mutex<Window>>,
+    /// Notified when the lowest unconfirmed request completes.
+    advanced: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Calls {
+struct Window {
     last: u64,
-    open: BTreeSet<u64>,
+    unconfirmed: BTreeSet<u64>,
 }
 
-/// A call that may still be repeated, until this is dropped.
-pub(crate) struct OpenCall {
+/// A request that may still be retried. Dropping it marks the request as complete.
+pub(crate) struct PendingRequest {
     producer: Producer,
-    pub(crate) number: u64,
-    /// The lowest number that was open when this one began.
-    pub(crate) first_open: u64,
+    pub(crate) sequence: u64,
+    /// The lowest unconfirmed sequence number when this request began.
+    pub(crate) first_unconfirmed: u64,
 }
 
 impl Producer {
     pub(crate) fn new() -> Self {
-        Self { id: random_id().into(), calls: Arc::default(), moved: Arc::default() }
+        Self { id: random_id().into(), window: Arc::default(), advanced: Arc::default() }
     }
 
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// Waits until another call may be open, and numbers it.
+    /// Assigns the next sequence number, waiting while the window of unconfirmed requests is full.
     ///
     /// Cancel safe.
-    pub(crate) async fn begin(&self) -> OpenCall {
+    pub(crate) async fn begin(&self) -> PendingRequest {
         loop {
-            let moved = self.moved.notified();
-            tokio::pin!(moved);
-            // Before the look, so that no call that is answered after it is missed.
-            moved.as_mut().enable();
-            if let Some((number, first_open)) = self.calls().next() {
-                return OpenCall { producer: self.clone(), number, first_open };
+            let advanced = self.advanced.notified();
+            tokio::pin!(advanced);
+            // Register before checking, so that no notification is missed.
+            advanced.as_mut().enable();
+            if let Some((sequence, first_unconfirmed)) = self.window().next() {
+                return PendingRequest { producer: self.clone(), sequence, first_unconfirmed };
             }
-            moved.await;
+            advanced.await;
         }
     }
 
-    fn calls(&self) -> MutexGuard<'_, Calls> {
-        // Nothing in here can panic halfway.
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    fn window(&self) -> MutexGuard<'_, Window> {
+        self.window.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Calls {
+impl Window {
     fn next(&mut self) -> Option<(u64, u64)> {
-        let number = self.last + 1;
-        let first_open = self.open.first().copied().unwrap_or(number);
-        if number - first_open >= OPEN_MAX {
+        let sequence = self.last + 1;
+        let first_unconfirmed = self.unconfirmed.first().copied().unwrap_or(sequence);
+        if sequence - first_unconfirmed >= WINDOW_MAX {
             return None;
         }
-        self.last = number;
-        self.open.insert(number);
-        Some((number, first_open))
+        self.last = sequence;
+        self.unconfirmed.insert(sequence);
+        Some((sequence, first_unconfirmed))
     }
 }
 
-impl Drop for OpenCall {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
-        let mut calls = self.producer.calls();
-        let was_first = calls.open.first() == Some(&self.number);
-        calls.open.remove(&self.number);
-        drop(calls);
+        let mut window = self.producer.window();
+        let was_first = window.unconfirmed.first() == Some(&self.sequence);
+        window.unconfirmed.remove(&self.sequence);
+        drop(window);
         if was_first {
-            self.producer.moved.notify_waiters();
+            self.producer.advanced.notify_waiters();
         }
     }
 }
 
-/// 16 random bytes in hex: nobody else draws them.
+/// A unique id: 16 random bytes in hex.
 pub(crate) fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
@@ -103,21 +102,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn calls_are_held_back_while_too_many_are_open() {
+    async fn a_request_waits_while_the_window_is_full() {
         let producer = Producer::new();
         let first = producer.begin().await;
-        for number in 2..=OPEN_MAX {
+        for sequence in 2..=WINDOW_MAX {
             let call = producer.begin().await;
-            assert_eq!((call.number, call.first_open), (number, 1));
+            assert_eq!((call.sequence, call.first_unconfirmed), (sequence, 1));
         }
         let waiting = tokio::spawn({
             let producer = producer.clone();
             async move { producer.begin().await }
         });
         tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the first one is still open");
+        assert!(!waiting.is_finished(), "the first request is still unconfirmed");
         drop(first);
         let next = waiting.await.unwrap();
-        assert_eq!((next.number, next.first_open), (OPEN_MAX + 1, OPEN_MAX + 1));
+        assert_eq!((next.sequence, next.first_unconfirmed), (WINDOW_MAX + 1, WINDOW_MAX + 1));
     }
 }

@@ -1,46 +1,48 @@
-//! Publishing, one call at a time.
+//! Publishing and transactions, one RPC per method call. For automatic batching, see `publisher`.
 //!
-//! It decides nothing but the shape of the calls: batching is the publisher's.
+//! Every Publish request carries a producer id and a sequence number, so the server stores it once however often
+//! it is retried.
 
 use tonic::Request;
 
 use crate::{
     Client, Error, Message,
     proto::{self, publish_request::Target},
-    retry::Repeat,
+    retry::RetryPolicy,
     spans,
 };
 
 /// The result of publishing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// The message's number in its queue.
+    /// The message's sequence number in its queue.
     pub sequence: u64,
-    /// A message with the same deduplication id was there before; `sequence` is its number.
+    /// Whether the deduplication id matched an earlier message. `sequence` is then that message's.
     pub duplicate: bool,
 }
 
 impl Client {
-    /// Publishes one message and returns its number in the queue once it is confirmed.
+    /// Publishes one message, waits until it is confirmed, and returns its sequence number in the queue.
     ///
-    /// It is tried again until the deadline, and stored once however often that is. Not cancel safe: a dropped call may or may not have
-    /// published.
+    /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the future
+    /// is dropped, the message may or may not be published.
     ///
     /// # Errors
-    /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for a message that breaks a limit,
+    /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for an invalid message,
     /// [`Error::ResourceExhausted`] for a full queue, and those of any call.
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<u64, Error> {
         let mut messages = vec![proto::Message::from(message.into())];
         let span = spans::send(queue, &mut messages, false);
-        let published = span.around(self.publish_wire(queue, messages)).await;
+        let published = span.instrument(self.publish_proto(queue, messages)).await;
         let published = published.and_then(|published| published.first().copied().ok_or_else(wrong_count));
-        span.confirm(&published);
+        span.confirm(published.as_ref().map(|published| published.sequence));
         Ok(published?.sequence)
     }
 
-    /// Publishes messages, all or none, in order: at most 10,000, and what fits the server's `limits.request_bytes`.
+    /// Publishes messages atomically and in order, and returns one result for each. A call takes at most 10,000
+    /// messages, and at most the server's `limits.request_bytes`.
     ///
-    /// Tried again and not cancel safe, like [`Client::publish`].
+    /// Retries and cancellation work as in [`Client::publish`].
     ///
     /// # Errors
     /// Those of [`Client::publish`].
@@ -50,14 +52,14 @@ impl Client {
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
         let span = spans::send(queue, &mut messages, true);
-        let published = span.around(self.publish_wire(queue, messages)).await;
+        let published = span.instrument(self.publish_proto(queue, messages)).await;
         span.end(&published);
         published
     }
 
-    /// Publishes one message to a topic; returns the queues that took it, with its number in each.
+    /// Publishes one message to a topic. Returns each queue that it was routed to, with its sequence number there.
     ///
-    /// Tried again and not cancel safe, like [`Client::publish`].
+    /// Retries and cancellation work as in [`Client::publish`].
     ///
     /// # Errors
     /// Those of [`Client::publish`].
@@ -71,10 +73,10 @@ impl Client {
         routed.into_iter().next().ok_or_else(wrong_count)
     }
 
-    /// Publishes messages with one routing key to a topic, all or none: for each the queues that took it, with its number
-    /// in each. None at all if no binding matches.
+    /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues that
+    /// it was routed to, with its sequence number there. That list is empty if no binding matches.
     ///
-    /// Tried again and not cancel safe, like [`Client::publish`].
+    /// Retries and cancellation work as in [`Client::publish`].
     ///
     /// # Errors
     /// Those of [`Client::publish`].
@@ -96,7 +98,7 @@ impl Client {
             messages,
             ..Default::default()
         };
-        let results = span.around(self.publish_request(request)).await;
+        let results = span.instrument(self.publish_request(request)).await;
         span.end(&results);
         let results = results?;
         if results.len() != count {
@@ -105,10 +107,10 @@ impl Client {
         Ok(results.into_iter().map(|result| result.routed).collect())
     }
 
-    /// Settles and publishes over several queues of one namespace, both or neither.
+    /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
     ///
-    /// Not cancel safe: a dropped call may or may not have committed. Safe to repeat with the same `transaction_id`,
-    /// and not without one.
+    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. It is safe to
+    /// repeat only with the same non-empty `transaction_id`.
     ///
     /// # Errors
     /// [`Error::Aborted`] if a receipt is stale, and those of [`Client::publish`].
@@ -116,17 +118,25 @@ impl Client {
         &self,
         request: proto::TransactRequest,
     ) -> Result<Vec<proto::PublishResponse>, Error> {
-        let repeat =
-            if request.transaction_id.is_empty() { Repeat::Unprocessed } else { Repeat::TRANSACTION };
-        let transact = |request: Request<_>| {
-            let mut calls = self.queue_service();
-            async move { calls.transact(request).await }
+        let policy = if request.transaction_id.is_empty() {
+            RetryPolicy::IfUnprocessed
+        } else {
+            RetryPolicy::TRANSACTION
         };
-        Ok(self.repeated(repeat, request, transact).await.map_err(Error::told_whether_stored)?.publishes)
+        let transact = |request: Request<_>| {
+            let mut stub = self.rpc.queue_service();
+            async move { stub.transact(request).await }
+        };
+        Ok(self
+            .rpc
+            .call_with_retries(policy, request, transact)
+            .await
+            .map_err(Error::with_storage_note)?
+            .publishes)
     }
 
-    /// Publishes messages that are in their wire form already.
-    pub(crate) async fn publish_wire(
+    /// Publishes messages that have already been converted to protobuf.
+    pub(crate) async fn publish_proto(
         &self,
         queue: &str,
         messages: Vec<proto::Message>,
@@ -153,30 +163,28 @@ impl Client {
         &self,
         request: proto::PublishRequest,
     ) -> Result<Vec<proto::PublishResult>, Error> {
-        // By its number the server knows a call again, however often it comes.
-        let call = tokio::time::timeout(self.deadline(), self.producer.begin()).await.map_err(|_| {
-            Error::unprocessed(
-                "10,000 publishes wait for an answer, and this one waited too long for its turn",
-            )
+        let call = tokio::time::timeout(self.rpc.deadline, self.producer.begin()).await.map_err(|_| {
+            Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
         })?;
         let request = proto::PublishRequest {
             producer_id: self.producer.id().to_owned(),
-            request_sequence: call.number,
-            first_unconfirmed_sequence: call.first_open,
+            request_sequence: call.sequence,
+            first_unconfirmed_sequence: call.first_unconfirmed,
             ..request
         };
         let publish = |request: Request<_>| {
-            let mut calls = self.queue_service();
-            async move { calls.publish(request).await }
+            let mut stub = self.rpc.queue_service();
+            async move { stub.publish(request).await }
         };
         Ok(self
-            .repeated(Repeat::PUBLISH, request, publish)
+            .rpc
+            .call_with_retries(RetryPolicy::PUBLISH, request, publish)
             .await
-            .map_err(Error::told_whether_stored)?
+            .map_err(Error::with_storage_note)?
             .results)
     }
 }
 
 fn wrong_count() -> Error {
-    Error::internal("the server's answer to a publish does not have one result for each message")
+    Error::internal("the server's response to a publish does not have one result per message")
 }

@@ -1,13 +1,10 @@
-//! The publisher: many messages, few calls.
+//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as a call
+//! is allowed, and the next one fills while it is in flight.
 //!
-//! It decides which messages share a call. It never waits for a call to fill: what is there goes as soon as a call may
-//! be made, and while it is in flight the next one fills.
-//!
-//! Always true:
-//! - messages go in the order of `publish`; with one call in flight they are stored in that order too;
-//! - no more than `unconfirmed_max` messages are between `publish` and their confirmation;
-//! - the error of a call reaches the messages that it is about: a call that is refused because of one message is split
-//!   until that one is alone.
+//! Invariants:
+//! - Messages are sent in the order of `publish`. With one call in flight, they are also stored in that order.
+//! - At most `unconfirmed_max` messages are unconfirmed.
+//! - A batch that is rejected because of one message is bisected, so that only that message fails.
 
 use std::{
     collections::VecDeque,
@@ -29,21 +26,20 @@ use crate::{
 /// The limits of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublisherOptions {
-    /// The most messages of one call: 1 to 10,000. More saves calls and lets an error of the server hit more of them.
+    /// The most messages per call: 1 to 10,000, 1,000 by default. A failed call fails all its messages.
     pub call_messages_max: usize,
-    /// The most bytes of one call; a larger message goes alone.
+    /// The most bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
     pub call_bytes_max: usize,
-    /// How many calls are in flight. More than one hides the round trip, and gives up the order between calls.
+    /// The most concurrent calls; 1 by default. More hides the round trip, but batches may be stored out of order.
     pub calls_in_flight: usize,
-    /// How many messages may be unconfirmed before `publish` waits. Bounds the memory.
+    /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory use.
     pub unconfirmed_max: u32,
 }
 
-/// Publishes many messages to one queue; made by [`Client::publisher`]. Clones publish in the same order and share the
-/// bounds.
+/// Publishes to one queue in batches; created by [`Client::publisher`]. Clones share one ordered buffer.
 ///
-/// Dropping it drops nothing that `publish` took: that is still sent as long as the runtime lives. [`Publisher::flush`]
-/// waits for it.
+/// Messages that `publish` has accepted are still sent after the publisher is dropped, as long as the runtime is
+/// running. Call [`Publisher::flush`] to wait for them.
 #[derive(Clone)]
 pub struct Publisher {
     queue: Arc<str>,
@@ -51,16 +47,17 @@ pub struct Publisher {
     window: Arc<Semaphore>,
     unconfirmed_max: u32,
     failed: Arc<Mutex<Option<Error>>>,
-    on_their_way: TaskTracker,
+    pending: TaskTracker,
 }
 
-/// The result of publishing one message. It resolves once the message is confirmed. The message is published even if nobody awaits this.
+/// Resolves when the server has confirmed or rejected one message. The message is published even if this is
+/// never awaited.
 ///
 /// Awaiting is cancel safe.
 #[derive(Debug)]
-#[must_use = "a confirmation that nobody looks at hides errors; `flush` reports them too"]
+#[must_use = "await the confirmation, or call `flush`, to see errors"]
 pub struct Confirmation {
-    answer: oneshot::Receiver<Result<Published, Error>>,
+    result: oneshot::Receiver<Result<Published, Error>>,
 }
 
 struct Entry {
@@ -68,16 +65,16 @@ struct Entry {
     bytes: usize,
     span: Span,
     done: oneshot::Sender<Result<Published, Error>>,
-    /// Room in the window, given back with the confirmation.
+    /// The message's share of `unconfirmed_max`, released with its confirmation.
     _permit: OwnedSemaphorePermit,
     /// Closing the client waits until this is dropped.
-    _on_its_way: TaskTrackerToken,
+    _pending: TaskTrackerToken,
 }
 
 impl Entry {
-    fn answer(self, answer: Result<Published, Error>) {
-        self.span.confirm(&answer);
-        let _ = self.done.send(answer);
+    fn complete(self, result: Result<Published, Error>) {
+        self.span.confirm(result.as_ref().map(|published| published.sequence));
+        let _ = self.done.send(result);
     }
 }
 
@@ -93,13 +90,13 @@ impl Default for PublisherOptions {
 }
 
 impl Client {
-    /// A publisher with the default options.
+    /// Creates a batching publisher for `queue`, with the default options. Must be called within a tokio runtime.
     #[must_use]
     pub fn publisher(&self, queue: impl Into<String>) -> Publisher {
         self.publisher_with(queue, PublisherOptions::default())
     }
 
-    /// A publisher with options of its own; zeros count as one.
+    /// Like [`Client::publisher`], with custom options. A limit of 0 is treated as 1.
     #[must_use]
     pub fn publisher_with(&self, queue: impl Into<String>, options: PublisherOptions) -> Publisher {
         let unconfirmed_max = options.unconfirmed_max.max(1);
@@ -108,42 +105,42 @@ impl Client {
         let queue: Arc<str> = queue.into().into();
         let sender =
             Sender { client: self.clone(), queue: Arc::clone(&queue), options, failed: Arc::clone(&failed) };
-        // Ends when the last clone of the publisher is gone and all it took is answered.
+        // The task ends once every clone of the publisher is dropped and all messages are confirmed.
         tokio::spawn(sender.run(entries));
         let window = Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
-        let on_their_way = self.messages.clone();
-        Publisher { queue, inbox, window, unconfirmed_max, failed, on_their_way }
+        let pending = self.unconfirmed.clone();
+        Publisher { queue, inbox, window, unconfirmed_max, failed, pending }
     }
 }
 
 impl Publisher {
-    /// Waits for room, then takes the message. It is published whether or not the confirmation is awaited.
+    /// Queues a message, first waiting if `unconfirmed_max` is reached. It is published whether or not the
+    /// returned [`Confirmation`] is awaited.
     ///
-    /// Cancel safe: the message was taken if and only if this returned. The message is not safe to repeat, like
-    /// [`Client::publish`].
+    /// Cancel safe: the message is queued if and only if this returns.
     pub async fn publish(&self, message: impl Into<Message>) -> Confirmation {
         let mut message = proto::Message::from(message.into());
-        let (done, answer) = oneshot::channel();
+        let (done, result) = oneshot::channel();
         // The window is never closed.
         if let Ok(permit) = Arc::clone(&self.window).acquire_owned().await {
             let span = spans::send(&self.queue, std::slice::from_mut(&mut message), false);
             let bytes = framed(message.encoded_len());
-            // The channel has no bound of its own: the window is one. Its task is gone only if the runtime is.
+            // The window bounds the channel. The send fails only if the runtime is shutting down.
             let _ = self.inbox.send(Entry {
                 message,
                 bytes,
                 span,
                 done,
                 _permit: permit,
-                _on_its_way: self.on_their_way.token(),
+                _pending: self.pending.token(),
             });
         }
-        Confirmation { answer }
+        Confirmation { result }
     }
 
-    /// Waits until all that was taken is answered.
+    /// Waits until every queued message is confirmed or has failed.
     ///
-    /// Cancel safe. Other clones wait for room meanwhile.
+    /// Cancel safe. Meanwhile, `publish` waits on all clones.
     ///
     /// # Errors
     /// The first error since the last flush.
@@ -158,9 +155,9 @@ impl Future for Confirmation {
     type Output = Result<Published, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(cx));
+        let result = ready!(Pin::new(&mut self.result).poll(cx));
         Poll::Ready(
-            answer.unwrap_or_else(|_| {
+            result.unwrap_or_else(|_| {
                 Err(Error::unavailable("the runtime stopped before the message was sent"))
             }),
         )
@@ -169,7 +166,9 @@ impl Future for Confirmation {
 
 impl std::fmt::Debug for Publisher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Publisher").field("room", &self.window.available_permits()).finish_non_exhaustive()
+        f.debug_struct("Publisher")
+            .field("available", &self.window.available_permits())
+            .finish_non_exhaustive()
     }
 }
 
@@ -208,7 +207,7 @@ impl Sender {
         }
     }
 
-    /// The next call's messages: at least one.
+    /// Takes the messages for the next call: always at least one.
     fn batch(&self, waiting: &mut VecDeque<Entry>) -> Vec<Entry> {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -223,21 +222,21 @@ impl Sender {
         batch
     }
 
-    /// One call, or several if one message of many is refused.
+    /// Publishes a batch, bisecting it if the error is caused by individual messages.
     async fn call(&self, batch: Vec<Entry>) {
         let mut parts = vec![batch];
         while let Some(mut part) = parts.pop() {
             let messages: Vec<_> = part.iter().map(|entry| entry.message.clone()).collect();
             // The call belongs to the trace of its first message.
-            let Some(trace) = messages.first().map(spans::of) else { continue };
-            match trace.around(self.client.publish_wire(&self.queue, messages)).await {
+            let Some(trace) = messages.first().map(spans::of_message) else { continue };
+            match trace.instrument(self.client.publish_proto(&self.queue, messages)).await {
                 Ok(published) => {
                     for (entry, published) in part.into_iter().zip(published) {
-                        entry.answer(Ok(published));
+                        entry.complete(Ok(published));
                     }
                 }
-                // All or none: nothing of it was stored, so the halves may be sent, the first one first.
-                Err(error) if error.is_of_one_message() && part.len() > 1 => {
+                // A publish is atomic, so nothing was stored. Retry both halves, in order.
+                Err(error) if error.is_message_specific() && part.len() > 1 => {
                     let second = part.split_off(part.len() / 2);
                     parts.push(second);
                     parts.push(part);
@@ -248,7 +247,7 @@ impl Sender {
                         .unwrap_or_else(PoisonError::into_inner)
                         .get_or_insert_with(|| error.clone());
                     for entry in part {
-                        entry.answer(Err(error.clone()));
+                        entry.complete(Err(error.clone()));
                     }
                 }
             }

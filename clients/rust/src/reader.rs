@@ -1,20 +1,20 @@
-//! The stream of a subscription.
+//! The task behind a subscription: reads the Subscribe stream, and reopens it after a retryable error.
 //!
-//! It decides when a stream is opened again, and what the server is told that this consumer still has. It never settles anything.
+//! A reopened stream names the receipts still held, so that the server keeps those leases.
 //!
-//! Always true:
-//! - the call on the wire ends at once when the subscription is dropped;
-//! - when the subscription is closed, messages in the application's hands stay leased, and all others go back uncounted.
+//! Invariants:
+//! - Dropping the subscription cancels the call immediately.
+//! - Closing it keeps the application's messages leased, and requeues the rest without counting an attempt.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use crate::{Client, Delivery, Error, delivery::Origin, leases::Leases, proto, retry::Backoff};
+use crate::{Client, Delivery, Error, delivery::SourceQueue, leases::LeaseTracker, proto, retry::Backoff};
 
-/// A stream that lasted so long was a success: the next one is opened without a long wait.
-const STEADY: Duration = Duration::from_secs(10);
+/// After a stream has lasted this long, the reconnect backoff is reset.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 type Responses = tonic::Streaming<proto::SubscribeResponse>;
 pub(crate) type Opened = Result<Responses, Error>;
@@ -24,65 +24,66 @@ pub(crate) enum Item {
     End(Error),
 }
 
-/// Reads the stream, and opens it again.
+/// Reads and reopens the stream of one subscription.
 pub(crate) struct Reader {
     pub(crate) client: Client,
     pub(crate) request: proto::SubscribeRequest,
-    pub(crate) origin: Arc<Origin>,
-    pub(crate) leases: Leases,
+    pub(crate) source: Arc<SourceQueue>,
+    pub(crate) leases: LeaseTracker,
     pub(crate) auto_extend: bool,
     pub(crate) items: mpsc::Sender<Item>,
-    /// Cancelled when the subscription takes no more.
+    /// Cancelled when the subscription stops accepting messages.
     pub(crate) closing: CancellationToken,
-    /// To be cancelled when all but what the application has is back.
-    pub(crate) given_back: CancellationToken,
+    /// The reader cancels this once the messages that the application never received have been requeued.
+    pub(crate) requeued: CancellationToken,
 }
 
-/// Why a stream is read no further.
+/// Why reading a stream stopped.
 enum Stop {
     Lost(Error),
-    /// The subscription takes no more. The stream is still there.
+    /// The subscription is closing. The stream is still open.
     Closing(Responses),
 }
 
 impl Reader {
-    /// Opens a stream that has the messages of the one before it.
+    /// Opens a stream that resumes the leases of the previous one.
     pub(crate) async fn open(&self) -> Opened {
         let receipts = self.leases.receipts();
         self.call(proto::SubscribeRequest { receipts, ..self.request.clone() }).await
     }
 
-    /// Opens a stream that keeps what the application has, and gets nothing new.
-    async fn open_last(&self) -> Opened {
+    /// Opens a stream that resumes the application's leases, but receives no new messages.
+    async fn open_closing(&self) -> Opened {
         let receipts = self.leases.receipts();
         self.call(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
     }
 
     async fn call(&self, request: proto::SubscribeRequest) -> Opened {
-        let keeps = !request.receipts.is_empty();
-        let mut calls = self.client.queue_service();
-        let stream = self.client.open(calls.subscribe(request)).await?;
-        if keeps {
+        let is_resuming = !request.receipts.is_empty();
+        let mut stub = self.client.rpc.queue_service();
+        let stream = self.client.rpc.open_stream(stub.subscribe(request)).await?;
+        if is_resuming {
             self.leases.renew();
         }
         Ok(stream)
     }
 
-    /// Reads until the subscription is closed and nothing is held, or an error can't pass.
+    /// Runs until the subscription is closed and holds no lease, or until an error that is not retryable.
     pub(crate) async fn run(self, opened: Option<Opened>) {
-        let _over = self.given_back.clone().drop_guard();
-        let _keeper = self.auto_extend.then(|| {
-            let keeping = self.leases.clone().keep(self.client.clone(), self.request.queue.clone());
-            AbortOnDropHandle::new(tokio::spawn(keeping))
+        let _on_exit = self.requeued.clone().drop_guard();
+        let _extender = self.auto_extend.then(|| {
+            let extending =
+                self.leases.clone().run_extensions(self.client.rpc.clone(), self.request.queue.clone());
+            AbortOnDropHandle::new(tokio::spawn(extending))
         });
-        let end = self.follow(opened).await;
+        let end = self.read_and_reopen(opened).await;
         self.leases.lose_all();
         if let Err(error) = end {
             let _ = self.items.send(Item::End(error)).await;
         }
     }
 
-    async fn follow(&self, opened: Option<Opened>) -> Result<(), Error> {
+    async fn read_and_reopen(&self, opened: Option<Opened>) -> Result<(), Error> {
         let mut backoff = Backoff::new();
         let mut next = opened;
         loop {
@@ -91,36 +92,36 @@ impl Reader {
                 Some(opened) => opened,
                 None => tokio::select! {
                     biased;
-                    () = self.closing.cancelled() => return self.hand_over(None).await,
+                    () = self.closing.cancelled() => return self.close_gracefully(None).await,
                     opened = self.open() => opened,
                 },
             };
             let error = match opened {
                 Ok(stream) => match self.read(stream).await {
                     Stop::Lost(error) => error,
-                    Stop::Closing(stream) => return self.hand_over(Some(stream)).await,
+                    Stop::Closing(stream) => return self.close_gracefully(Some(stream)).await,
                 },
                 Err(error) => error,
             };
-            if since.elapsed() >= STEADY {
+            if since.elapsed() >= BACKOFF_RESET_AFTER {
                 backoff.reset();
             }
-            self.pause(&mut backoff, error).await?;
+            self.back_off(&mut backoff, error).await?;
         }
     }
 
-    /// Waits before another stream is opened, if that may help.
-    async fn pause(&self, backoff: &mut Backoff, error: Error) -> Result<(), Error> {
-        if !reopens(&error) {
+    /// Sleeps before the stream is reopened, or returns `error` if it is not retryable.
+    async fn back_off(&self, backoff: &mut Backoff, error: Error) -> Result<(), Error> {
+        if !should_reopen(&error) {
             return Err(error);
         }
         let delay = backoff.delay(&error);
-        tracing::warn!(queue = self.request.queue, %error, ?delay, "no subscription, opening it again");
-        self.client.pause(delay).await;
+        tracing::warn!(queue = self.request.queue, %error, ?delay, "the subscription's stream failed; reopening it");
+        self.client.rpc.sleep(delay).await;
         Ok(())
     }
 
-    /// Hands out what comes until the stream ends or nothing more is wanted.
+    /// Forwards deliveries until the stream ends or the subscription closes.
     async fn read(&self, mut stream: Responses) -> Stop {
         loop {
             let response = tokio::select! {
@@ -134,7 +135,7 @@ impl Reader {
                 Err(status) => return Stop::Lost(status.into()),
             };
             self.leases.lose(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
-            // All are leased by now, so all are held before the first is handed out.
+            // Track all leases before forwarding any, because the send below can block.
             let deliveries: Vec<Delivery> =
                 response.deliveries.into_iter().map(|delivery| self.delivery(delivery)).collect();
             for delivery in deliveries {
@@ -147,41 +148,42 @@ impl Reader {
     }
 
     fn delivery(&self, delivery: proto::Delivery) -> Delivery {
-        Delivery::new(Arc::clone(&self.origin), delivery, Some(&self.leases))
+        Delivery::new(Arc::clone(&self.source), delivery, Some(&self.leases))
     }
 
-    /// Lets a last stream take over what the application has, before the one before it ends. So the server gives back all else at once,
-    /// without counting an attempt, and sends nothing new while these are worked on. (What is nacked would come again at once.)
-    async fn hand_over(&self, before: Option<Responses>) -> Result<(), Error> {
-        // A queue that delivers at most once would lose what it sends to another stream.
-        if self.leases.never_were() {
+    /// Closes gracefully. Before the `previous` stream ends, a closing stream takes over the application's leases.
+    /// The server then requeues the other messages without counting an attempt, and delivers nothing new. On an
+    /// ordinary stream, a nacked message would be redelivered here immediately.
+    async fn close_gracefully(&self, previous: Option<Responses>) -> Result<(), Error> {
+        // Nothing to take over. In an at-most-once queue, messages sent to a new stream would be lost.
+        if self.leases.is_unused() {
             return Ok(());
         }
-        // The server ends it when the last one has taken over.
-        let _before = before.map(|stream| AbortOnDropHandle::new(tokio::spawn(exhaust(stream))));
+        // Keep the old stream open. The server ends it once the closing stream has taken over.
+        let _previous = previous.map(|stream| AbortOnDropHandle::new(tokio::spawn(drain(stream))));
         let mut backoff = Backoff::new();
         loop {
-            let error = match self.open_last().await {
+            let error = match self.open_closing().await {
                 Ok(stream) => tokio::select! {
                     biased;
-                    () = self.leases.over() => return Ok(()),
+                    () = self.leases.wait_until_empty() => return Ok(()),
                     error = self.read_lost(stream) => error,
                 },
                 Err(error) => error,
             };
-            // Nobody waits longer than for the first try.
-            self.given_back.cancel();
+            // `Subscription::close` waits only for the first attempt.
+            self.requeued.cancel();
             tokio::select! {
                 biased;
-                () = self.leases.over() => return Ok(()),
-                paused = self.pause(&mut backoff, error) => paused?,
+                () = self.leases.wait_until_empty() => return Ok(()),
+                paused = self.back_off(&mut backoff, error) => paused?,
             }
         }
     }
 
-    /// Learns what is lost until the stream ends.
+    /// Processes the lost leases that a closing stream reports, until it ends.
     async fn read_lost(&self, mut stream: Responses) -> Error {
-        self.given_back.cancel();
+        self.requeued.cancel();
         loop {
             match stream.message().await {
                 Ok(Some(response)) => {
@@ -194,15 +196,15 @@ impl Reader {
     }
 }
 
-async fn exhaust(mut stream: Responses) {
+async fn drain(mut stream: Responses) {
     while let Ok(Some(_)) = stream.message().await {}
 }
 
-/// Whether opening the stream again may help.
-pub(crate) fn reopens(error: &Error) -> bool {
+/// Whether the stream should be reopened after `error`.
+pub(crate) fn should_reopen(error: &Error) -> bool {
     match error {
         Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_) => true,
-        Error::ResourceExhausted(refusal) => refusal.retry_after.is_some(),
+        Error::ResourceExhausted(details) => details.retry_after.is_some(),
         _ => false,
     }
 }

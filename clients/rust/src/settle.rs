@@ -1,63 +1,111 @@
-//! Settlements: acks and nacks on their way, many to a call.
+//! Batches acks and nacks. Each queue has a task with one batch in flight while the next one fills.
 //!
-//! It decides how settlements are batched: one task a queue, one round of calls in flight while the next batch fills.
-//! It never repeats a round by itself; a call does that as far as it is safe.
-//!
-//! Always true:
-//! - settlements given before a flush are answered before the flush is;
-//! - a lease is kept until its settlement is answered.
+//! Invariants:
+//! - A flush completes only after all settlements queued before it.
+//! - A lease is extended until the response to its settlement arrives.
 
-use std::{
-    collections::HashMap,
-    pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::task::AtomicWaker;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::{
-    Client, Error, FailedReceipt, Nack,
-    delivery::Claim,
-    pauses::{Pause, Pauses},
-    receive::RECEIPTS_MAX,
-    spans::{self, Span},
-};
+use crate::leases::LeaseGuard;
+use crate::receipts::RECEIPTS_MAX;
+use crate::rpc::Rpc;
+use crate::spans::{MessageTrace, Span};
+use crate::{Error, FailedReceipt, Nack, spans};
 
-/// A queue, and how long the calls that settle there may take.
-type Calls = (String, Duration);
-
-/// The settling tasks of a client and its clones, by the calls that they make.
-#[derive(Clone, Default)]
-pub(crate) struct Settlers {
-    tasks: Arc<Mutex<HashMap<Calls, mpsc::WeakUnboundedSender<Order>>>>,
-    /// The settlements that the server has not answered yet.
-    pub(crate) on_their_way: TaskTracker,
+/// What is needed to settle one delivery. It is shared, so a worker can settle after the handler has consumed
+/// the `Delivery`, and a pending settlement keeps the lease extended.
+#[derive(Debug)]
+pub(crate) struct AckHandle {
+    pub(crate) receipt: Arc<str>,
+    pub(crate) trace: MessageTrace,
+    lease: Option<LeaseGuard>,
+    settled: AtomicBool,
+    /// This is a redelivery or the last attempt, so its settlement closes the [`DeliveryGate`].
+    pub(crate) is_at_risk: bool,
+    /// Cancelled when work on the message should stop.
+    pub(crate) lost: CancellationToken,
 }
 
-/// The way to one queue's settling task, which lives as long as any of these.
+impl AckHandle {
+    pub(crate) fn new(
+        receipt: Arc<str>,
+        trace: MessageTrace,
+        lease: Option<LeaseGuard>,
+        is_at_risk: bool,
+    ) -> Self {
+        let lost = lease.as_ref().map_or_else(CancellationToken::new, |lease| lease.lost.clone());
+        Self { receipt, trace, lease, settled: AtomicBool::new(false), is_at_risk, lost }
+    }
+
+    pub(crate) fn mark_settled(&self) {
+        self.settled.store(true, Ordering::Release);
+    }
+    /// Whether the lease is lost or has expired.
+    pub(crate) fn is_expired(&self) -> bool {
+        self.lease.as_ref().is_some_and(LeaseGuard::is_expired)
+    }
+
+    /// Whether the Subscribe stream has reported the lease as lost.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.lease.as_ref().is_some_and(LeaseGuard::is_revoked)
+    }
+
+    /// Whether the application has settled the message.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled.load(Ordering::Acquire)
+    }
+
+    /// Stops extending the lease.
+    pub(crate) fn release(&self) {
+        if let Some(lease) = &self.lease {
+            lease.release();
+        }
+    }
+}
+
+/// A queue name and a call deadline. Clients with different deadlines must not share a batch.
+type TaskKey = (String, Duration);
+
+/// The batching tasks of a client and its clones.
+#[derive(Clone, Default)]
+pub(crate) struct SettlerRegistry {
+    tasks: Arc<Mutex<HashMap<TaskKey, mpsc::WeakUnboundedSender<Command>>>>,
+    /// Tracks the settlements that have no response yet.
+    pub(crate) pending: TaskTracker,
+}
+
+/// A handle to one queue's batching task, which runs as long as any handle exists.
 ///
-/// The channel has no bound of its own: each delivery goes through it at most once, and deliveries are bounded by the
-/// subscriptions' credit.
+/// The channel is unbounded, but each delivery passes through it at most once, and the subscriptions' credit
+/// bounds the deliveries.
 #[derive(Clone)]
 pub(crate) struct Settler {
     queue: Arc<str>,
-    orders: mpsc::UnboundedSender<Order>,
-    on_their_way: TaskTracker,
-    /// Those of one subscription.
-    pub(crate) pauses: Arc<Pauses>,
+    commands: mpsc::UnboundedSender<Command>,
+    pending: TaskTracker,
+    /// Specific to one subscription, unlike the task.
+    pub(crate) gate: Arc<DeliveryGate>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Disposition {
     Ack,
     Nack(Nack),
 }
 
-impl Verdict {
+impl Disposition {
     fn name(&self) -> &'static str {
         match self {
             Self::Ack => "ack",
@@ -66,83 +114,88 @@ impl Verdict {
     }
 }
 
-enum Order {
-    Settle { verdict: Verdict, entry: Entry },
+enum Command {
+    Settle { disposition: Disposition, entry: Entry },
     Flush(oneshot::Sender<()>),
 }
 
 struct Entry {
-    /// Keeps the lease until the answer is there.
-    claim: Arc<Claim>,
+    /// Keeps the lease extended until the response arrives.
+    handle: Arc<AckHandle>,
     span: Span,
     /// Closing the client waits until this is dropped.
-    _on_its_way: TaskTrackerToken,
-    _pause: Option<Pause>,
+    _pending: TaskTrackerToken,
+    _gate_guard: Option<GateGuard>,
     done: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
-/// A settlement on its way. It arrives whether or not this is awaited.
+/// A pending ack or nack. It is sent whether or not this is awaited.
 ///
-/// Awaiting is cancel safe. It ends with [`Error::Receipt`] if the receipt settled nothing, and with those of any call.
-/// A failed settlement cannot be repeated, but its message comes back, as its lease ends.
-#[must_use = "awaiting it tells whether the message was settled; `ack_later` and `nack_later` don't tell"]
+/// Awaiting is cancel safe. It fails with [`Error::Receipt`] if the server rejected the receipt, or with the
+/// errors of any call. If the settlement did not take effect, the message is redelivered when its lease expires.
+#[must_use = "await it to learn whether the message was settled, or use `ack_later` or `nack_later`"]
 #[derive(Debug)]
 pub struct Settlement {
-    answer: Option<oneshot::Receiver<Result<(), Error>>>,
+    result: Option<oneshot::Receiver<Result<(), Error>>>,
 }
 
-impl Settlers {
-    /// The way to the queue's task; starts one if there is none.
-    pub(crate) fn of(&self, client: &Client, queue: &str) -> Settler {
-        let settler = |orders| Settler {
+impl SettlerRegistry {
+    /// A handle to the task for `queue`, which is spawned if it is not running.
+    pub(crate) fn settler_for(&self, rpc: &Rpc, queue: &str) -> Settler {
+        let settler = |commands| Settler {
             queue: queue.into(),
-            orders,
-            on_their_way: self.on_their_way.clone(),
-            pauses: Arc::default(),
+            commands,
+            pending: self.pending.clone(),
+            gate: Arc::default(),
         };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (queue.to_owned(), client.deadline());
-        if let Some(orders) = tasks.get(&key).and_then(mpsc::WeakUnboundedSender::upgrade) {
-            return settler(orders);
+        let key = (queue.to_owned(), rpc.deadline);
+        if let Some(commands) = tasks.get(&key).and_then(mpsc::WeakUnboundedSender::upgrade) {
+            return settler(commands);
         }
-        tasks.retain(|_, orders| orders.strong_count() > 0);
-        let (orders, inbox) = mpsc::unbounded_channel();
-        tasks.insert(key, orders.downgrade());
-        // Ends when the last delivery and subscription of the queue are gone and all they ordered is answered.
-        tokio::spawn(run(client.clone(), queue.to_owned(), inbox));
-        settler(orders)
+        tasks.retain(|_, commands| commands.strong_count() > 0);
+        let (commands, inbox) = mpsc::unbounded_channel();
+        tasks.insert(key, commands.downgrade());
+        // The task ends once every handle is dropped and all settlements have completed.
+        tokio::spawn(run(rpc.clone(), queue.to_owned(), inbox));
+        settler(commands)
     }
 }
 
 impl Settler {
-    pub(crate) fn settle(&self, verdict: Verdict, claim: Arc<Claim>) -> Settlement {
-        if claim.receipt.is_empty() {
-            return Settlement { answer: None };
+    pub(crate) fn settle(&self, disposition: Disposition, handle: Arc<AckHandle>) -> Settlement {
+        if handle.receipt.is_empty() {
+            return Settlement { result: None };
         }
-        let (done, answer) = oneshot::channel();
-        self.order(verdict, claim, Some(done));
-        Settlement { answer: Some(answer) }
+        let (done, result) = oneshot::channel();
+        self.order(disposition, handle, Some(done));
+        Settlement { result: Some(result) }
     }
 
-    pub(crate) fn settle_later(&self, verdict: Verdict, claim: Arc<Claim>) {
-        if !claim.receipt.is_empty() {
-            self.order(verdict, claim, None);
+    pub(crate) fn settle_later(&self, disposition: Disposition, handle: Arc<AckHandle>) {
+        if !handle.receipt.is_empty() {
+            self.order(disposition, handle, None);
         }
     }
 
-    /// Waits until all that was ordered before is answered.
+    /// Waits until all settlements queued so far have completed.
     pub(crate) async fn flush(&self) {
-        let (done, answer) = oneshot::channel();
-        let _ = self.orders.send(Order::Flush(done));
-        let _ = answer.await;
+        let (done, result) = oneshot::channel();
+        let _ = self.commands.send(Command::Flush(done));
+        let _ = result.await;
     }
 
-    fn order(&self, verdict: Verdict, claim: Arc<Claim>, done: Option<oneshot::Sender<Result<(), Error>>>) {
-        let span = spans::settle(verdict.name(), &self.queue, &claim.sent);
-        let pause = claim.is_at_risk.then(|| self.pauses.begin());
-        let entry = Entry { claim, span, _on_its_way: self.on_their_way.token(), _pause: pause, done };
-        // The task is gone only if the runtime is; then the settlement says so.
-        let _ = self.orders.send(Order::Settle { verdict, entry });
+    fn order(
+        &self,
+        disposition: Disposition,
+        handle: Arc<AckHandle>,
+        done: Option<oneshot::Sender<Result<(), Error>>>,
+    ) {
+        let span = spans::settle(disposition.name(), &self.queue, &handle.trace);
+        let gate_guard = handle.is_at_risk.then(|| self.gate.close());
+        let entry = Entry { handle, span, _pending: self.pending.token(), _gate_guard: gate_guard, done };
+        // Fails only if the runtime is shutting down, which the `Settlement` then reports.
+        let _ = self.commands.send(Command::Settle { disposition, entry });
     }
 }
 
@@ -150,31 +203,33 @@ impl Future for Settlement {
     type Output = Result<(), Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(answer) = &mut self.answer else { return Poll::Ready(Ok(())) };
-        let answer = ready!(Pin::new(answer).poll(cx));
-        self.answer = None;
-        Poll::Ready(answer.unwrap_or_else(|_| {
+        let Some(result) = &mut self.result else { return Poll::Ready(Ok(())) };
+        let result = ready!(Pin::new(result).poll(cx));
+        self.result = None;
+        Poll::Ready(result.unwrap_or_else(|_| {
             Err(Error::unavailable("the runtime stopped before the settlement was sent"))
         }))
     }
 }
 
-/// The settling task of one queue.
-async fn run(client: Client, queue: String, mut inbox: mpsc::UnboundedReceiver<Order>) {
-    let mut orders = Vec::new();
-    while inbox.recv_many(&mut orders, RECEIPTS_MAX).await > 0 {
-        let mut groups: Vec<(Verdict, Vec<Entry>)> = Vec::new();
+/// The batching task of one queue. Acks share a call, and so do nacks with equal options.
+async fn run(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedReceiver<Command>) {
+    let mut commands = Vec::new();
+    while inbox.recv_many(&mut commands, RECEIPTS_MAX).await > 0 {
+        let mut groups: Vec<(Disposition, Vec<Entry>)> = Vec::new();
         let mut flushes = Vec::new();
-        for order in orders.drain(..) {
+        for order in commands.drain(..) {
             match order {
-                Order::Flush(done) => flushes.push(done),
-                Order::Settle { verdict, entry } => match groups.iter_mut().find(|(of, _)| *of == verdict) {
-                    Some((_, entries)) => entries.push(entry),
-                    None => groups.push((verdict, vec![entry])),
-                },
+                Command::Flush(done) => flushes.push(done),
+                Command::Settle { disposition, entry } => {
+                    match groups.iter_mut().find(|(of, _)| *of == disposition) {
+                        Some((_, entries)) => entries.push(entry),
+                        None => groups.push((disposition, vec![entry])),
+                    }
+                }
             }
         }
-        join_all(groups.into_iter().map(|(verdict, entries)| settle(&client, &queue, verdict, entries)))
+        join_all(groups.into_iter().map(|(disposition, entries)| settle(&rpc, &queue, disposition, entries)))
             .await;
         for done in flushes {
             let _ = done.send(());
@@ -182,37 +237,78 @@ async fn run(client: Client, queue: String, mut inbox: mpsc::UnboundedReceiver<O
     }
 }
 
-/// One call, and an answer to all who wait for it.
-async fn settle(client: &Client, queue: &str, verdict: Verdict, entries: Vec<Entry>) {
-    let receipts: Vec<&str> = entries.iter().map(|entry| entry.claim.receipt.as_ref()).collect();
+/// Sends one batch, and reports each receipt's result to its `Settlement`.
+async fn settle(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<Entry>) {
+    let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_ref()).collect();
     let call = async {
-        match verdict {
-            Verdict::Ack => client.settle_acks(queue, &receipts).await,
-            Verdict::Nack(how) => client.settle_nacks(queue, &receipts, &how).await,
+        match disposition {
+            Disposition::Ack => rpc.ack(queue, &receipts).await,
+            Disposition::Nack(options) => rpc.nack(queue, &receipts, &options).await,
         }
     };
     // The call belongs to the trace of its first receipt.
     let Some(first) = entries.first() else { return };
-    let result = first.span.around(call).await;
+    let result = first.span.instrument(call).await;
     if let Err(error) = &result {
         tracing::warn!(queue, %error, count = receipts.len(), "settlements failed");
     }
     let failed: HashMap<String, _> = result
         .as_ref()
-        .map(|failed| failed.iter().map(|FailedReceipt { receipt, why }| (receipt.clone(), *why)).collect())
+        .map(|failed| {
+            failed.iter().map(|FailedReceipt { receipt, reason }| (receipt.clone(), *reason)).collect()
+        })
         .unwrap_or_default();
     for entry in entries {
-        entry.claim.release();
-        let answer = match &result {
+        entry.handle.release();
+        let result = match &result {
             Err(error) => Err(error.clone()),
-            Ok(_) => match failed.get(entry.claim.receipt.as_ref()) {
+            Ok(_) => match failed.get(entry.handle.receipt.as_ref()) {
                 None => Ok(()),
-                Some(why) => Err(Error::Receipt { receipt: entry.claim.receipt.to_string(), why: *why }),
+                Some(reason) => {
+                    Err(Error::Receipt { receipt: entry.handle.receipt.to_string(), reason: *reason })
+                }
             },
         };
-        entry.span.end(&answer);
+        entry.span.end(&result);
         if let Some(done) = entry.done {
-            let _ = done.send(answer);
+            let _ = done.send(result);
         }
+    }
+}
+
+/// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is pending.
+///
+/// If the next message crashed the process before that ack was sent, the finished message would lose an attempt.
+/// The two are redelivered together, so this would repeat until the finished one is dead-lettered.
+#[derive(Default)]
+pub(crate) struct DeliveryGate {
+    count: AtomicUsize,
+    subscription: AtomicWaker,
+}
+
+/// Keeps the gate closed until dropped.
+pub(crate) struct GateGuard(Arc<DeliveryGate>);
+
+impl DeliveryGate {
+    pub(crate) fn close(self: &Arc<Self>) -> GateGuard {
+        self.count.fetch_add(1, Ordering::SeqCst);
+        GateGuard(Arc::clone(self))
+    }
+
+    /// Ready while no guard exists.
+    pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_expired = || self.count.load(Ordering::SeqCst) == 0;
+        if is_expired() {
+            return Poll::Ready(());
+        }
+        self.subscription.register(cx.waker());
+        if is_expired() { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Drop for GateGuard {
+    fn drop(&mut self) {
+        self.0.count.fetch_sub(1, Ordering::SeqCst);
+        self.0.subscription.wake();
     }
 }

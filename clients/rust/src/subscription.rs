@@ -1,10 +1,8 @@
-//! Subscriptions: messages as they come.
+//! [`Subscription`]: the application's side of a Subscribe stream. The task in `reader` runs the stream itself.
 //!
-//! It decides what the application gets. How its stream goes on, `reader` decides.
-//!
-//! Always true:
-//! - a message that the stream has called lost is not handed out;
-//! - a message is not handed out in place of an earlier one of its order.
+//! Invariants:
+//! - A message that the stream has reported as lost is never returned.
+//! - Skipping a message never lets a later one with the same ordering key overtake it.
 
 use std::{
     pin::Pin,
@@ -19,21 +17,21 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     Client, Delivery, Error,
-    delivery::Origin,
-    leases::Leases,
-    message::wire_duration,
+    delivery::SourceQueue,
+    leases::LeaseTracker,
+    message::proto_duration,
     producer::random_id,
     proto,
-    reader::{Item, Opened, Reader, reopens},
+    reader::{Item, Opened, Reader, should_reopen},
     spans,
 };
 
 /// The server's default when `max_in_flight` is 0.
 const IN_FLIGHT_DEFAULT: u32 = 100;
-/// The most the server takes.
+/// The server's upper limit for `max_in_flight`.
 const IN_FLIGHT_MAX: u32 = 10_000;
 
-/// How to subscribe; made by [`Client::subscribe`].
+/// The options of a subscription; created by [`Client::subscribe`].
 #[derive(Clone)]
 #[must_use = "nothing is subscribed before `start`"]
 pub struct SubscribeBuilder {
@@ -43,28 +41,27 @@ pub struct SubscribeBuilder {
     auto_extend: bool,
 }
 
-/// Messages as they come, each leased to this subscription.
+/// A [`Stream`] of deliveries, each leased to this subscription.
 ///
-/// A [`Stream`] that goes on until it is dropped or an error ends it. When the connection is lost or the server restarts, it opens its
-/// call again, and keeps the messages that it has. Errors that can't pass are its last item: the queue is not there, the token may not
-/// consume from it, [`Error::Closed`], [`Error::Certificate`].
+/// If the connection is lost or the server restarts, it resubscribes and keeps its leases. An error that is not
+/// retryable is its last item: a missing queue, a missing permission, [`Error::Closed`] or [`Error::Certificate`].
 ///
-/// Dropping it cancels the call at once, and the server gives back all that is still held. [`Subscription::close`] leaves you what you
-/// have.
+/// Dropping it cancels the call, and the server requeues every unsettled message. Use [`Subscription::close`] to
+/// keep the deliveries that you have already received.
 pub struct Subscription {
     deliveries: mpsc::Receiver<Item>,
-    /// Without a concurrency, the server sends several messages of one order ahead.
-    gets_orders_ahead: bool,
-    origin: Arc<Origin>,
+    /// Without `concurrency`, the server may prefetch several messages with the same ordering key.
+    prefetches_within_key: bool,
+    source: Arc<SourceQueue>,
     reader: AbortOnDropHandle<()>,
-    /// Cancelled when nothing more is wanted.
+    /// Cancelled to tell the reader to close.
     closing: CancellationToken,
-    /// Cancelled when the server has been told so, or need not be.
-    given_back: CancellationToken,
+    /// Cancelled by the reader once the messages that the application never received have been requeued.
+    requeued: CancellationToken,
 }
 
 impl Client {
-    /// Subscribes to a queue: set what is to differ from the defaults, then `start`.
+    /// Prepares a subscription to `queue`. Set any options, then call [`start`](SubscribeBuilder::start).
     pub fn subscribe(&self, queue: impl Into<String>) -> SubscribeBuilder {
         let request = proto::SubscribeRequest {
             queue: queue.into(),
@@ -77,29 +74,30 @@ impl Client {
 }
 
 impl SubscribeBuilder {
-    /// The most messages held unsettled: 1 to 10,000, 100 by default.
+    /// The most unsettled messages at a time (the prefetch count): 1 to 10,000, 100 by default.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.request.max_in_flight = messages;
         self
     }
 
-    /// The most bytes held unsettled; 16 MiB by default. One message always fits.
+    /// The most bytes of unsettled messages; 16 MiB by default. A single larger message is still delivered.
     pub fn max_in_flight_bytes(mut self, bytes: u64) -> Self {
         self.request.max_in_flight_bytes = bytes;
         self
     }
 
-    /// How many messages you work on at once. If this process dies, the attempt counts for no more than these; by default for all
-    /// that it held. Set it in a BY_KEY queue with `max_attempts`: there, a message that crashes you would use up the attempts of others.
+    /// How many messages you process at once. If this process dies, at most this many lose an attempt; by
+    /// default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`, where a message that
+    /// crashes the consumer would otherwise use up the attempts of others.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.request.concurrency = messages;
         self
     }
 
-    /// How long each lease lasts: 1 s to 12 h; what the queue says by default.
+    /// The duration of each lease: 1 s to 12 h. The default is the queue's.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
         self.lease_duration = Some(lease);
-        self.request.lease_duration = Some(wire_duration(lease));
+        self.request.lease_duration = Some(proto_duration(lease));
         self
     }
 
@@ -109,7 +107,7 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Whether leases are extended at half their time while their delivery is alive; true by default.
+    /// Whether a lease is extended, at half its duration, while its [`Delivery`] exists; true by default.
     pub fn auto_extend(mut self, extend: bool) -> Self {
         self.auto_extend = extend;
         self
@@ -120,20 +118,20 @@ impl SubscribeBuilder {
     /// Cancel safe. Safe to repeat.
     ///
     /// # Errors
-    /// [`Error::NotFound`] without such a queue, [`Error::Connect`] if no connection can be made, and those of any call. Over
-    /// HTTP/3 a refusal comes after the headers, so it is the first item of the subscription instead. A server that is there
-    /// and unavailable is no error: the subscription waits until it is not.
+    /// [`Error::NotFound`] without such a queue, [`Error::Connect`] if no connection can be made, and those of
+    /// any call. Over HTTP/3 the server's rejection arrives after the headers, so it is the subscription's first
+    /// item instead. UNAVAILABLE from a reachable server is not an error: the subscription keeps retrying.
     pub async fn start(self) -> Result<Subscription, Error> {
         let (subscription, reader) = self.prepare();
         match reader.open().await {
             Err(error @ Error::Connect { .. }) => Err(error),
-            Err(error) if !reopens(&error) => Err(error),
+            Err(error) if !should_reopen(&error) => Err(error),
             opened => Ok(subscription(reader, Some(opened))),
         }
     }
 
-    /// Opens the stream in the background, however long that takes.
-    pub(crate) fn start_later(self) -> Subscription {
+    /// Opens the stream in the background, retrying connection errors indefinitely.
+    pub(crate) fn start_in_background(self) -> Subscription {
         let (subscription, reader) = self.prepare();
         subscription(reader, None)
     }
@@ -145,54 +143,55 @@ impl SubscribeBuilder {
             messages => messages.min(IN_FLIGHT_MAX),
         };
         let (items, deliveries) = mpsc::channel(usize::try_from(credit).unwrap_or(1));
-        let origin = Arc::new(Origin::new(self.client.clone(), &self.request.queue));
-        let (closing, given_back) = (CancellationToken::new(), CancellationToken::new());
-        let gets_orders_ahead = self.request.concurrency == 0;
+        let source = Arc::new(SourceQueue::new(self.client.clone(), &self.request.queue));
+        let (closing, requeued) = (CancellationToken::new(), CancellationToken::new());
+        let prefetches_within_key = self.request.concurrency == 0;
         let reader = Reader {
             client: self.client,
             request: self.request,
-            origin: Arc::clone(&origin),
-            leases: Leases::new(self.lease_duration),
+            source: Arc::clone(&source),
+            leases: LeaseTracker::new(self.lease_duration),
             auto_extend: self.auto_extend,
             items,
             closing: closing.clone(),
-            given_back: given_back.clone(),
+            requeued: requeued.clone(),
         };
         let subscription = move |reader: Reader, opened| {
             let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(opened)));
-            Subscription { deliveries, gets_orders_ahead, origin, reader, closing, given_back }
+            Subscription { deliveries, prefetches_within_key, source, reader, closing, requeued }
         };
         (subscription, reader)
     }
 }
 
 impl Subscription {
-    /// The next message; none after the error that ended the subscription.
+    /// The next delivery. Returns `None` after the error that ended the subscription.
     ///
     /// Cancel safe: a message that was not returned is returned by the next call.
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
-        std::future::poll_fn(|cx| self.poll_handed_over(cx)).await
+        std::future::poll_fn(|cx| self.poll_traced(cx)).await
     }
 
-    /// The same for a worker, whose handler has a span of its own.
-    pub(crate) async fn take_next(&mut self) -> Option<Result<Delivery, Error>> {
+    /// Like `next`, without the `receive` span. A worker creates a `process` span instead.
+    pub(crate) async fn next_untraced(&mut self) -> Option<Result<Delivery, Error>> {
         std::future::poll_fn(|cx| self.poll_delivery(cx)).await
     }
 
-    /// Takes no more messages, and waits until those that you did not get are back in the queue and all settlements on their way are
-    /// answered. Deliveries in your hands stay leased until you settle them, or close the client.
+    /// Stops receiving, and waits until prefetched messages are requeued and pending settlements have completed.
+    /// Deliveries that you have received stay leased until you settle or drop them, or close the client.
     ///
-    /// Not cancel safe: dropped early, it is like dropping the subscription.
+    /// Not cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
         self.stop();
-        let Self { origin, reader, given_back, .. } = self;
-        origin.settler().flush().await;
-        given_back.cancelled().await;
-        // It ends with the last delivery.
+        let Self { source, reader, requeued, .. } = self;
+        source.settler().flush().await;
+        requeued.cancelled().await;
+        // The reader ends by itself when the last delivery is settled or dropped.
         reader.detach();
     }
 
-    /// Takes no more messages. Those that wait here go back, but for those that can't: of an at-most-once queue. It returns these.
+    /// Stops receiving, and has prefetched messages requeued. Returns those from an at-most-once queue, which
+    /// cannot be requeued.
     pub(crate) fn stop(&mut self) -> Vec<Delivery> {
         self.deliveries.close();
         let mut kept = Vec::new();
@@ -202,34 +201,35 @@ impl Subscription {
                 Item::Delivery(_) | Item::End(_) => {}
             }
         }
-        // After they are forgotten, because the rest stays leased.
+        // Only after the prefetched deliveries are dropped, because the reader keeps every lease still tracked.
         self.closing.cancel();
         kept
     }
 
-    /// Waits until all that was delivered is settled, and the server knows that nobody is here any more. For after `stop`.
-    pub(crate) async fn over(self) {
-        self.origin.settler().flush().await;
-        // It ends well, or is aborted with the runtime.
+    /// After `stop`, waits until every delivery is settled and the stream has ended.
+    pub(crate) async fn join(self) {
+        self.source.settler().flush().await;
+        // Fails only if the runtime is shutting down.
         let _ = self.reader.await;
     }
 
-    fn poll_handed_over(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+    fn poll_traced(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         let next = self.poll_delivery(cx);
         if let Poll::Ready(Some(Ok(delivery))) = &next {
-            spans::handed_over(delivery);
+            spans::record_receive(delivery.queue(), &delivery.handle().trace);
         }
         next
     }
 
-    /// Only the stream tells which messages go back with one whose lease ran out. Skipping it earlier would let them overtake it.
+    /// Whether to skip a prefetched delivery. If later messages with its key may be prefetched too, only the
+    /// stream's report counts, because it covers them all. Skipping on local expiry would let them overtake.
     fn skips(&self, delivery: &Delivery) -> bool {
-        let claim = delivery.claim();
-        if self.gets_orders_ahead { claim.is_taken_back() } else { claim.is_over() }
+        let handle = delivery.handle();
+        if self.prefetches_within_key { handle.is_revoked() } else { handle.is_expired() }
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
-        ready!(self.origin.settler().pauses.poll_over(cx));
+        ready!(self.source.settler().gate.poll_open(cx));
         loop {
             return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
                 None => None,
@@ -245,12 +245,12 @@ impl Stream for Subscription {
     type Item = Result<Delivery, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_handed_over(cx)
+        self.poll_traced(cx)
     }
 }
 
 impl std::fmt::Debug for Subscription {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Subscription").field("origin", &self.origin).finish_non_exhaustive()
+        f.debug_struct("Subscription").field("origin", &self.source).finish_non_exhaustive()
     }
 }

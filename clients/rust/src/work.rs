@@ -1,37 +1,40 @@
-//! Workers: a handler for each message, so many at once, until the process is to end.
+//! Workers: run a handler for each message, with bounded concurrency and graceful shutdown.
 //!
-//! It decides what becomes of a message after its handler, and how a worker ends.
-//!
-//! Always true:
-//! - a message is acked only after its handler returned without an error;
-//! - what nobody began to work on goes back uncounted;
-//! - no lost connection and no restart of the server ends a worker.
+//! Invariants:
+//! - The worker acks a message only after its handler has returned `Ok`.
+//! - At shutdown, messages whose handler never started are requeued without counting an attempt.
+//! - A lost connection or a server restart never ends a worker.
 
-use std::{any::Any, future::IntoFuture, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::any::Any;
+use std::future::IntoFuture;
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt, future::BoxFuture};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::subscriber::NoSubscriber;
 
-use crate::{
-    Client, Delivery, Error, Nack,
-    failure::{self, HandlerError},
-    settle::Verdict,
-    spans, stop,
-};
+use crate::failure::HandlerError;
+use crate::settle::Disposition;
+use crate::{Client, Delivery, Error, Nack, failure, spans};
 
-/// How long handlers may take to finish when the worker ends.
+/// The default time for handlers to finish at shutdown. With `SETTLE_TIMEOUT`, it fits Kubernetes' 30 s.
 const GRACE: Duration = Duration::from_secs(25);
-/// How long their settlements may take after that.
-const LAST_SETTLEMENTS: Duration = Duration::from_secs(4);
-/// How many messages are worked on at once.
+/// How long the last settlements may take after that.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The default number of concurrent handlers.
 const CONCURRENCY: u32 = 8;
 
 type Handler = Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerError>> + Send>;
 
-/// A worker that is about to begin; made by [`Client::work`]. Await it.
-#[must_use = "nothing is worked on before this is awaited"]
+/// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after a graceful
+/// shutdown, or to the error that ended its [`Subscription`](crate::Subscription).
+#[must_use = "the worker does not run until it is awaited"]
 pub struct Work {
     client: Client,
     queue: String,
@@ -45,7 +48,7 @@ pub struct Work {
 }
 
 impl Client {
-    /// Works on the messages of a queue: calls the handler for each, 8 at once unless told otherwise.
+    /// Creates a worker that calls `handler` for each message of `queue`, up to 8 concurrently by default.
     ///
     /// ```no_run
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
@@ -62,18 +65,18 @@ impl Client {
     /// | the handler | its message |
     /// |---|---|
     /// | returns `Ok` | is acked |
-    /// | returns an error, or panics | comes again after the queue's delay; the error is its reason, and is logged |
-    /// | returns [`RetryAfter`](crate::RetryAfter) | comes again after that time |
+    /// | returns an error, or panics | is retried after the queue's backoff; the error is logged |
+    /// | returns [`RetryAfter`](crate::RetryAfter) | is retried after that delay |
     /// | returns [`Permanent`](crate::Permanent) | is dead-lettered |
-    /// | settles the delivery itself | is settled; what the handler returns only counts for the log |
+    /// | settles the delivery itself | stays settled that way; an error is only logged |
     ///
-    /// A handler runs as a task of its own. It is dropped when its message is lost: the lease ran out, or the queue was deleted.
-    /// [`Delivery::lost`] tells what it has spawned.
+    /// Each handler runs in its own task. Its future is dropped if the lease is lost, for example because it
+    /// expired or the queue was deleted. Tasks that it spawns can watch [`Delivery::lost`].
     ///
-    /// The worker goes on through lost connections and restarts of the server. It ends at SIGTERM or Ctrl-C, or when
-    /// [`until`](Work::until) says so: then it takes no more messages, gives back those that nobody began, and lets handlers finish.
-    /// After 25 s, or at a second signal, it drops those that are left and gives their messages back. Dropping the worker drops them at
-    /// once.
+    /// The worker survives lost connections and server restarts. On SIGTERM or Ctrl-C, or when
+    /// [`until`](Work::until) resolves, it stops receiving, requeues prefetched messages, and lets running
+    /// handlers finish. After 25 s or a second signal, it cancels the remaining handlers and requeues their
+    /// messages. Dropping the worker cancels them immediately.
     pub fn work<F, T, E>(&self, queue: impl Into<String>, handler: F) -> Work
     where
         F: Fn(Delivery) -> T + Send + 'static,
@@ -95,20 +98,19 @@ impl Client {
 }
 
 impl Work {
-    /// How many messages are worked on at once.
+    /// The most handlers that run at once; 8 by default. 0 is treated as 1.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.concurrency = messages.max(1);
         self
     }
 
-    /// The most messages that are here at once: those that are worked on, and the next ones. A quarter more than are worked on by
-    /// default.
+    /// The most unsettled messages, running and prefetched together. The default is 1.25 times the concurrency.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.max_in_flight = Some(messages);
         self
     }
 
-    /// How long each lease lasts, 1 s to 12 h; what the queue says by default. It is extended as long as the handler runs.
+    /// The duration of each lease, 1 s to 12 h; the queue's by default. It is extended while the handler runs.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
         self.lease_duration = Some(lease);
         self
@@ -120,13 +122,13 @@ impl Work {
         self
     }
 
-    /// How long handlers may take to finish when the worker ends; 25 s by default.
+    /// How long running handlers may take to finish at shutdown; 25 s by default.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Ends the worker when this future does, instead of at SIGTERM or Ctrl-C.
+    /// Shuts the worker down when `stop` resolves, instead of on SIGTERM or Ctrl-C.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'static) -> Self {
         self.until = Some(stop.boxed());
         self
@@ -134,7 +136,7 @@ impl Work {
 
     async fn run(self) -> Result<(), Error> {
         let Self { client, queue, handler, concurrency, grace, .. } = self;
-        let mut stop = self.until.map_or_else(stop::signals, stop::once);
+        let mut stop = self.until.map_or_else(stop_on_signals, stop_once);
         let mut builder = client
             .subscribe(queue)
             .concurrency(concurrency)
@@ -145,36 +147,36 @@ impl Work {
         if let Some(name) = self.consumer_name {
             builder = builder.consumer_name(name);
         }
-        let mut subscription = builder.start_later();
-        let ending = CancellationToken::new();
-        // Dropping it drops the handlers.
+        let mut subscription = builder.start_in_background();
+        let shutdown = CancellationToken::new();
+        // Dropping the set aborts the handlers.
         let mut running = JoinSet::new();
-        let most = usize::try_from(concurrency).unwrap_or(usize::MAX);
+        let limit = usize::try_from(concurrency).unwrap_or(usize::MAX);
         loop {
             tokio::select! {
                 biased;
                 _ = stop.next() => break,
                 Some(_) = running.join_next() => {}
-                next = subscription.take_next(), if running.len() < most => match next {
-                    Some(Ok(delivery)) => _ = running.spawn(attempt(&handler, delivery, &ending)),
+                next = subscription.next_untraced(), if running.len() < limit => match next {
+                    Some(Ok(delivery)) => _ = running.spawn(attempt(&handler, delivery, &shutdown)),
                     Some(Err(error)) => return Err(error),
                     None => return Err(Error::closed()),
                 },
             }
         }
-        // Nobody else would get these.
+        // Prefetched at-most-once messages cannot be requeued, so handle them now.
         for delivery in subscription.stop() {
-            running.spawn(attempt(&handler, delivery, &ending));
+            running.spawn(attempt(&handler, delivery, &shutdown));
         }
         let finished = async { while running.join_next().await.is_some() {} };
         tokio::select! {
             () = finished => {}
-            () = tokio::time::sleep(grace) => ending.cancel(),
-            _ = stop.next() => ending.cancel(),
+            () = tokio::time::sleep(grace) => shutdown.cancel(),
+            _ = stop.next() => shutdown.cancel(),
         }
         while running.join_next().await.is_some() {}
         // The server redelivers any message still unsettled once it notices that this consumer is gone.
-        let _ = tokio::time::timeout(LAST_SETTLEMENTS, subscription.over()).await;
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, subscription.join()).await;
         Ok(())
     }
 }
@@ -195,30 +197,30 @@ impl std::fmt::Debug for Work {
     }
 }
 
-/// Lets a handler work on a message, and settles that.
+/// Runs the handler on one delivery, and settles the message according to the result.
 fn attempt(
     handler: &Handler,
     delivery: Delivery,
-    ending: &CancellationToken,
+    shutdown: &CancellationToken,
 ) -> impl Future<Output = ()> + Send + 'static + use<> {
-    let (claim, origin) = (Arc::clone(delivery.claim()), Arc::clone(delivery.origin()));
+    let (handle, source) = (Arc::clone(delivery.handle()), Arc::clone(delivery.source()));
     let (sequence, attempt, last_attempt) =
         (delivery.sequence(), delivery.attempt(), delivery.last_attempt());
-    let ending = ending.clone();
-    let span = spans::process(origin.queue(), &claim.sent);
-    // Even before it returns a future it may panic.
+    let shutdown = shutdown.clone();
+    let span = spans::process(source.queue(), &handle.trace);
+    // The handler may panic before it even returns a future.
     let handling = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
     async move {
-        // Tells what the handler has spawned, if this is dropped.
-        let lost = claim.lost.clone().drop_guard();
+        // If this future is dropped, notify the tasks that the handler has spawned.
+        let lost = handle.lost.clone().drop_guard();
         let handling = async { AssertUnwindSafe(handling?).catch_unwind().await };
         let ended = tokio::select! {
             biased;
-            () = claim.lost.cancelled() => None,
-            () = ending.cancelled() => Some(Ok(Err("the worker ended before its handler did".into()))),
-            ended = span.around(handling) => Some(ended),
+            () = handle.lost.cancelled() => None,
+            () = shutdown.cancelled() => Some(Ok(Err("the worker ended before its handler did".into()))),
+            ended = span.instrument(handling) => Some(ended),
         };
-        let queue = origin.queue();
+        let queue = source.queue();
         let outcome = match ended {
             None => {
                 span.fail("lease_lost", &"the message was lost");
@@ -226,39 +228,40 @@ fn attempt(
             }
             Some(outcome) => outcome.unwrap_or_else(|panic| Err(panicked(&*panic).into())),
         };
-        let verdict = match outcome {
-            Ok(()) => Verdict::Ack,
+        let disposition = match outcome {
+            Ok(()) => Disposition::Ack,
             Err(error) => {
                 let nack = failure::nack(error.as_ref());
                 span.fail("handler", &nack.reason);
-                let was_stopped = ending.is_cancelled() && !nack.dead_letter;
+                let was_stopped = shutdown.is_cancelled() && !nack.dead_letter;
                 let is_last = nack.dead_letter || (last_attempt && !was_stopped);
-                let then = match (claim.is_settled(), is_last) {
+                let then = match (handle.is_settled(), is_last) {
                     (true, _) => "after it settled the message",
                     (false, true) => "the message is given up",
                     (false, false) => "the message will come again",
                 };
                 warn(queue, sequence, attempt, &format!("the handler failed, {then}: {}", nack.reason));
-                // It is not the message's fault that the worker stops.
-                Verdict::Nack(if was_stopped { Nack::unstarted() } else { nack })
+                // The shutdown is not the message's fault, so the attempt does not count.
+                Disposition::Nack(if was_stopped { Nack::unstarted() } else { nack })
             }
         };
-        if !ending.is_cancelled() {
+        if !shutdown.is_cancelled() {
             lost.disarm();
         }
         span.finish();
-        if !claim.is_settled() {
-            span.enter(|| origin.settler().settle_later(verdict, claim));
+        if !handle.is_settled() {
+            span.enter(|| source.settler().settle_later(disposition, handle));
         }
     }
 }
 
 fn panicked(panic: &(dyn Any + Send)) -> String {
-    let said = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    format!("the handler panicked: {}", said.unwrap_or("no message"))
+    let message =
+        panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    format!("the handler panicked: {}", message.unwrap_or("no message"))
 }
 
-/// Logs a line; where nobody takes logs it goes to standard error.
+/// Logs a warning, or prints it to stderr if no `tracing` subscriber is installed.
 #[expect(clippy::print_stderr, reason = "a failure must not get lost")]
 fn warn(queue: &str, sequence: u64, attempt: u32, what: &str) {
     if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
@@ -266,4 +269,40 @@ fn warn(queue: &str, sequence: u64, attempt: u32, what: &str) {
     } else {
         tracing::warn!(queue, sequence, attempt, "{what}");
     }
+}
+
+/// Yields an item for each request to stop the worker.
+type Stop = BoxStream<'static, ()>;
+
+/// Yields once, when `future` resolves, and never ends.
+fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> Stop {
+    stream::once(future).chain(stream::pending()).boxed()
+}
+
+/// Yields for each SIGTERM or Ctrl-C. Installing the handlers disables their default action for the process.
+fn stop_on_signals() -> Stop {
+    listen().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot install signal handlers; a signal will end the process without a graceful shutdown");
+        stream::pending().boxed()
+    })
+}
+
+#[cfg(unix)]
+fn listen() -> io::Result<Stop> {
+    use std::task::Poll;
+
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let next = stream::poll_fn(move |cx| {
+        let received = signals.iter_mut().any(|signal| signal.poll_recv(cx).is_ready());
+        if received { Poll::Ready(Some(())) } else { Poll::Pending }
+    });
+    Ok(next.boxed())
+}
+
+#[cfg(not(unix))]
+fn listen() -> io::Result<Stop> {
+    let next = stream::unfold((), |()| async { tokio::signal::ctrl_c().await.ok().map(|()| ((), ())) });
+    Ok(next.chain(stream::pending()).boxed())
 }

@@ -1,150 +1,156 @@
-//! Unidirectional streams: ours as h3 writes them, the peer's as h3 reads them.
+//! The connection as h3 sees it: h3-quinn, restricted to the unidirectional streams (RFC 9114 §6.2).
 //!
-//! h3 buffers a control frame whole before it looks at it, so a guard reads along. It also notes the one setting that calls need,
-//! which h3 keeps to itself.
-//!
-//! Always true:
-//! - at most [`CONTROL_FRAME_MAX`] bytes of a control frame are buffered; a longer one ends the connection;
-//! - no stream is dropped without an HTTP/3 code.
+//! Invariants:
+//! - h3 never gets a request stream, because h3-quinn cannot report that an idle stream was cancelled.
+//! - h3 buffers a whole control frame before it checks the size, so a frame longer than
+//!   [`CONTROL_FRAME_MAX`] closes the connection before h3 sees it.
+//! - h3-quinn's `stop_sending` and `recv_id` are never called during a pending read, where they panic.
 
-use std::future::Future;
-use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use h3::error::Code;
-use h3::quic::{
-    self, ConnectionErrorIncoming as ConnectionError, StreamErrorIncoming as StreamError, StreamId, WriteBuf,
-};
+use h3::quic::{self, ConnectionErrorIncoming, RecvStream as _, StreamErrorIncoming, StreamId};
 
-use super::varint::PartialVarint;
-use super::{close, wire};
+use crate::close::close;
+use crate::varint::PartialVarint;
 
-/// The longest control frame that makes sense: SETTINGS with a few dozen entries.
+/// The longest control frame accepted, in bytes. A SETTINGS frame with dozens of entries is far shorter.
 const CONTROL_FRAME_MAX: u64 = 4096;
 
-/// The type of a control stream; frames follow it.
+// The stream type, frame type and setting identifier from RFC 9114 §6.2.1, §7.2.4 and §7.2.4.1.
 const CONTROL_STREAM: u64 = 0;
 const SETTINGS: u64 = 4;
 const MAX_FIELD_SECTION_SIZE: u64 = 6;
 
-/// The largest header section that the peer accepts. There is no limit until it names one. Clones are the same limit.
+/// The peer's `SETTINGS_MAX_FIELD_SECTION_SIZE`, which h3 does not expose. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct FieldLimit(Arc<OnceLock<u64>>);
 
 impl FieldLimit {
+    /// The largest field section that the peer accepts; `u64::MAX` until its SETTINGS name a limit.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.get().copied().unwrap_or(u64::MAX)
     }
 }
 
-/// The sending side of one of our control streams.
-pub struct ControlSend {
-    stream: quinn::SendStream,
-    writing: Option<WriteBuf<Bytes>>,
+/// An [`h3_quinn::Connection`] that carries only the control and QPACK streams.
+pub struct ControlStreams {
+    inner: h3_quinn::Connection,
+    connection: quinn::Connection,
+    limit: FieldLimit,
 }
 
-impl ControlSend {
-    pub const fn new(stream: quinn::SendStream) -> Self {
-        Self { stream, writing: None }
-    }
-}
-
-impl quic::SendStream<Bytes> for ControlSend {
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
-        if let Some(data) = &mut self.writing {
-            while data.has_remaining() {
-                let written = ready!(Pin::new(&mut self.stream).poll_write(cx, data.chunk()));
-                data.advance(written.map_err(write_failed)?);
-            }
-        }
-        self.writing = None;
-        Poll::Ready(Ok(()))
-    }
-
-    fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, data: T) -> Result<(), StreamError> {
-        self.writing = Some(data.into());
-        Ok(())
-    }
-
-    fn poll_finish(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
-        Poll::Ready(self.stream.finish().map_err(|error| StreamError::Unknown(Box::new(error))))
-    }
-
-    fn reset(&mut self, code: u64) {
-        let _ = self.stream.reset(quinn::VarInt::from_u64(code).unwrap_or(quinn::VarInt::MAX));
-    }
-
-    fn send_id(&self) -> StreamId {
-        stream_id(self.stream.id().into())
+impl ControlStreams {
+    /// Wraps `connection`. `limit` is set when the peer's SETTINGS frame arrives.
+    #[must_use]
+    pub fn new(connection: &quinn::Connection, limit: &FieldLimit) -> Self {
+        let inner = h3_quinn::Connection::new(connection.clone());
+        Self { inner, connection: connection.clone(), limit: limit.clone() }
     }
 }
 
-impl Drop for ControlSend {
-    fn drop(&mut self) {
-        // h3 drops a control stream only after it has closed the connection.
-        let _ = self.stream.reset(wire(Code::H3_NO_ERROR));
+impl quic::Connection<Bytes> for ControlStreams {
+    type RecvStream = GuardedRecvStream;
+    type OpenStreams = Self;
+
+    fn poll_accept_recv(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<GuardedRecvStream, ConnectionErrorIncoming>> {
+        let inner = ready!(quic::Connection::<Bytes>::poll_accept_recv(&mut self.inner, cx))?;
+        Poll::Ready(Ok(GuardedRecvStream {
+            id: inner.recv_id(),
+            inner,
+            is_read_pending: false,
+            connection: self.connection.clone(),
+            guard: ControlGuard { limit: self.limit.clone(), ..ControlGuard::default() },
+        }))
+    }
+
+    /// Never ready: the server accepts request streams directly from quinn.
+    fn poll_accept_bidi(
+        &mut self,
+        _: &mut Context<'_>,
+    ) -> Poll<Result<Self::BidiStream, ConnectionErrorIncoming>> {
+        Poll::Pending
+    }
+
+    fn opener(&self) -> Self {
+        Self::new(&self.connection, &self.limit)
     }
 }
 
-/// The receiving side of a peer's unidirectional stream.
-pub struct ControlRecv {
-    stream: quinn::RecvStream,
+impl quic::OpenStreams<Bytes> for ControlStreams {
+    type BidiStream = h3_quinn::BidiStream<Bytes>;
+    type SendStream = h3_quinn::SendStream<Bytes>;
+
+    fn poll_open_bidi(&mut self, _: &mut Context<'_>) -> Poll<Result<Self::BidiStream, StreamErrorIncoming>> {
+        Poll::Ready(Err(StreamErrorIncoming::Unknown("request streams are not opened through h3".into())))
+    }
+
+    fn poll_open_send(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Self::SendStream, StreamErrorIncoming>> {
+        quic::OpenStreams::<Bytes>::poll_open_send(&mut self.inner, cx)
+    }
+
+    fn close(&mut self, code: Code, reason: &[u8]) {
+        close(&self.connection, code, reason);
+    }
+}
+
+/// A unidirectional stream of the peer, whose bytes are checked before h3 buffers them.
+pub struct GuardedRecvStream {
+    inner: h3_quinn::RecvStream,
+    id: StreamId,
+    /// While this is set, h3-quinn has moved the quinn stream into its read future and cannot reach it.
+    is_read_pending: bool,
     connection: quinn::Connection,
     guard: ControlGuard,
-    ended: bool,
 }
 
-impl ControlRecv {
-    pub fn new(stream: quinn::RecvStream, connection: quinn::Connection, limit: FieldLimit) -> Self {
-        Self { stream, connection, guard: ControlGuard { limit, ..ControlGuard::default() }, ended: false }
-    }
-}
-
-impl quic::RecvStream for ControlRecv {
+impl quic::RecvStream for GuardedRecvStream {
     type Buf = Bytes;
 
-    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
-        let read = ready!(pin!(self.stream.read_chunk(usize::MAX, true)).poll(cx));
-        let chunk = read.map_err(|error| {
-            self.ended = true;
-            read_failed(error)
-        })?;
-        let Some(chunk) = chunk else {
-            self.ended = true;
-            return Poll::Ready(Ok(None));
-        };
-        if self.guard.admit(chunk.bytes.clone()).is_err() {
-            let reason = "control frame too long";
-            close(&self.connection, Code::H3_EXCESSIVE_LOAD, reason.as_bytes());
-            return Poll::Ready(Err(StreamError::ConnectionErrorIncoming {
-                connection_error: lost(quinn::ConnectionError::LocallyClosed),
-            }));
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
+        let read = self.inner.poll_data(cx);
+        self.is_read_pending = read.is_pending();
+        if let Poll::Ready(Ok(Some(chunk))) = &read
+            && self.guard.check(chunk.clone()).is_err()
+        {
+            close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"control frame too long");
+            let connection_error =
+                ConnectionErrorIncoming::Undefined(Arc::new(quinn::ConnectionError::LocallyClosed));
+            return Poll::Ready(Err(StreamErrorIncoming::ConnectionErrorIncoming { connection_error }));
         }
-        Poll::Ready(Ok(Some(chunk.bytes)))
+        read
     }
 
+    /// Does nothing during a pending read. quinn then stops the stream when it is dropped, with code 0,
+    /// which the peer must treat as H3_NO_ERROR (RFC 9114 §8).
     fn stop_sending(&mut self, code: u64) {
-        self.ended = true;
-        let _ = self.stream.stop(quinn::VarInt::from_u64(code).unwrap_or(quinn::VarInt::MAX));
+        if !self.is_read_pending {
+            self.inner.stop_sending(code);
+        }
     }
 
     fn recv_id(&self) -> StreamId {
-        stream_id(self.stream.id().into())
+        self.id
     }
 }
 
-impl Drop for ControlRecv {
+impl Drop for GuardedRecvStream {
     fn drop(&mut self) {
-        if !self.ended {
-            let _ = self.stream.stop(wire(Code::H3_STREAM_CREATION_ERROR));
-        }
+        // h3 discards push streams without stopping them. RFC 9114 §6.2 recommends this code.
+        self.stop_sending(Code::H3_STREAM_CREATION_ERROR.value());
     }
 }
 
-/// Watches the frames of a control stream go by and refuses long ones before h3 buffers them.
+/// Parses the frame headers of a control stream, to enforce the size limit and to record the [`FieldLimit`].
 #[derive(Debug, Default)]
 struct ControlGuard {
     state: GuardState,
@@ -161,28 +167,29 @@ enum GuardState {
     FrameType,
     FrameLength,
     Payload(u64),
-    /// Not a control stream: h3 reads no more than its type.
+    /// Not a control stream: h3 reads only its stream type.
     Other,
 }
 
 struct FrameTooLong;
 
 impl ControlGuard {
-    fn admit(&mut self, mut chunk: Bytes) -> Result<(), FrameTooLong> {
+    fn check(&mut self, mut chunk: Bytes) -> Result<(), FrameTooLong> {
         while chunk.has_remaining() {
             match self.state {
                 GuardState::Other => return Ok(()),
-                GuardState::Payload(left) => {
-                    let passing = usize::try_from(left).unwrap_or(usize::MAX).min(chunk.len());
+                GuardState::Payload(remaining) => {
+                    let consumed = usize::try_from(remaining).unwrap_or(usize::MAX).min(chunk.len());
                     if self.frame_type == SETTINGS {
-                        self.settings.extend_from_slice(&chunk[..passing]);
+                        self.settings.extend_from_slice(&chunk[..consumed]);
                     }
-                    chunk.advance(passing);
-                    // `passing` is at most `left`.
-                    let left = left - u64::try_from(passing).unwrap_or(left);
-                    self.state = if left == 0 { GuardState::FrameType } else { GuardState::Payload(left) };
-                    if left == 0 {
-                        self.note_settings();
+                    chunk.advance(consumed);
+                    // `consumed` is at most `remaining`.
+                    let remaining = remaining - u64::try_from(consumed).unwrap_or(remaining);
+                    self.state =
+                        if remaining == 0 { GuardState::FrameType } else { GuardState::Payload(remaining) };
+                    if remaining == 0 {
+                        self.parse_settings();
                     }
                 }
                 GuardState::StreamType | GuardState::FrameType | GuardState::FrameLength => {
@@ -190,15 +197,15 @@ impl ControlGuard {
                     if matches!(self.state, GuardState::FrameType) {
                         self.frame_type = value;
                     }
-                    self.state = self.state.after(value)?;
+                    self.state = self.state.next(value)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// h3 ends the connection if they are malformed.
-    fn note_settings(&mut self) {
+    /// Malformed settings are ignored here, because h3 closes the connection for them.
+    fn parse_settings(&mut self) {
         let (mut settings, mut number) =
             (Bytes::from(std::mem::take(&mut self.settings)), PartialVarint::default());
         while let (Some(id), Some(value)) = (number.take(&mut settings), number.take(&mut settings)) {
@@ -210,7 +217,7 @@ impl ControlGuard {
 }
 
 impl GuardState {
-    fn after(&self, value: u64) -> Result<Self, FrameTooLong> {
+    fn next(&self, value: u64) -> Result<Self, FrameTooLong> {
         match self {
             Self::StreamType if value == CONTROL_STREAM => Ok(Self::FrameType),
             Self::StreamType | Self::Other => Ok(Self::Other),
@@ -222,44 +229,10 @@ impl GuardState {
     }
 }
 
-/// Whether a stream that comes in these pieces is taken to its end.
-pub fn admits(mut pieces: impl Iterator<Item = Bytes>) -> bool {
+/// Whether a unidirectional stream that arrives as `chunks` passes the frame size check. For fuzzing.
+pub fn passes_control_guard(mut chunks: impl Iterator<Item = Bytes>) -> bool {
     let mut guard = ControlGuard::default();
-    pieces.all(|piece| guard.admit(piece).is_ok())
-}
-
-fn stream_id(id: u64) -> StreamId {
-    StreamId::try_from(id).expect("quinn's ids and h3's are both below 2^62")
-}
-
-pub fn lost(error: quinn::ConnectionError) -> ConnectionError {
-    match error {
-        quinn::ConnectionError::ApplicationClosed(close) => {
-            ConnectionError::ApplicationClose { error_code: close.error_code.into() }
-        }
-        quinn::ConnectionError::TimedOut => ConnectionError::Timeout,
-        other => ConnectionError::Undefined(Arc::new(other)),
-    }
-}
-
-fn read_failed(error: quinn::ReadError) -> StreamError {
-    match error {
-        quinn::ReadError::Reset(code) => StreamError::StreamTerminated { error_code: code.into() },
-        quinn::ReadError::ConnectionLost(error) => {
-            StreamError::ConnectionErrorIncoming { connection_error: lost(error) }
-        }
-        other => StreamError::Unknown(Box::new(other)),
-    }
-}
-
-fn write_failed(error: quinn::WriteError) -> StreamError {
-    match error {
-        quinn::WriteError::Stopped(code) => StreamError::StreamTerminated { error_code: code.into() },
-        quinn::WriteError::ConnectionLost(error) => {
-            StreamError::ConnectionErrorIncoming { connection_error: lost(error) }
-        }
-        other => StreamError::Unknown(Box::new(other)),
-    }
+    chunks.all(|chunk| guard.check(chunk).is_ok())
 }
 
 #[cfg(test)]
@@ -267,12 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_for_headers_is_read_however_the_settings_are_cut() {
+    fn the_field_limit_is_parsed_at_any_chunk_size() {
         // Another setting whose value is 6, then the limit: 1,000.
         let stream = [0, 4, 5, 1, 6, 6, 0x43, 0xe8];
         for step in 1..=stream.len() {
             let mut guard = ControlGuard::default();
-            assert!(stream.chunks(step).all(|piece| guard.admit(Bytes::copy_from_slice(piece)).is_ok()));
+            assert!(stream.chunks(step).all(|chunk| guard.check(Bytes::copy_from_slice(chunk)).is_ok()));
             assert_eq!(guard.limit.bytes(), 1000);
         }
     }

@@ -1,6 +1,7 @@
-//! Requests, responses and trailers as header sections, with the rules of RFC 9114, 4.2 and 4.3.
+//! Converts requests, responses and trailers to and from field sections (RFC 9114 §4.2 and §4.3).
 //!
-//! `limit` is always the largest section that the receiver accepts.
+//! In every function, `limit` is the largest section that the receiver accepts, in bytes as RFC 9114 §4.2.2
+//! counts them. Encoding fails with [`TooLarge`] above it; decoding fails with a [`ReadError`].
 
 use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery};
@@ -8,14 +9,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 
 use super::qpack;
 pub use super::qpack::TooLarge;
-use super::reader::Failure;
+use super::reader::ReadError;
 
-const OF_REQUESTS: [&str; 4] = [":method", ":scheme", ":authority", ":path"];
+const REQUEST_PSEUDO_HEADERS: [&str; 4] = [":method", ":scheme", ":authority", ":path"];
 
+/// Encodes the method, path and headers of `request`, with the scheme `https`.
 pub fn encode_request<B>(request: &Request<B>, authority: &str, limit: u64) -> Result<Vec<u8>, TooLarge> {
     let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
     let values = [request.method().as_str(), "https", authority, path].map(str::as_bytes);
-    qpack::encode(OF_REQUESTS.into_iter().zip(values).chain(regular(request.headers())), limit)
+    qpack::encode(REQUEST_PSEUDO_HEADERS.into_iter().zip(values).chain(regular(request.headers())), limit)
 }
 
 pub fn encode_response(status: StatusCode, headers: &HeaderMap, limit: u64) -> Result<Vec<u8>, TooLarge> {
@@ -30,9 +32,10 @@ fn regular(headers: &HeaderMap) -> impl Iterator<Item = (&str, &[u8])> {
     headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()))
 }
 
-pub fn decode_request(section: Bytes, limit: u64) -> Result<Request<()>, Failure> {
-    let (pseudo, headers) = decode(section, OF_REQUESTS, limit)?;
-    request(pseudo, headers).ok_or(Failure::Malformed)
+/// Decodes a request's header section. `host` may replace `:authority`, but must not contradict it.
+pub fn decode_request(section: Bytes, limit: u64) -> Result<Request<()>, ReadError> {
+    let (pseudo, headers) = decode(section, REQUEST_PSEUDO_HEADERS, limit)?;
+    request(pseudo, headers).ok_or(ReadError::Malformed)
 }
 
 fn request([method, scheme, authority, path]: [Option<Bytes>; 4], headers: HeaderMap) -> Option<Request<()>> {
@@ -53,40 +56,41 @@ fn request([method, scheme, authority, path]: [Option<Bytes>; 4], headers: Heade
     Some(request)
 }
 
-pub fn decode_response(section: Bytes, limit: u64) -> Result<Response<()>, Failure> {
+pub fn decode_response(section: Bytes, limit: u64) -> Result<Response<()>, ReadError> {
     let ([status], headers) = decode(section, [":status"], limit)?;
     let mut response = Response::new(());
     *response.status_mut() =
-        status.and_then(|status| StatusCode::from_bytes(&status).ok()).ok_or(Failure::Malformed)?;
+        status.and_then(|status| StatusCode::from_bytes(&status).ok()).ok_or(ReadError::Malformed)?;
     *response.version_mut() = Version::HTTP_3;
     *response.headers_mut() = headers;
     Ok(response)
 }
 
-pub fn decode_trailers(section: Bytes, limit: u64) -> Result<HeaderMap, Failure> {
+pub fn decode_trailers(section: Bytes, limit: u64) -> Result<HeaderMap, ReadError> {
     decode(section, [], limit).map(|([], trailers)| trailers)
 }
 
-/// The values of the `allowed` pseudo-headers, and the other fields. A pseudo-header comes once, and before all others.
+/// Returns the values of the `allowed` pseudo-headers, and the regular fields. Each pseudo-header may appear
+/// once, before any regular field.
 fn decode<const N: usize>(
     section: Bytes,
     allowed: [&str; N],
     limit: u64,
-) -> Result<([Option<Bytes>; N], HeaderMap), Failure> {
+) -> Result<([Option<Bytes>; N], HeaderMap), ReadError> {
     let (mut pseudo, mut headers) = ([const { None }; N], HeaderMap::new());
     qpack::decode(section, limit, |name, value| {
         let is_valid = match allowed.iter().position(|allowed| allowed.as_bytes() == name) {
             Some(at) => headers.is_empty() && pseudo[at].replace(value).is_none(),
             None => field(name, value).is_some_and(|(name, value)| headers.try_append(name, value).is_ok()),
         };
-        if is_valid { Ok(()) } else { Err(Failure::Malformed) }
+        if is_valid { Ok(()) } else { Err(ReadError::Malformed) }
     })?;
     Ok((pseudo, headers))
 }
 
 fn field(name: &[u8], value: Bytes) -> Option<(HeaderName, HeaderValue)> {
     match name {
-        // These belong to a connection of HTTP/1.
+        // Connection-specific fields make a message malformed (RFC 9114 §4.2).
         b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => None,
         b"te" if !value.eq_ignore_ascii_case(b"trailers") => None,
         _ => Some((HeaderName::from_lowercase(name).ok()?, HeaderValue::from_maybe_shared(value).ok()?)),
@@ -100,7 +104,7 @@ mod tests {
     /// `:method POST`, `:scheme https` and `:path /` from the static table, and `:authority h`.
     const REQUEST: [u8; 8] = [0, 0, 0xc0 | 20, 0xc0 | 23, 0xc0 | 1, 0x50, 1, b'h'];
 
-    fn with(more: &[u8]) -> Result<String, Failure> {
+    fn with(more: &[u8]) -> Result<String, ReadError> {
         decode_request([&REQUEST, more].concat().into(), 1000).map(|request| request.uri().to_string())
     }
 
@@ -112,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_every_length_come_back_and_no_cut_panics() {
+    fn fields_of_every_length_round_trip_and_truncation_is_an_error() {
         for length in (1..300).chain([16_510, 16_511]) {
             let request =
                 Request::post("/a").header("n".repeat(length), "v".repeat(length)).body(()).unwrap();
@@ -130,22 +134,22 @@ mod tests {
     fn a_second_path_is_malformed_however_it_is_written() {
         assert_eq!(with(&[]).unwrap(), "https://h/");
         for again in [&[0xc1][..], b"\x51\x01/", b"\x25:path\x01/", b"\x2c\xb9\x58\xd3\x3f\x01/"] {
-            assert_eq!(with(again), Err(Failure::Malformed), "{again:?}");
+            assert_eq!(with(again), Err(ReadError::Malformed), "{again:?}");
         }
     }
 
     #[test]
-    fn a_pseudo_header_that_is_late_or_foreign_is_malformed() {
+    fn a_misplaced_or_unexpected_pseudo_header_is_malformed() {
         let late = [&REQUEST[..5], b"\x21a\x01b", &REQUEST[5..]].concat();
-        assert_eq!(decode_request(late.into(), 1000).err(), Some(Failure::Malformed));
-        assert_eq!(with(&[0xc0 | 25]), Err(Failure::Malformed));
-        assert_eq!(decode_trailers(REQUEST.to_vec().into(), 1000), Err(Failure::Malformed));
+        assert_eq!(decode_request(late.into(), 1000).err(), Some(ReadError::Malformed));
+        assert_eq!(with(&[0xc0 | 25]), Err(ReadError::Malformed));
+        assert_eq!(decode_trailers(REQUEST.to_vec().into(), 1000), Err(ReadError::Malformed));
     }
 
     #[test]
     fn references_beyond_the_static_table_are_refused() {
         for field in [&[0x80][..], &[0x40, 0], &[0x10], &[0x00, 0], &[0xff, 36], &[0xff; 20]] {
-            assert_eq!(with(field), Err(Failure::Undecodable), "{field:?}");
+            assert_eq!(with(field), Err(ReadError::Qpack), "{field:?}");
         }
     }
 }

@@ -1,13 +1,14 @@
-//! Lets calls that are ready at the same time share a packet. The server uses it too; it is no part of the client's API.
+//! Lets calls that are ready at the same time share a packet, on HTTP/3 and HTTP/2.
 //!
-//! tokio runs a task right after the one that woke it. So the task of a connection would send each small answer by itself.
+//! tokio runs a woken task right after the task that woke it (its LIFO slot). A connection's task would
+//! therefore send each small response in a packet of its own, although more are about to be written.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-/// Runs a connection. Each time it is woken, the other tasks that are ready go first.
-pub async fn gathering<F: Future>(connection: F) -> F::Output {
+/// Drives `connection`, but yields after each wake-up so that other ready tasks can write first.
+pub async fn gather_writes<F: Future>(connection: F) -> F::Output {
     let mut connection = pin!(connection);
     loop {
         let mut was_polled = false;

@@ -1,10 +1,11 @@
-//! Decodes the Huffman code of header fields: RFC 7541, appendix B.
+//! Decodes Huffman-coded string literals (RFC 9204 §4.1.2, with the code of RFC 7541 appendix B).
 //!
-//! The code is canonical: codes of one length count up in the order of their bytes, and longer codes go on from there.
+//! The code is canonical: codes of equal length are consecutive and ordered by symbol. So the table needs only
+//! the symbols of each length, not the codes.
 
-/// The bytes by the length of their codes.
+/// The symbols, grouped by code length in bits.
 #[rustfmt::skip]
-const BYTES_BY_BITS: [(u32, &[u8]); 21] = [
+const SYMBOLS_BY_CODE_LENGTH: [(u32, &[u8]); 21] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
     (7, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
@@ -28,10 +29,11 @@ const BYTES_BY_BITS: [(u32, &[u8]); 21] = [
     (30, &[10, 13, 22]),
 ];
 
+/// Returns `None` for invalid padding or an EOS symbol (RFC 7541 §5.2).
 pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(coded.len() * 8 / 5);
     let mut coded = coded.iter();
-    // The next `held` bits, from the highest on.
+    // `window` holds the next `held` bits of input, left-aligned.
     let (mut window, mut held) = (0_u64, 0);
     loop {
         while held <= 56
@@ -40,7 +42,7 @@ pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
             window |= u64::from(byte) << (56 - held);
             held += 8;
         }
-        // Ones fill up the last byte.
+        // The last byte is padded with ones.
         if held < 8 && window.leading_ones() == held {
             return Some(text);
         }
@@ -51,9 +53,9 @@ pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// `None` for the code that ends a string, which must not be sent.
+/// The symbol at the top of `window` and its code length; `None` for EOS, which must not be sent.
 fn first_code(mut window: u64) -> Option<(u8, u32)> {
-    for (bits, bytes) in BYTES_BY_BITS {
+    for (bits, bytes) in SYMBOLS_BY_CODE_LENGTH {
         if let Some(&byte) = bytes.get(usize::try_from(window >> (64 - bits)).ok()?) {
             return Some((byte, bits));
         }
@@ -67,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_of_the_standard_are_decoded() {
+    fn the_examples_of_rfc_7541_are_decoded() {
         assert_eq!(decode(b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff").unwrap(), b"www.example.com");
         assert_eq!(decode(b"\xa8\xeb\x10\x64\x9c\xbf").unwrap(), b"no-cache");
         assert_eq!(decode(b"").unwrap(), b"");
     }
 
     #[test]
-    fn wrong_padding_and_the_end_code_are_refused() {
+    fn invalid_padding_and_eos_are_rejected() {
         assert_eq!(decode(&[0b0000_0111]).unwrap(), b"0");
         for wrong in [&[0b0000_0110][..], &[0b0000_0111, 0xff], &[0xff; 4]] {
             assert_eq!(decode(wrong), None, "{wrong:?}");

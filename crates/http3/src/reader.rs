@@ -1,11 +1,9 @@
-//! Frames of a request stream, read without ever buffering more than one chunk of quinn's.
+//! Reads the frames of a request stream (RFC 9114 §7.1), buffering at most one chunk from quinn.
 //!
-//! It never interprets a payload.
-//!
-//! Always true:
-//! - the end of the stream is the end of a message only between two frames: inside one it is [`Failure::Truncated`];
-//! - a frame's length is believed, never allocated;
-//! - a reader that is dropped before the end stops the stream with a code.
+//! Invariants:
+//! - A stream that ends inside a frame is [`ReadError::Truncated`], never a clean end.
+//! - No memory is allocated on the basis of a frame's declared length.
+//! - Dropping the reader before the end of the stream sends STOP_SENDING with an HTTP/3 code.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,57 +13,58 @@ use bytes::Bytes;
 use h3::error::Code;
 
 use super::varint::PartialVarint;
-use super::{close, wire};
+use crate::close::{close, quic_code};
 
 const DATA: u64 = 0x00;
 const HEADERS: u64 = 0x01;
-/// Frames that may not stand on a request stream: control frames, PUSH_PROMISE, which we never allow, HTTP/2's leftovers.
+/// Frame types not allowed on a request stream: control frames, PUSH_PROMISE (we never enable push), and
+/// the types reserved for HTTP/2 (RFC 9114 §7.2.8).
 const FORBIDDEN: [u64; 9] = [0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08, 0x09, 0x0d];
 
-/// Why a request stream cannot be read on.
+/// Why reading a request stream failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    #[error("it was cancelled by its sender")]
+pub enum ReadError {
+    #[error("the peer reset the stream")]
     Reset(Code),
-    #[error("the connection is lost")]
-    Lost,
-    #[error("it was cut short")]
+    #[error("the connection was lost")]
+    ConnectionLost,
+    #[error("the stream was cut short")]
     Truncated,
-    #[error("the call is over")]
+    #[error("the call has already ended")]
     Stopped,
-    #[error("it is malformed")]
+    #[error("the HTTP message is malformed")]
     Malformed,
-    #[error("its headers can't be decoded")]
-    Undecodable,
-    #[error("its headers or trailers are too large: the limit is {0} bytes")]
-    Excessive(u64),
-    #[error("it has a frame that HTTP/3 does not allow there")]
-    Unexpected,
-    #[error("its headers did not come in time")]
-    Late,
+    #[error("QPACK cannot decode the headers")]
+    Qpack,
+    #[error("the headers or trailers are too large: the limit is {0} bytes")]
+    TooLarge(u64),
+    #[error("the stream has a frame that HTTP/3 does not allow at that position")]
+    UnexpectedFrame,
+    #[error("timed out waiting for the headers")]
+    HeaderTimeout,
 }
 
-impl Failure {
+impl ReadError {
     /// The code with which we reset and stop the stream.
     ///
-    /// RFC 9114 makes a truncated frame an error of the connection. Clients cut streams in the middle of a frame when
-    /// an upload is dropped, and must not lose every other call and lease with it, so here it is the stream's.
+    /// RFC 9114 §7.1 makes a truncated frame a connection error. We treat it as a stream error, because a client
+    /// that drops an upload mid-frame must not lose its other calls and their leases.
     pub const fn code(self) -> Code {
         match self {
-            Self::Reset(_) | Self::Lost | Self::Stopped => Code::H3_REQUEST_CANCELLED,
+            Self::Reset(_) | Self::ConnectionLost | Self::Stopped => Code::H3_REQUEST_CANCELLED,
             Self::Truncated => Code::H3_REQUEST_INCOMPLETE,
             Self::Malformed => Code::H3_MESSAGE_ERROR,
-            Self::Undecodable => Code::QPACK_DECOMPRESSION_FAILED,
-            Self::Excessive(_) => Code::H3_EXCESSIVE_LOAD,
-            Self::Unexpected => Code::H3_FRAME_UNEXPECTED,
-            // Nothing was processed.
-            Self::Late => Code::H3_REQUEST_REJECTED,
+            Self::Qpack => Code::QPACK_DECOMPRESSION_FAILED,
+            Self::TooLarge(_) => Code::H3_EXCESSIVE_LOAD,
+            Self::UnexpectedFrame => Code::H3_FRAME_UNEXPECTED,
+            // Tells the client that nothing was processed, so it may retry.
+            Self::HeaderTimeout => Code::H3_REQUEST_REJECTED,
         }
     }
 
-    /// Closes the connection if the failure is not the stream's alone.
+    /// Closes the connection if this is a connection error (RFC 9114 §4.1, RFC 9204 §2.2.3).
     pub fn close_if_fatal(self, connection: &quinn::Connection) {
-        if matches!(self, Self::Unexpected | Self::Undecodable) {
+        if matches!(self, Self::UnexpectedFrame | Self::Qpack) {
             close(connection, self.code(), self.to_string().as_bytes());
         }
     }
@@ -73,57 +72,57 @@ impl Failure {
 
 /// The type and length of the next frame on the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FrameHead {
+pub enum FrameHeader {
     Data(u64),
     Headers(u64),
-    /// To be skipped.
+    /// An extension frame, which the caller must skip (RFC 9114 §9).
     Unknown(u64),
     /// The stream ended between two frames.
     End,
 }
 
-/// Where the bytes of a request stream come from.
-pub trait Chunks {
-    /// The next bytes; none at the end.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Failure>>;
+/// The source of a stream's bytes: quinn, or a fuzz target.
+pub trait ChunkSource {
+    /// The next chunk; `None` at the end of the stream.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>>;
 
-    /// Asks for no more.
+    /// Sends STOP_SENDING.
     fn stop(&mut self, code: Code);
 }
 
-impl Chunks for quinn::RecvStream {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Failure>> {
+impl ChunkSource for quinn::RecvStream {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
         let read = ready!(pin!(self.read_chunk(usize::MAX, true)).poll(cx));
         Poll::Ready(match read {
             Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),
-            Err(quinn::ReadError::Reset(code)) => Err(Failure::Reset(code.into_inner().into())),
-            Err(quinn::ReadError::ClosedStream) => Err(Failure::Stopped),
+            Err(quinn::ReadError::Reset(code)) => Err(ReadError::Reset(code.into_inner().into())),
+            Err(quinn::ReadError::ClosedStream) => Err(ReadError::Stopped),
             Err(
                 quinn::ReadError::ConnectionLost(_)
                 | quinn::ReadError::IllegalOrderedRead
                 | quinn::ReadError::ZeroRttRejected,
-            ) => Err(Failure::Lost),
+            ) => Err(ReadError::ConnectionLost),
         })
     }
 
     fn stop(&mut self, code: Code) {
-        // Fails only when the stream is over already.
-        let _ = self.stop(wire(code));
+        // Fails only if the stream has already ended.
+        let _ = self.stop(quic_code(code));
     }
 }
 
-/// The receiving side of a request stream, a frame at a time.
-pub struct FrameReader<S: Chunks = quinn::RecvStream> {
+/// The receiving side of a request stream.
+pub struct FrameReader<S: ChunkSource = quinn::RecvStream> {
     stream: S,
     chunk: Bytes,
     kind: Option<u64>,
     partial: PartialVarint,
     ended: bool,
-    /// There is a chunk that nobody has read, so a reset after it is not looked for.
-    looked_ahead: bool,
+    /// `poll_reset` found an unread chunk, so it has no waker registered with quinn.
+    reset_check_blocked: bool,
 }
 
-impl<S: Chunks> FrameReader<S> {
+impl<S: ChunkSource> FrameReader<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream,
@@ -131,94 +130,103 @@ impl<S: Chunks> FrameReader<S> {
             kind: None,
             partial: PartialVarint::default(),
             ended: false,
-            looked_ahead: false,
+            reset_check_blocked: false,
         }
     }
 
-    /// The head of the next frame. The payload of the one before must have been read.
-    pub fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<FrameHead, Failure>> {
+    /// Reads the next frame's type and length. The previous payload must have been consumed.
+    pub fn poll_header(&mut self, cx: &mut Context<'_>) -> Poll<Result<FrameHeader, ReadError>> {
         loop {
             if self.chunk.is_empty() && !ready!(self.poll_chunk(cx))? {
-                let whole = self.kind.is_none() && !self.partial.is_partial();
-                return Poll::Ready(if whole { Ok(FrameHead::End) } else { Err(Failure::Truncated) });
+                let at_boundary = self.kind.is_none() && !self.partial.is_partial();
+                return Poll::Ready(if at_boundary {
+                    Ok(FrameHeader::End)
+                } else {
+                    Err(ReadError::Truncated)
+                });
             }
             let Some(value) = self.partial.take(&mut self.chunk) else { continue };
             match self.kind.take() {
-                None if FORBIDDEN.contains(&value) => return Poll::Ready(Err(Failure::Unexpected)),
+                None if FORBIDDEN.contains(&value) => return Poll::Ready(Err(ReadError::UnexpectedFrame)),
                 None => self.kind = Some(value),
-                Some(DATA) => return Poll::Ready(Ok(FrameHead::Data(value))),
-                Some(HEADERS) => return Poll::Ready(Ok(FrameHead::Headers(value))),
-                Some(_) => return Poll::Ready(Ok(FrameHead::Unknown(value))),
+                Some(DATA) => return Poll::Ready(Ok(FrameHeader::Data(value))),
+                Some(HEADERS) => return Poll::Ready(Ok(FrameHeader::Headers(value))),
+                Some(_) => return Poll::Ready(Ok(FrameHeader::Unknown(value))),
             }
         }
     }
 
-    /// Some of the `left` bytes, which must not be 0, that remain of a payload; counts them off.
-    pub fn poll_payload(&mut self, cx: &mut Context<'_>, left: &mut u64) -> Poll<Result<Bytes, Failure>> {
+    /// Reads part of a payload and subtracts its length from `remaining`, which must not be 0.
+    pub fn poll_payload(
+        &mut self,
+        cx: &mut Context<'_>,
+        remaining: &mut u64,
+    ) -> Poll<Result<Bytes, ReadError>> {
         if self.chunk.is_empty() && !ready!(self.poll_chunk(cx))? {
-            return Poll::Ready(Err(Failure::Truncated));
+            return Poll::Ready(Err(ReadError::Truncated));
         }
-        let length = usize::try_from(*left).unwrap_or(usize::MAX).min(self.chunk.len());
-        // `length` is at most `left`.
-        *left -= u64::try_from(length).unwrap_or(*left);
+        let length = usize::try_from(*remaining).unwrap_or(usize::MAX).min(self.chunk.len());
+        // `length` is at most `remaining`.
+        *remaining -= u64::try_from(length).unwrap_or(*remaining);
         Poll::Ready(Ok(self.chunk.split_to(length)))
     }
 
-    /// The first header section of the stream. It may have `limit` bytes, and so may unknown frames before it.
-    pub async fn first_section(&mut self, limit: u64) -> Result<Bytes, Failure> {
+    /// Reads the first HEADERS frame. `limit` bounds its size, and also the total of unknown frames before it.
+    pub async fn first_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
         let mut before = 0;
         loop {
-            match poll_fn(|cx| self.poll_head(cx)).await? {
-                FrameHead::Headers(length) => return self.payload(length, limit).await,
-                FrameHead::Unknown(length) => {
+            match poll_fn(|cx| self.poll_header(cx)).await? {
+                FrameHeader::Headers(length) => return self.payload(length, limit).await,
+                FrameHeader::Unknown(length) => {
                     before += self.payload(length, limit).await.map(|_| length + 2)?;
                 }
-                FrameHead::Data(_) => return Err(Failure::Unexpected),
-                FrameHead::End => return Err(Failure::Truncated),
+                FrameHeader::Data(_) => return Err(ReadError::UnexpectedFrame),
+                FrameHeader::End => return Err(ReadError::Truncated),
             }
             if before > limit {
-                return Err(Failure::Excessive(limit));
+                return Err(ReadError::TooLarge(limit));
             }
         }
     }
 
-    /// A whole payload. It is copied, so that it keeps no packet in memory.
-    pub async fn payload(&mut self, mut left: u64, limit: u64) -> Result<Bytes, Failure> {
-        if left > limit {
-            return Err(Failure::Excessive(limit));
+    /// Reads a whole payload of at most `limit` bytes. It is copied, so that it pins no packet buffer.
+    pub async fn payload(&mut self, mut remaining: u64, limit: u64) -> Result<Bytes, ReadError> {
+        if remaining > limit {
+            return Err(ReadError::TooLarge(limit));
         }
         let mut payload = Vec::new();
-        while left > 0 {
-            payload.extend_from_slice(&poll_fn(|cx| self.poll_payload(cx, &mut left)).await?);
+        while remaining > 0 {
+            payload.extend_from_slice(&poll_fn(|cx| self.poll_payload(cx, &mut remaining)).await?);
         }
         Ok(payload.into())
     }
 
-    /// Waits until the peer resets the stream, or the connection is lost. `None` when neither can happen any more.
+    /// Waits until the peer resets the stream or the connection is lost. `None` means the stream has ended.
     ///
-    /// It looks by reading one chunk ahead. quinn's own `received_reset` would also see past what nobody has read, but it
-    /// leaves its waker with the connection when the rest is then read without a wait: for ever, and a panic in debug builds.
-    pub fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Failure>> {
+    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset` can, but
+    /// it leaks its waker if the rest of the stream is then read without blocking, and panics in debug builds.
+    pub fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<ReadError>> {
         if self.ended {
             return Poll::Ready(None);
         }
         if self.chunk.is_empty() {
             match ready!(self.poll_chunk(cx)) {
                 Ok(true) => {}
-                Ok(false) | Err(Failure::Stopped) => return Poll::Ready(None),
+                Ok(false) | Err(ReadError::Stopped) => return Poll::Ready(None),
                 Err(failure) => return Poll::Ready(Some(failure)),
             }
         }
-        self.looked_ahead = true;
+        self.reset_check_blocked = true;
         Poll::Pending
     }
 
-    /// Whether [`poll_reset`](Self::poll_reset) waits for what has come to be read, and may look again now.
-    pub fn may_look_again(&mut self) -> bool {
-        self.chunk.is_empty() && std::mem::take(&mut self.looked_ahead)
+    /// Whether [`poll_reset`](Self::poll_reset) should be polled again, because the chunk that blocked it has
+    /// been consumed. Returns true once per such chunk.
+    pub fn take_reset_recheck(&mut self) -> bool {
+        self.chunk.is_empty() && std::mem::take(&mut self.reset_check_blocked)
     }
 
-    /// Asks the peer to send no more, unless everything has come.
+    /// Sends STOP_SENDING unless the stream has ended, and discards buffered data.
     pub fn stop(&mut self, code: Code) {
         if !self.ended {
             self.ended = true;
@@ -228,13 +236,13 @@ impl<S: Chunks> FrameReader<S> {
     }
 
     /// Reads the next chunk; false at the end of the stream.
-    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Failure>> {
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ReadError>> {
         if self.ended {
             return Poll::Ready(Ok(false));
         }
         let next = ready!(self.stream.poll_next(cx));
-        // A lost stream does not count as ended, so the next read reports the loss again.
-        self.ended = !matches!(next, Ok(Some(_)) | Err(Failure::Lost));
+        // `ended` stays false after a connection loss, so that the next read reports it again.
+        self.ended = !matches!(next, Ok(Some(_)) | Err(ReadError::ConnectionLost));
         Poll::Ready(next.map(|chunk| {
             let more = chunk.is_some();
             self.chunk = chunk.unwrap_or_default();
@@ -243,7 +251,7 @@ impl<S: Chunks> FrameReader<S> {
     }
 }
 
-impl<S: Chunks> Drop for FrameReader<S> {
+impl<S: ChunkSource> Drop for FrameReader<S> {
     fn drop(&mut self) {
         self.stop(Code::H3_REQUEST_CANCELLED);
     }

@@ -1,10 +1,10 @@
-//! QUIC's variable-length integers, read a byte at a time.
+//! QUIC's variable-length integers (RFC 9000 §16), decoded incrementally because chunks may split them.
 //!
-//! | 2 bits: log2 of the length | 6, 14, 30 or 62 bits |   big-endian
+//! The top two bits are log2 of the length in bytes; the other 6, 14, 30 or 62 bits are the big-endian value.
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// An integer of which some bytes may still be missing.
+/// A decoder for one integer at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PartialVarint {
     value: u64,
@@ -13,7 +13,7 @@ pub struct PartialVarint {
 }
 
 impl PartialVarint {
-    /// Takes bytes from the front of `input` until the integer is complete; then starts anew.
+    /// Consumes bytes from `input`. Returns the integer once it is complete, and is then ready for the next.
     pub fn take(&mut self, input: &mut Bytes) -> Option<u64> {
         while input.has_remaining() {
             let byte = input.get_u8();
@@ -31,7 +31,7 @@ impl PartialVarint {
         None
     }
 
-    /// Whether some bytes have been taken and others are missing.
+    /// Whether the decoder is in the middle of an integer.
     pub const fn is_partial(self) -> bool {
         self.missing != 0
     }

@@ -1,25 +1,24 @@
-//! The sending side of a call: frames gathered and written to quinn in as few calls as possible.
+//! Writes the frames of a request stream (RFC 9114 §7.1), batched into as few quinn writes as possible.
 //!
-//! It never looks into a payload, and copies only small ones.
-//!
-//! Always true: a stream that was not finished is reset when the writer is dropped; a finished one never is.
+//! Invariant: dropping the writer resets the stream, unless it was finished.
 
 use bytes::{Bytes, BytesMut};
 use h3::error::Code;
 use quinn::WriteError;
 
-use super::{varint, wire};
+use crate::close::quic_code;
+use crate::varint;
 
-/// Payloads up to this size are copied behind their frame's head; longer ones are handed to quinn as they are.
+/// Payloads up to this size are copied after their frame header; larger ones are queued without a copy.
 const COPY_MAX: usize = 1024;
-/// Room for the message and the trailers of a small call, so that all of it takes one buffer.
+/// Extra capacity for the message and trailers of a small call, so that it needs only one allocation.
 const SMALL_CALL_BYTES: usize = 128;
 
 /// The sending side of a request stream.
 pub struct FrameWriter {
     stream: Option<quinn::SendStream>,
     queue: Vec<Bytes>,
-    /// The end of the queue, still growing.
+    /// The last buffer of the queue, to which small frames are appended.
     tail: BytesMut,
     queued: usize,
     started: bool,
@@ -30,12 +29,12 @@ impl FrameWriter {
         Self { stream: Some(stream), queue: Vec::new(), tail: BytesMut::new(), queued: 0, started: false }
     }
 
-    /// Whether any byte has been given to quinn.
+    /// Whether any byte has been written to quinn.
     pub const fn started(&self) -> bool {
         self.started
     }
 
-    /// Bytes gathered and not yet given to quinn.
+    /// Payload bytes queued since the last flush.
     pub const fn queued(&self) -> usize {
         self.queued
     }
@@ -69,14 +68,14 @@ impl FrameWriter {
         }
     }
 
-    /// Forgets what is queued.
+    /// Discards the queued frames.
     pub fn clear(&mut self) {
         self.queue.clear();
         self.tail.clear();
         self.queued = 0;
     }
 
-    /// Gives everything queued to quinn; waits while its windows are full. Not cancel safe: only a reset may follow.
+    /// Writes the queued frames, waiting for flow control. Not cancel safe: after a cancel, reset the stream.
     pub async fn flush(&mut self) -> Result<(), WriteError> {
         if !self.tail.is_empty() {
             self.queue.push(self.tail.split().freeze());
@@ -92,21 +91,21 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Writes what is queued and ends the stream.
+    /// Flushes and sends FIN. Returns the stream, so that the caller can wait for the peer's acknowledgement.
     pub async fn finish(&mut self) -> Result<quinn::SendStream, WriteError> {
         self.flush().await?;
         let mut stream = self.stream.take().ok_or(WriteError::ClosedStream)?;
         self.started = true;
-        // An error here means that it was reset, which is only done by us and consumes the stream.
+        // Fails only after a reset, and `reset` would have taken the stream.
         let _ = stream.finish();
         Ok(stream)
     }
 
-    /// Ends the stream with an error.
+    /// Sends RESET_STREAM, unless the stream was finished or reset before.
     pub fn reset(&mut self, code: Code) {
         if let Some(mut stream) = self.stream.take() {
-            // Fails only when the stream is over already.
-            let _ = stream.reset(wire(code));
+            // Fails only if the stream has already ended.
+            let _ = stream.reset(quic_code(code));
         }
     }
 

@@ -1,20 +1,28 @@
-//! One HTTP/2 connection: hyper's, with a drain and tracked tasks.
+//! One HTTP/2 connection and its calls, served by hyper.
 //!
-//! Always true: when [`ListenerContext::run`] ends, every task of the connection has ended or been told to.
+//! Invariants:
+//! - When [`ListenerContext::run`] returns, every call task of the connection has ended or been cancelled.
+//! - An incomplete request body fails with ABORTED, whatever code the client reset it with.
+//! - A panic before the response becomes an INTERNAL status.
+//! - A call counts as open until its response body is dropped.
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::pin::pin;
+use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_http3::gather::gathering;
-use http::{HeaderValue, Request, Response};
+use bbq_http3::gather::gather_writes;
+use futures_util::FutureExt as _;
+use http::{HeaderName, HeaderValue, Request, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -23,22 +31,22 @@ use tower::service_fn;
 use tower_service::Service;
 
 use super::H2Settings;
-use super::call::{Calls, Cancels};
-use crate::transport::BoxError;
 use crate::transport::drain::Drain;
-use crate::transport::observer::{ConnectionCount, TransportObserver};
+use crate::transport::early_cancels::EarlyCancels;
+use crate::transport::observer::{ConnectionCount, StreamCount, TransportObserver};
 use crate::transport::peer::PeerInfo;
-use crate::transport::places::ConnectionPlace;
+use crate::transport::slots::ConnectionSlot;
+use crate::transport::{BoxError, grpc};
 
-/// The longest header list, as for HTTP/3.
+/// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;
 
-/// Calls that another node may pass on at once, and bytes that it may send ahead of all of them.
+/// The stream limit and the connection window, in bytes, for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
 const NODE_WINDOW: u32 = 64 << 20;
 
-/// How long calls may take to notice that their connection was cut.
-const CUT_WAIT: Duration = Duration::from_secs(5);
+/// How long to wait for call tasks to end after their connection has closed.
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that all connections of a listener share.
 #[derive(Clone)]
@@ -55,8 +63,8 @@ impl<S> ListenerContext<S> {
         Duration::from_millis(self.settings.handshake_timeout_ms)
     }
 
-    /// The same for another node, which passes on the calls of many.
-    pub(super) fn between_nodes(self) -> Self {
+    /// Raises the limits for a connection from another node, which forwards the calls of many clients.
+    pub(super) fn with_node_limits(self) -> Self {
         let settings = H2Settings {
             streams_max: NODE_STREAMS_MAX,
             early_cancels_burst: u32::MAX,
@@ -67,8 +75,8 @@ impl<S> ListenerContext<S> {
         Self { settings: Arc::new(settings), alt_svc: None, ..self }
     }
 
-    /// The same for a client that speaks no TLS where it is needed: each call is told so.
-    pub(super) fn refusing(
+    /// Replaces the service with one that fails every call, for a plaintext client on the TLS port.
+    pub(super) fn rejecting_plaintext(
         self,
     ) -> ListenerContext<
         impl Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
@@ -92,44 +100,46 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Serves one connection until it ends, until a newcomer needs its place, or until its age or the drain, and the bound of both, have ended it.
-    pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, place: ConnectionPlace)
+    /// Serves a connection until it closes, is evicted, or has drained at shutdown or at its maximum age.
+    pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self { service, settings, alt_svc, drain, observer } = self;
         let _count = ConnectionCount::open(&observer, peer.transport);
-        let (streams, ends_at) = (CallExecutor::default(), peer.ends_at);
-        let cancels = Cancels::new(&settings);
-        let place = Arc::new(place);
-        let calls = Calls::new(service, peer, Arc::clone(&place), alt_svc, observer, Arc::clone(&cancels));
+        let (streams, expires_at) = (CallExecutor::default(), peer.expires_at);
+        let cancels = CancelLimiter::new(&settings);
+        let slot = Arc::new(slot);
+        let calls =
+            CallService::new(service, peer, Arc::clone(&slot), alt_svc, observer, Arc::clone(&cancels));
         {
             let connection = builder(&settings, streams.clone());
             let mut connection = pin!(connection.serve_connection(TokioIo::new(io), calls));
             let ended = tokio::select! {
                 biased;
-                () = drain.begun_or(ends_at) => None,
+                () = drain.begun_or(expires_at) => None,
                 () = cancels.exceeded() => Some(Ok(())),
-                () = place.ended() => Some(Ok(())),
-                ended = gathering(&mut connection) => Some(ended),
+                () = slot.evicted() => Some(Ok(())),
+                ended = gather_writes(&mut connection) => Some(ended),
             };
             let ended = match ended {
                 Some(ended) => Some(ended),
                 None => {
-                    // GOAWAY; calls in flight finish.
+                    // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
                     connection.as_mut().graceful_shutdown();
                     timeout(Duration::from_millis(settings.drain_ms), connection).await.ok()
                 }
             };
             if let Some(Err(error)) = ended {
-                tracing::debug!(%error, "an HTTP/2 connection failed");
+                tracing::debug!(%error, "HTTP/2 connection failed");
             }
         }
-        streams.end().await;
+        streams.shutdown().await;
     }
 }
 
-/// Frames keep their default of 16 KiB. Larger ones would be faster, but h2 buffers several of them for headers, before any token is seen.
+/// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
+/// for the headers of a request that is not yet authenticated.
 fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallExecutor> {
     let mut builder = http2::Builder::new(streams);
     builder
@@ -139,18 +149,18 @@ fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallE
         .initial_stream_window_size(settings.stream_window_bytes)
         .initial_connection_window_size(settings.connection_window_bytes)
         .max_concurrent_streams(settings.streams_max)
-        // All that a client may have open it may cancel at once, and a busy server learns of both in the same moment.
+        // A client may cancel all its calls at once, and a busy server may read the HEADERS and RST_STREAM together.
         .max_pending_accept_reset_streams(usize::try_from(settings.streams_max).unwrap_or(usize::MAX))
         .max_send_buf_size(settings.send_buffer_bytes)
         .max_header_list_size(HEADER_LIST_MAX);
     builder
 }
 
-/// Runs hyper's tasks, one a call, where they can be counted and cut.
+/// Spawns hyper's per-call tasks so that they can be cancelled and awaited.
 #[derive(Clone, Default)]
 struct CallExecutor {
     tasks: TaskTracker,
-    cut: CancellationToken,
+    cancel: CancellationToken,
 }
 
 impl<F> Executor<F> for CallExecutor
@@ -159,18 +169,128 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, stream: F) {
-        let cut = self.cut.clone();
-        self.tasks.spawn(async move { cut.run_until_cancelled_owned(stream).await });
+        let cancel = self.cancel.clone();
+        self.tasks.spawn(async move { cancel.run_until_cancelled_owned(stream).await });
     }
 }
 
 impl CallExecutor {
-    /// Cuts what is left of a connection that has ended.
-    async fn end(self) {
-        self.cut.cancel();
+    /// Cancels the remaining calls and waits for their tasks.
+    async fn shutdown(self) {
+        self.cancel.cancel();
         self.tasks.close();
-        if timeout(CUT_WAIT, self.tasks.wait()).await.is_err() {
-            tracing::warn!(calls = self.tasks.len(), "calls outlive their connection: a handler blocks");
+        if timeout(TASK_EXIT_TIMEOUT, self.tasks.wait()).await.is_err() {
+            tracing::warn!(
+                calls = self.tasks.len(),
+                "calls are still running after their connection closed; a handler is blocking"
+            );
         }
     }
+}
+
+const ALT_SVC: HeaderName = http::header::ALT_SVC;
+
+/// Adapts the tower service to hyper for one connection.
+///
+/// hyper drops the service future and the response body when the client resets the stream. Nothing here spawns
+/// a task in between, so the handler is cancelled immediately.
+pub(super) struct CallService<S> {
+    service: S,
+    peer: PeerInfo,
+    slot: Arc<ConnectionSlot>,
+    alt_svc: Option<HeaderValue>,
+    observer: Arc<dyn TransportObserver>,
+    cancels: Arc<CancelLimiter>,
+}
+
+/// Tracks the early cancels of one connection.
+pub(super) struct CancelLimiter {
+    limit: EarlyCancels,
+    exceeded: CancellationToken,
+}
+
+/// Counts an early cancel if the call is dropped before its response begins.
+struct PendingResponse {
+    opened: Instant,
+    /// `None` once the response has begun.
+    cancels: Option<Arc<CancelLimiter>>,
+}
+
+impl CancelLimiter {
+    pub(super) fn new(settings: &H2Settings) -> Arc<Self> {
+        let (burst, per_second) = (settings.early_cancels_burst, settings.early_cancels_per_second);
+        let limit = EarlyCancels::new(burst, per_second, Instant::now());
+        Arc::new(Self { limit, exceeded: CancellationToken::new() })
+    }
+
+    /// Resolves when the client exceeds its cancel rate. Cancel safe.
+    pub(super) async fn exceeded(&self) {
+        self.exceeded.cancelled().await;
+        tracing::debug!("closing an HTTP/2 connection: calls are cancelled too fast");
+    }
+}
+
+impl PendingResponse {
+    fn disarm(mut self) {
+        self.cancels = None;
+    }
+}
+
+impl Drop for PendingResponse {
+    fn drop(&mut self) {
+        if let Some(cancels) = &self.cancels
+            && cancels.limit.count(self.opened, Instant::now()).is_err()
+        {
+            cancels.exceeded.cancel();
+        }
+    }
+}
+
+impl<S> CallService<S> {
+    pub(super) fn new(
+        service: S,
+        peer: PeerInfo,
+        slot: Arc<ConnectionSlot>,
+        alt_svc: Option<HeaderValue>,
+        observer: Arc<dyn TransportObserver>,
+        cancels: Arc<CancelLimiter>,
+    ) -> Self {
+        Self { service, peer, slot, alt_svc, observer, cancels }
+    }
+}
+
+impl<S> hyper::service::Service<Request<Incoming>> for CallService<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let count = StreamCount::open(&self.observer, self.peer.transport);
+        let mut request = request.map(|body| Body::new(body.map_err(|error| upload_error(&error))));
+        self.peer.insert_into(request.extensions_mut());
+        self.slot.insert_into(request.extensions_mut());
+        let service = self.service.clone();
+        let alt_svc = self.alt_svc.clone();
+        let pending = PendingResponse { opened: Instant::now(), cancels: Some(Arc::clone(&self.cancels)) };
+        Box::pin(async move {
+            let result = AssertUnwindSafe(grpc::call(service, request)).catch_unwind().await;
+            let mut response =
+                result.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http());
+            if let Some(alt_svc) = alt_svc {
+                response.headers_mut().insert(ALT_SVC, alt_svc);
+            }
+            pending.disarm();
+            Ok(response.map(|body| crate::body::keeping(body, count)))
+        })
+    }
+}
+
+/// Always ABORTED, because tonic would treat CANCELLED as a clean end of the request body.
+fn upload_error(error: &hyper::Error) -> Status {
+    Status::aborted(format!("the request body is incomplete: {error}"))
 }

@@ -1,21 +1,15 @@
-//! Calls over HTTP/2: on TCP with TLS, or without it on loopback and unix sockets.
+//! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on loopback and Unix sockets.
 //!
-//! It never knows what a call does. HTTP/2 itself is hyper's.
-//!
-//! Always true:
-//! - at most `connections_max` connections stand, handshakes included; one more ends one that has shown no token yet;
-//! - a connection on which HTTP/2 does not begin in time is closed, and before that when others need its place;
-//! - a connection whose calls are cancelled early too fast ends;
-//! - a silent peer is noticed by pings, within `keep_alive_ms + keep_alive_timeout_ms`;
-//! - `alt-svc` is announced where TLS is, because HTTP/3 needs it too;
-//! - a client without TLS, where TLS is needed, is told so with each call, and reaches no service;
-//! - the futures of this module return only when all their connections have ended.
+//! Invariants:
+//! - At most `connections_max` connections are open, handshakes included. A new one evicts an
+//!   unauthenticated one.
+//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms`.
+//! - A plaintext client on the TLS port never reaches the service; each of its calls gets an explanation.
+//! - The serve futures return only after all their connections have ended.
 
-mod call;
 mod connection;
 mod plain;
-mod preface;
-mod watched;
+mod stream;
 
 use std::future::Future;
 use std::io;
@@ -28,6 +22,7 @@ use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use stream::{WatchedSocket, WithPreface, is_preface_start, read_preface};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -36,45 +31,44 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tower_service::Service;
-use watched::WatchedSocket;
 
 use crate::transport::BoxError;
-use crate::transport::accept;
 use crate::transport::drain::Drain;
-use crate::transport::nodes::{self, OnFrames};
+use crate::transport::nodes::{self, FrameHandler};
 use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
-use crate::transport::places::{ConnectionPlace, ConnectionPlaces};
+use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
+use crate::transport::socket::accept_with_retry;
 use crate::transport::tls::ServerIdentity;
 
-/// How HTTP/2 connections behave and are bounded.
+/// Limits and timeouts of HTTP/2 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// Connections of a listener that may stand at once, of which each caller may have as many as are left for others. Raising it
-    /// costs memory and a file descriptor for each; it is lowered at the start if there are not so many.
+    /// The most open connections per listener. One token name may hold as many as remain free for others. Raising
+    /// it costs memory and a file descriptor for each; it is lowered at startup if descriptors are short.
     pub connections_max: usize,
-    /// Handshakes that may be open at once, up to HTTP/2's preface, and no more than half of `connections_max`; one more ends
-    /// the oldest. Raising it lets a flood of them take more memory and places of connections.
+    /// The most concurrent handshakes (TLS and the HTTP/2 preface), capped at half of `connections_max`. A new
+    /// one evicts the oldest. Raising it lets a handshake flood use more memory and connection slots.
     pub handshakes_max: usize,
-    /// How long TLS and HTTP/2's preface may take. Raising it lets dead ones hold their place longer.
+    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot longer.
     pub handshake_timeout_ms: u64,
     /// How often a connection is pinged. Raising it delays the release of a dead consumer's messages.
     pub keep_alive_ms: u64,
-    /// How long the answer to a ping may take. Raising it delays the release of a dead consumer's messages.
+    /// How long to wait for a ping's reply. Raising it delays the release of a dead consumer's messages.
     pub keep_alive_timeout_ms: u64,
-    /// Bytes that a client may send ahead on one stream. Raising it costs as much memory for every stream.
+    /// The receive window of a stream. Raising it costs as much memory for every stream.
     pub stream_window_bytes: u32,
-    /// Bytes that a client may send ahead on one connection. Raising it costs as much memory for every connection.
+    /// The receive window of a connection. Raising it costs as much memory for every connection.
     pub connection_window_bytes: u32,
-    /// Calls that a client may have open on one connection. Raising it costs a task and its buffers for each.
+    /// The most concurrent calls per connection. Raising it costs a task and its buffers for each.
     pub streams_max: u32,
-    /// Calls that a client may cancel at once within a second of opening them. Raising it lets a client waste more of
-    /// our work before it is cut.
+    /// How many calls a client may cancel in a burst, each within a second of opening it, before it is
+    /// disconnected. Raising it lets a client waste more of the server's work.
     pub early_cancels_burst: u32,
-    /// How fast that allowance grows back.
+    /// The rate at which `early_cancels_burst` refills.
     pub early_cancels_per_second: u32,
-    /// Bytes of responses that may wait for one stream. Raising it costs as much memory for every stream.
+    /// The send buffer of a stream. Raising it costs as much memory for every stream.
     pub send_buffer_bytes: usize,
     /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
     pub drain_ms: u64,
@@ -99,14 +93,15 @@ impl Default for H2Settings {
     }
 }
 
-/// Serves `service` on TCP with TLS until the drain has ended every connection. With `alt_svc_port`, responses announce
-/// HTTP/3 on that UDP port. Other nodes of a cluster are let in if somebody takes their frames. Must be called within a tokio runtime.
+/// Serves `service` over TLS until the drain has ended every connection. With `alt_svc_port`, responses
+/// advertise HTTP/3 on that UDP port (RFC 7838). Connections from other nodes are accepted only if there is a
+/// `frame_handler`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration cannot be used; nothing is served then.
 pub fn serve_tls<S>(
     listener: TcpListener,
-    (identity, on_frames): (&ServerIdentity, Option<OnFrames>),
+    (identity, frame_handler): (&ServerIdentity, Option<FrameHandler>),
     service: S,
     settings: H2Settings,
     alt_svc_port: Option<u16>,
@@ -120,55 +115,55 @@ where
 {
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let acceptor = Acceptor::new(identity, on_frames)?;
+    let acceptor = Acceptor::new(identity, frame_handler)?;
     let identity = identity.clone();
     let alt_svc = alt_svc_port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"")).ok());
-    let mut listening = Listening::new(service, settings, alt_svc, drain, observer);
+    let mut state = ListenerState::new(service, settings, alt_svc, drain, observer);
     Ok(async move {
         loop {
-            let Some(AcceptedConnection { stream, address, place, handshake }) =
-                listening.next(|| accept(&listener)).await
+            let Some(AcceptedConnection { stream, address, slot, handshake }) =
+                state.next(|| accept(&listener)).await
             else {
                 break;
             };
             let (acceptor, identity) = (acceptor.clone(), identity.clone());
-            listening.start(move |serving| async move {
+            state.start(move |context| async move {
                 let connected = tokio::select! {
-                    connected = timeout(serving.handshake_timeout(), begin(acceptor, stream)) => connected,
-                    () = handshake.ended() => return tracing::debug!(?address, "too many handshakes: the oldest ends"),
-                    () = place.ended() => return tracing::debug!(?address, "a handshake ends for a newcomer"),
-                    () = serving.drain.begun() => return,
+                    connected = timeout(context.handshake_timeout(), negotiate(acceptor, stream)) => connected,
+                    () = handshake.evicted() => return tracing::debug!(?address, "handshake evicted: too many handshakes"),
+                    () = slot.evicted() => return tracing::debug!(?address, "handshake evicted: too many connections"),
+                    () = context.drain.begun() => return,
                 };
                 drop(handshake);
                 match connected {
-                    Ok(Ok(Beginning::Tls(tls, chain))) => {
-                        let ends_at = serving.drain.end_of_connection();
-                        let mut peer = PeerInfo { ends_at, ..PeerInfo::new(address, Transport::H2) };
-                        let _trusted = identity.follow_client(&chain, &mut peer, &place);
-                        serving.run(tls, peer, place).await;
+                    Ok(Ok(Negotiated::Tls(tls, chain))) => {
+                        let expires_at = context.drain.connection_expiry();
+                        let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
+                        let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
+                        context.run(tls, peer, slot).await;
                     }
-                    Ok(Ok(Beginning::Calls(tls))) => {
+                    Ok(Ok(Negotiated::NodeGrpc(tls))) => {
                         let peer = PeerInfo::new(address, Transport::Node);
-                        // It carries the calls of many callers, and has shown that it may.
-                        if place.keep(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let tls = WatchedSocket::new(tls, peer.node_gone.clone());
-                            serving.between_nodes().run(tls, peer, place).await;
+                        // The node is authenticated by its certificate, so its connection is exempt from eviction.
+                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                            let tls = WatchedSocket::new(tls, peer.node_disconnected.clone());
+                            context.with_node_limits().run(tls, peer, slot).await;
                         }
                     }
-                    Ok(Ok(Beginning::Frames(tls, on_frames))) => {
-                        if place.keep(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let frames = on_frames.0(nodes::frames(tls.into()));
-                            // A drain waits for calls, and those that it waits for need the other nodes.
+                    Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
+                        if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
+                            let frames = frame_handler.0(nodes::frames(tls.into()));
+                            // Not tracked by the drain: the calls that it waits for need Raft traffic to finish.
                             tokio::spawn(async move {
                                 frames.await;
-                                drop(place);
+                                drop(slot);
                             });
                         }
                     }
-                    Ok(Ok(Beginning::Plain(tcp))) => {
-                        let ends_at = serving.drain.end_of_connection();
-                        let peer = PeerInfo { ends_at, ..PeerInfo::new(address, Transport::H2c) };
-                        serving.refusing().run(tcp, peer, place).await;
+                    Ok(Ok(Negotiated::Plain(tcp))) => {
+                        let expires_at = context.drain.connection_expiry();
+                        let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
+                        context.rejecting_plaintext().run(tcp, peer, slot).await;
                     }
                     Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
                     Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
@@ -176,7 +171,7 @@ where
             });
         }
         drop(listener);
-        listening.finish().await;
+        state.finish().await;
     })
 }
 
@@ -193,27 +188,27 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let mut listening = Listening::new(service, settings, None, drain, observer);
+    let mut state = ListenerState::new(service, settings, None, drain, observer);
     async move {
-        while let Some(arrival) = listening.next(|| listener.accept()).await {
-            let AcceptedConnection { stream, address, place, handshake } = arrival;
-            listening.start(move |serving| async move {
-                let ends_at = serving.drain.end_of_connection();
-                let peer = PeerInfo { ends_at, ..PeerInfo::new(address, Transport::H2c) };
+        while let Some(accepted) = state.next(|| listener.accept()).await {
+            let AcceptedConnection { stream, address, slot, handshake } = accepted;
+            state.start(move |context| async move {
+                let expires_at = context.drain.connection_expiry();
+                let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
                 let begun = tokio::select! {
-                    begun = timeout(serving.handshake_timeout(), preface::read(stream)) => begun,
-                    () = handshake.ended() => return,
-                    () = place.ended() => return,
-                    () = serving.drain.begun() => return,
+                    begun = timeout(context.handshake_timeout(), read_preface(stream)) => begun,
+                    () = handshake.evicted() => return,
+                    () = slot.evicted() => return,
+                    () = context.drain.begun() => return,
                 };
                 drop(handshake);
                 if let Ok(Ok(stream)) = begun {
-                    serving.run(stream, peer, place).await;
+                    context.run(stream, peer, slot).await;
                 }
             });
         }
         drop(listener);
-        listening.finish().await;
+        state.finish().await;
     }
 }
 
@@ -221,43 +216,43 @@ async fn accept(listener: &tokio::net::TcpListener) -> io::Result<(TcpStream, Op
     listener.accept().await.map(|(tcp, address)| (tcp, Some(address)))
 }
 
-/// How a connection begins where TLS is needed.
-enum Beginning {
-    Tls(preface::Begun<TlsStream<TcpStream>>, Vec<CertificateDer<'static>>),
-    /// Another node of the cluster calls.
-    Calls(preface::Begun<TlsStream<TcpStream>>),
-    /// Another node of the cluster sends frames.
-    Frames(TlsStream<TcpStream>, OnFrames),
-    /// Without TLS.
-    Plain(preface::Begun<TcpStream>),
+/// The kind of client that completed a handshake on the TLS port.
+enum Negotiated {
+    Tls(WithPreface<TlsStream<TcpStream>>, Vec<CertificateDer<'static>>),
+    /// Another node, with gRPC calls.
+    NodeGrpc(WithPreface<TlsStream<TcpStream>>),
+    /// Another node, with length-delimited frames.
+    NodeFrames(TlsStream<TcpStream>, FrameHandler),
+    /// A client that sent the HTTP/2 preface without TLS.
+    Plain(WithPreface<TcpStream>),
 }
 
 /// The TLS configurations for clients and for nodes.
 #[derive(Clone)]
 struct Acceptor {
     clients: Arc<rustls::ServerConfig>,
-    nodes: Option<(Arc<rustls::ServerConfig>, OnFrames)>,
+    nodes: Option<(Arc<rustls::ServerConfig>, FrameHandler)>,
 }
 
 impl Acceptor {
-    fn new(identity: &ServerIdentity, on_frames: Option<OnFrames>) -> io::Result<Self> {
+    fn new(identity: &ServerIdentity, frame_handler: Option<FrameHandler>) -> io::Result<Self> {
         let clients = Arc::new(identity.tcp_config().map_err(io::Error::other)?);
-        let nodes = match (on_frames, identity.node_configs().map_err(io::Error::other)?) {
-            (Some(on_frames), Some((mut config, _))) => {
-                config.alpn_protocols = vec![nodes::FRAMES.to_vec(), nodes::CALLS.to_vec()];
-                Some((Arc::new(config), on_frames))
+        let nodes = match (frame_handler, identity.node_configs().map_err(io::Error::other)?) {
+            (Some(frame_handler), Some((mut config, _))) => {
+                config.alpn_protocols = vec![nodes::ALPN_FRAMES.to_vec(), nodes::ALPN_GRPC.to_vec()];
+                Some((Arc::new(config), frame_handler))
             }
             (_, _) => None,
         };
         Ok(Self { clients, nodes })
     }
 
-    /// A node asks for what clients don't know.
+    /// Performs the TLS handshake, with the node configuration if the client offers a node protocol in ALPN.
     async fn accept(&self, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
         let is_node = {
-            let mut asked = hello.client_hello().alpn().into_iter().flatten();
-            asked.any(|protocol| [nodes::FRAMES, nodes::CALLS].contains(&protocol))
+            let mut offered = hello.client_hello().alpn().into_iter().flatten();
+            offered.any(|protocol| [nodes::ALPN_FRAMES, nodes::ALPN_GRPC].contains(&protocol))
         };
         let config = match &self.nodes {
             Some((nodes, _)) if is_node => nodes,
@@ -267,45 +262,45 @@ impl Acceptor {
     }
 }
 
-async fn begin(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Beginning> {
+async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated> {
     tcp.set_nodelay(true)?;
     let mut first = [0];
-    if tcp.peek(&mut first).await? == 1 && preface::begins_with(first) {
-        return Ok(Beginning::Plain(preface::read(tcp).await?));
+    if tcp.peek(&mut first).await? == 1 && is_preface_start(first) {
+        return Ok(Negotiated::Plain(read_preface(tcp).await?));
     }
     let tls = acceptor.accept(tcp).await?;
     match (tls.get_ref().1.alpn_protocol(), acceptor.nodes) {
-        (Some(nodes::FRAMES), Some((_, on_frames))) => {
-            nodes::bound(tls.get_ref().0)?;
-            return Ok(Beginning::Frames(tls, on_frames));
+        (Some(nodes::ALPN_FRAMES), Some((_, frame_handler))) => {
+            nodes::set_keepalive(tls.get_ref().0)?;
+            return Ok(Negotiated::NodeFrames(tls, frame_handler));
         }
-        (Some(nodes::CALLS), Some(_)) => {
-            nodes::bound(tls.get_ref().0)?;
-            return Ok(Beginning::Calls(preface::read(tls).await?));
+        (Some(nodes::ALPN_GRPC), Some(_)) => {
+            nodes::set_keepalive(tls.get_ref().0)?;
+            return Ok(Negotiated::NodeGrpc(read_preface(tls).await?));
         }
         (_, _) => {}
     }
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Beginning::Tls(preface::read(tls).await?, chain))
+    Ok(Negotiated::Tls(read_preface(tls).await?, chain))
 }
 
-/// A listener's connections and their bounds.
-struct Listening<S> {
-    serving: ListenerContext<S>,
+/// The open connections of a listener, and their limits.
+struct ListenerState<S> {
+    context: ListenerContext<S>,
     connections: TaskTracker,
-    places: ConnectionPlaces,
-    handshakes: ConnectionPlaces,
+    slots: ConnectionSlots,
+    handshakes: ConnectionSlots,
 }
 
-/// A connection that was let in.
+/// An accepted connection with its slots, before the handshake.
 struct AcceptedConnection<IO> {
     stream: IO,
     address: Option<SocketAddr>,
-    place: ConnectionPlace,
-    handshake: ConnectionPlace,
+    slot: ConnectionSlot,
+    handshake: ConnectionSlot,
 }
 
-impl<S> Listening<S>
+impl<S> ListenerState<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -320,30 +315,30 @@ where
     ) -> Self {
         // Unfinished handshakes must not crowd out established connections.
         let handshakes_max = settings.handshakes_max.min(settings.connections_max.div_ceil(2));
-        let handshakes = ConnectionPlaces::new(handshakes_max, "http2.handshakes_max");
-        let places = ConnectionPlaces::new(settings.connections_max, "http2.connections_max");
-        let serving = ListenerContext { service, settings: Arc::new(settings), alt_svc, drain, observer };
-        Self { serving, connections: TaskTracker::new(), places, handshakes }
+        let handshakes = ConnectionSlots::new(handshakes_max, "http2.handshakes_max");
+        let slots = ConnectionSlots::new(settings.connections_max, "http2.connections_max");
+        let context = ListenerContext { service, settings: Arc::new(settings), alt_svc, drain, observer };
+        Self { context, connections: TaskTracker::new(), slots, handshakes }
     }
 
-    /// The next connection that there is room for; `None` when the drain has begun.
+    /// Accepts the next connection that gets a slot; `None` once the drain has begun.
     async fn next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<AcceptedConnection<IO>>
     where
         F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
     {
-        let arrival = async {
+        let accepted = async {
             loop {
-                let (stream, address) = accept::next(&accept).await;
-                // The handshake's place first: a flood of handshakes ends its own before it ends what stands.
-                let Some(handshake) = self.handshakes.take(address).await else { continue };
-                let Some(place) = self.places.take(address).await else { continue };
-                return AcceptedConnection { stream, address, place, handshake };
+                let (stream, address) = accept_with_retry(&accept).await;
+                // Take the handshake slot first, so that a flood evicts other handshakes before established connections.
+                let Some(handshake) = self.handshakes.acquire(address).await else { continue };
+                let Some(slot) = self.slots.acquire(address).await else { continue };
+                return AcceptedConnection { stream, address, slot, handshake };
             }
         };
         tokio::select! {
             biased;
-            () = self.serving.drain.begun() => None,
-            arrival = arrival => Some(arrival),
+            () = self.context.drain.begun() => None,
+            accepted = accepted => Some(accepted),
         }
     }
 
@@ -351,8 +346,8 @@ where
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let connection = serve(self.serving.clone());
-        self.serving.drain.spawn(self.connections.track_future(connection));
+        let connection = serve(self.context.clone());
+        self.context.drain.spawn(self.connections.track_future(connection));
     }
 
     async fn finish(self) {

@@ -1,6 +1,6 @@
-//! Listeners without TLS: loopback TCP and unix sockets, where nobody else can listen in.
+//! Listeners without TLS, restricted to where no other host can eavesdrop: loopback TCP and Unix sockets.
 //!
-//! Always true: a unix socket is its owner's alone, and is removed when its listener is dropped.
+//! A Unix socket has mode 0600 and is removed when its listener is dropped.
 
 use std::fs;
 use std::io;
@@ -8,13 +8,11 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream as ProbeStream;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
 
-use crate::transport::bind::{BindError, bind_tcp};
+use crate::transport::socket::{BindError, bind_tcp};
 
 /// A listener for HTTP/2 without TLS.
 #[derive(Debug)]
@@ -40,11 +38,11 @@ impl PlainListener {
         Ok(Self(SocketKind::Tcp(listener)))
     }
 
-    /// Listens on a unix socket that only this user may use. The socket of a server that is gone is replaced. Must be
-    /// called within a tokio runtime.
+    /// Listens on a Unix socket that only this user can access, replacing a stale socket file. Must be called
+    /// within a tokio runtime.
     ///
     /// # Errors
-    /// When a server listens there, when the path is something else than a socket, or cannot be made.
+    /// If another server listens there, the path is not a socket, or the socket cannot be created.
     pub fn unix(path: &Path) -> Result<Self, BindError> {
         let failed = |source| BindError::Unix { path: path.to_owned(), source };
         let bind = || {
@@ -89,13 +87,13 @@ impl PlainListener {
         match &self.0 {
             SocketKind::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
-                // It fails if the peer is gone again, which shows when it is read.
+                // Fails only if the peer has already disconnected, which the first read reports.
                 let _ = stream.set_nodelay(true);
-                Ok((PlainStream::Tcp(stream), Some(address)))
+                Ok((Either::Left(stream), Some(address)))
             }
             SocketKind::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                Ok((PlainStream::Unix(stream), None))
+                Ok((Either::Right(stream), None))
             }
         }
     }
@@ -104,66 +102,11 @@ impl PlainListener {
 impl Drop for PlainListener {
     fn drop(&mut self) {
         if let SocketKind::Unix { path, .. } = &self.0 {
-            // A socket that stays behind is replaced by the next server.
+            // If this fails, the next server replaces the stale file.
             let _ = fs::remove_file(path);
         }
     }
 }
 
 /// A connection without TLS.
-#[derive(Debug)]
-pub(super) enum PlainStream {
-    Tcp(TcpStream),
-    Unix(UnixStream),
-}
-
-impl AsyncRead for PlainStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buffer),
-            Self::Unix(stream) => Pin::new(stream).poll_read(cx, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for PlainStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write(cx, data),
-            Self::Unix(stream) => Pin::new(stream).poll_write(cx, data),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        data: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, data),
-            Self::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, data),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Unix(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
-    }
-}
+pub(super) type PlainStream = Either<TcpStream, UnixStream>;

@@ -1,12 +1,9 @@
-//! One HTTP/3 connection: accepts requests, and drains.
+//! One HTTP/3 connection: spawns a task per request, and shuts down gracefully (RFC 9114 §5.2).
 //!
-//! It never waits for a request: each has its own task.
-//!
-//! Always true:
-//! - GOAWAY announces an id above every stream that was or will be processed, and what is at or above it is refused;
-//! - the connection is closed only when its calls have ended and their answers are acknowledged, or when the bound is
-//!   reached; then what is left is cut;
-//! - when this task ends, every task of the connection has ended.
+//! Invariants:
+//! - The id in GOAWAY is above every stream that is processed. Streams at or above it are rejected.
+//! - A drain closes the connection only after its responses are acknowledged, or at the drain timeout.
+//! - Before [`serve`] returns, it waits for the connection's request tasks.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,97 +21,98 @@ use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::shared::ConnectionContext;
+use super::context::ConnectionContext;
 use super::{H3Settings, HEADER_BYTES_MAX, request};
 use crate::transport::BoxError;
 use crate::transport::drain::Drain;
 use crate::transport::observer::ConnectionCount;
 use crate::transport::peer::Transport;
 
-/// Streams that a client may still open before the first GOAWAY reaches it.
+/// How many more streams the first GOAWAY allows, to cover requests already in transit.
 const GRACE_STREAMS: u64 = 1 << 20;
 
-/// The grace after each GOAWAY: one round trip and the time that a peer may take to acknowledge (RFC 9000: 25 ms).
+/// The wait after each GOAWAY is one round trip plus `GRACE_MIN` (QUIC's default `max_ack_delay`), capped
+/// at `GRACE_MAX`.
 const GRACE_MIN: Duration = Duration::from_millis(25);
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
-/// How long tasks may take to notice that their connection was closed under them.
-const CUT_WAIT: Duration = Duration::from_secs(5);
+/// How long to wait for request tasks to end after their connection has closed.
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<S>(shared: ConnectionContext, service: S, settings: &H3Settings, drain: &Drain)
+pub(super) async fn serve<S>(context: ConnectionContext, service: S, settings: &H3Settings, drain: &Drain)
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let _count = ConnectionCount::open(&shared.observer, Transport::H3);
-    let shared = Arc::new(shared);
-    let adapter = ControlStreams::new(&shared.connection, &shared.field_limit);
-    // Bounded: a client that lets us open no control stream would keep us here.
+    let _count = ConnectionCount::open(&context.observer, Transport::H3);
+    let context = Arc::new(context);
+    let adapter = ControlStreams::new(&context.connection, &context.field_limit);
+    // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
     let opening = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
     let mut builder = h3::server::builder();
     builder.max_field_section_size(HEADER_BYTES_MAX).send_grease(false);
     let built = tokio::select! {
         built = timeout_at(opening, builder.build(adapter)) => built.ok().and_then(Result::ok),
-        () = shared.place.ended() => None,
+        () = context.slot.evicted() => None,
     };
     let Some(h3) = built else {
-        close(&shared.connection, Code::H3_NO_ERROR, b"no control stream");
+        close(&context.connection, Code::H3_NO_ERROR, b"no control stream");
         return;
     };
-    let (place, ends_at) = (Arc::clone(&shared.place), shared.peer.ends_at);
-    let connection = shared.connection.clone();
-    let mut accepting =
-        Accepting { h3, announced: None, shared, service, calls: TaskTracker::new(), next_id: 0 };
-    let bound = Duration::from_millis(settings.drain_ms);
+    let (slot, expires_at) = (Arc::clone(&context.slot), context.peer.expires_at);
+    let connection = context.connection.clone();
+    let mut server =
+        ServerConnection { h3, goaway_id: None, context, service, calls: TaskTracker::new(), next_id: 0 };
+    let limit = Duration::from_millis(settings.drain_ms);
     tokio::select! {
         biased;
-        () = drain.begun_or(ends_at) => accepting.drain(bound).await,
-        () = place.ended() => close(&connection, Code::H3_NO_ERROR, b"another connection needs the place, or the client is no longer trusted"),
-        () = accepting.accept_all() => {}
+        () = drain.begun_or(expires_at) => server.drain(limit).await,
+        () = slot.evicted() => close(&connection, Code::H3_NO_ERROR, b"evicted for another connection, or the client certificate is no longer trusted"),
+        () = server.accept_all() => {}
     }
-    accepting.close().await;
+    server.close().await;
 }
 
-struct Accepting<S> {
+struct ServerConnection<S> {
     h3: h3::server::Connection<ControlStreams, Bytes>,
     /// The id in the last GOAWAY.
-    announced: Option<StreamId>,
-    shared: Arc<ConnectionContext>,
+    goaway_id: Option<StreamId>,
+    context: Arc<ConnectionContext>,
     service: S,
     calls: TaskTracker,
-    /// The id after the last request that was accepted.
+    /// The stream id after the last accepted request. Request stream ids step by 4 (RFC 9000 §2.1).
     next_id: u64,
 }
 
-impl<S> Accepting<S>
+impl<S> ServerConnection<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Starts a task for each request. Returns when the connection is lost, or when the client has sent GOAWAY and no call is left.
-    /// Cancel safe.
+    /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all calls
+    /// have ended. Cancel safe.
     async fn accept_all(&mut self) {
-        let Self { h3, announced, shared, service, calls, next_id } = self;
+        let Self { h3, goaway_id, context, service, calls, next_id } = self;
         let calls = &*calls;
         let requests = async move {
-            while let Ok((send, recv)) = shared.connection.accept_bi().await {
+            while let Ok((send, recv)) = context.connection.accept_bi().await {
                 let id = u64::from(send.id());
-                // From here on the streams end with a code, even if their task never runs.
+                // Wrap the streams now, so that they are reset even if their task never runs.
                 let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
-                if announced.is_some_and(|announced| id >= announced.into_inner()) {
+                if goaway_id.is_some_and(|goaway_id| id >= goaway_id.into_inner()) {
                     writer.reset(Code::H3_REQUEST_REJECTED);
                     frames.stop(Code::H3_REQUEST_REJECTED);
                     continue;
                 }
                 *next_id = id + 4;
-                calls.spawn(request::run(Arc::clone(shared), service.clone(), writer, frames));
+                calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frames));
             }
         };
         let mut finished = pin!(calls.wait());
-        // h3 gets no requests, so it is ready only for the client's GOAWAY or an error.
+        // h3 never sees a request, so this is ready only on the client's GOAWAY or on an error.
         let control = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
             Ok(_) => {
                 calls.close();
@@ -129,17 +127,18 @@ where
         }
     }
 
-    /// Refuses requests from this id on, and says so. `None` if the connection is lost.
-    async fn go_away(&mut self, id: u64) -> Option<()> {
-        self.h3.inner.shutdown(&mut self.announced, id.try_into().ok()?).await.ok()
+    /// Sends GOAWAY and rejects requests from `id` on. Returns `None` if the connection is lost.
+    async fn send_goaway(&mut self, id: u64) -> Option<()> {
+        self.h3.inner.shutdown(&mut self.goaway_id, id.try_into().ok()?).await.ok()
     }
 
-    /// Tells the client to go, takes what it had sent before it could know, and lets calls finish within `bound`.
-    async fn drain(&mut self, bound: Duration) {
-        let deadline = Instant::now() + bound;
-        let grace = (self.shared.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(bound);
+    /// Sends a provisional GOAWAY, accepts requests in transit, sends the final GOAWAY, and waits up to `limit`
+    /// for the calls to finish.
+    async fn drain(&mut self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        let grace = (self.context.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(limit);
         if self.next_id > 0 {
-            if self.go_away(self.next_id + 4 * GRACE_STREAMS).await.is_none() {
+            if self.send_goaway(self.next_id + 4 * GRACE_STREAMS).await.is_none() {
                 return;
             }
             tokio::select! {
@@ -147,12 +146,12 @@ where
                 () = self.accept_all() => return,
             }
         }
-        if self.go_away(self.next_id).await.is_none() {
+        if self.send_goaway(self.next_id).await.is_none() {
             return;
         }
         self.calls.close();
         let calls = self.calls.clone();
-        // The close must not overtake the GOAWAY, or the client cannot know that a late request was not processed.
+        // The close must not overtake the GOAWAY, or the client cannot tell that a late request was not processed.
         let finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
         tokio::select! {
             ((), ()) = finished => {}
@@ -161,19 +160,23 @@ where
         }
     }
 
-    /// Closes the connection after its last answer; cuts what has not ended by itself.
+    /// Closes the connection, which aborts any remaining calls. If there are none, it first waits for the last
+    /// responses to be acknowledged.
     async fn close(self) {
-        let Self { h3, shared, calls, .. } = self;
+        let Self { h3, context, calls, .. } = self;
         calls.close();
-        if shared.connection.close_reason().is_none() {
+        if context.connection.close_reason().is_none() {
             if calls.is_empty() {
-                shared.unacknowledged.settle(Instant::now() + GRACE_MAX).await;
+                context.unacknowledged.wait(Instant::now() + GRACE_MAX).await;
             }
-            close(&shared.connection, Code::H3_NO_ERROR, b"bye");
+            close(&context.connection, Code::H3_NO_ERROR, b"bye");
         }
-        // Every call races with its connection's end; a handler that blocks its thread is all that can be left.
-        if timeout_at(Instant::now() + CUT_WAIT, calls.wait()).await.is_err() {
-            tracing::warn!(calls = calls.len(), "calls outlive their connection: a handler blocks");
+        // Every call ends with its connection, unless its handler is blocking the thread.
+        if timeout_at(Instant::now() + TASK_EXIT_TIMEOUT, calls.wait()).await.is_err() {
+            tracing::warn!(
+                calls = calls.len(),
+                "calls are still running after their connection closed; a handler is blocking"
+            );
         }
         drop(h3);
     }

@@ -1,30 +1,27 @@
-//! Calls over HTTP/3: accepts QUIC connections, within bounds, until the drain.
+//! The HTTP/3 listener (RFC 9114): accepts QUIC connections until the drain begins.
 //!
-//! It never knows what a call does.
-//!
-//! Always true:
-//! - at most `connections_max` connections stand; one more ends one that has shown no token yet;
-//! - while many handshakes are open, an address must prove itself (Retry) before it costs us anything;
-//! - [`serve`] returns only when all its connections have ended.
+//! Invariants:
+//! - At most `connections_max` connections are open. A new one evicts an unauthenticated one.
+//! - From `half_open_max` pending handshakes on, a client must validate its address with a Retry packet
+//!   (RFC 9000 §8.1.2) before it gets a slot.
+//! - [`serve`] returns only after all its connections have ended.
 
 mod connection;
-mod incoming;
+mod context;
 mod request;
-mod response;
-mod shared;
-mod unacknowledged;
+mod upload;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bbq_http3::wire;
+use bbq_http3::quic_code;
+use context::ConnectionContext;
 use h3::error::Code;
 use http::{Request, Response};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use shared::ConnectionContext;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
@@ -34,34 +31,33 @@ use crate::transport::BoxError;
 use crate::transport::drain::Drain;
 use crate::transport::observer::TransportObserver;
 use crate::transport::peer::{PeerInfo, Transport};
-use crate::transport::places::{ConnectionPlace, ConnectionPlaces};
+use crate::transport::slots::{ConnectionSlot, ConnectionSlots};
 use crate::transport::tls::ServerIdentity;
 
-/// The longest header section, encoded or decoded: what gRPC implementations accept by default is 8 to 16 KiB.
+/// The largest header section, encoded or decoded. gRPC implementations accept 8 to 16 KiB by default.
 const HEADER_BYTES_MAX: u64 = 16 * 1024;
 
-/// How long closing packets may take to leave.
-const IDLE_WAIT: Duration = Duration::from_secs(1);
+/// How long to wait at shutdown for CONNECTION_CLOSE packets to be sent.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How HTTP/3 connections are bounded.
+/// Limits and timeouts of HTTP/3 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H3Settings {
-    /// Connections that may stand at once, of which each caller may have as many as are left for others. Raising it costs memory:
-    /// each may fill its windows.
+    /// The most open connections. One token name may hold as many as remain free for others. Raising it costs
+    /// memory: each connection may fill its windows.
     pub connections_max: usize,
-    /// Handshakes that may be open before addresses must be validated by Retry. Raising it saves honest clients a round
-    /// trip under load and lets a flood of forged addresses cost us more handshakes.
+    /// The most pending handshakes before addresses must be validated by Retry. Raising it saves clients a round
+    /// trip under load, but lets a flood from spoofed addresses start more handshakes.
     pub half_open_max: usize,
-    /// How long a handshake may take. Raising it lets dead ones hold their place longer.
+    /// How long a handshake may take. Raising it lets stalled handshakes hold their slot longer.
     pub handshake_timeout_ms: u64,
-    /// How long a stream may be open before its headers are complete. Raising it lets idle streams hold their place
-    /// longer.
+    /// How long a request's headers may take to arrive. Raising it lets idle streams stay open longer.
     pub header_timeout_ms: u64,
-    /// Calls that a client may cancel at once within a second of opening them. Raising it lets a client waste more of
-    /// our work before it is cut.
+    /// How many calls a client may cancel in a burst, each within a second of opening it, before it is
+    /// disconnected. Raising it lets a client waste more of the server's work.
     pub early_cancels_burst: u32,
-    /// How fast that allowance grows back.
+    /// The rate at which `early_cancels_burst` refills.
     pub early_cancels_per_second: u32,
     /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
     pub drain_ms: u64,
@@ -81,8 +77,8 @@ impl Default for H3Settings {
     }
 }
 
-/// Serves `service` on `endpoint` until the drain has ended every connection. Dropping the future stops accepting;
-/// connections go on.
+/// Serves `service` on `endpoint` until the drain has ended every connection. Dropping the future stops
+/// accepting, but leaves open connections running.
 pub fn serve<S>(
     endpoint: quinn::Endpoint,
     identity: ServerIdentity,
@@ -96,9 +92,9 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let places = ConnectionPlaces::new(settings.connections_max, "http3.connections_max");
+    let slots = ConnectionSlots::new(settings.connections_max, "http3.connections_max");
     let server =
-        Arc::new(H3Server { identity, settings, drain, observer, places, half_open: AtomicUsize::new(0) });
+        Arc::new(H3Server { identity, settings, drain, observer, slots, half_open: AtomicUsize::new(0) });
     run(endpoint, service, server)
 }
 
@@ -107,7 +103,7 @@ struct H3Server {
     settings: H3Settings,
     drain: Drain,
     observer: Arc<dyn TransportObserver>,
-    places: ConnectionPlaces,
+    slots: ConnectionSlots,
     half_open: AtomicUsize,
 }
 
@@ -127,17 +123,17 @@ where
         let Some(incoming) = incoming else { break };
         let busy = server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
         if busy && !incoming.remote_address_validated() {
-            // An address that was not validated may always be asked to.
+            // `retry` cannot fail for an address that is not yet validated.
             let _ = incoming.retry();
             continue;
         }
-        // Only now: an address that may be forged gets no place while many are open.
-        let Some(place) = server.places.take(Some(incoming.remote_address())).await else {
+        // After the Retry check, so that a flood from spoofed addresses cannot take the slots.
+        let Some(slot) = server.slots.acquire(Some(incoming.remote_address())).await else {
             incoming.refuse();
             continue;
         };
         let handshake = HalfOpen::new(Arc::clone(&server));
-        let connection = connect(incoming, handshake, place, service.clone());
+        let connection = connect(incoming, handshake, slot, service.clone());
         server.drain.spawn(connections.track_future(connection));
     }
     connections.close();
@@ -145,18 +141,18 @@ where
         () = connections.wait() => {}
         () = refuse_all(&endpoint) => {}
     }
-    endpoint.close(wire(Code::H3_NO_ERROR), b"bye");
-    let _ = timeout(IDLE_WAIT, endpoint.wait_idle()).await;
+    endpoint.close(quic_code(Code::H3_NO_ERROR), b"bye");
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }
 
-/// Tells whoever still comes that nobody serves here any more; silence would cost them a timeout.
+/// Refuses new connections during the drain, so that clients fail fast instead of timing out.
 async fn refuse_all(endpoint: &quinn::Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         incoming.refuse();
     }
 }
 
-/// Counts a handshake for as long as it is open.
+/// Counts a pending handshake until it is dropped.
 struct HalfOpen(Arc<H3Server>);
 
 impl HalfOpen {
@@ -172,7 +168,7 @@ impl Drop for HalfOpen {
     }
 }
 
-async fn connect<S>(incoming: quinn::Incoming, handshake: HalfOpen, place: ConnectionPlace, service: S)
+async fn connect<S>(incoming: quinn::Incoming, handshake: HalfOpen, slot: ConnectionSlot, service: S)
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -183,7 +179,7 @@ where
     let connecting = async move { incoming.accept()?.await };
     let connection = tokio::select! {
         connected = timeout(limit, connecting) => connected,
-        () = place.ended() => return tracing::debug!("a QUIC handshake ends for a newcomer"),
+        () = slot.evicted() => return tracing::debug!("QUIC handshake evicted: too many connections"),
         () = server.drain.begun() => return,
     };
     drop(handshake);
@@ -193,13 +189,14 @@ where
         Err(_) => return tracing::debug!("QUIC handshake timed out"),
     };
     let mut peer = PeerInfo {
-        ends_at: server.drain.end_of_connection(),
+        expires_at: server.drain.connection_expiry(),
         ..PeerInfo::new(Some(connection.remote_address()), Transport::H3)
     };
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let _trusted = chain.and_then(|chain| server.identity.follow_client(&chain, &mut peer, &place));
-    let shared =
-        ConnectionContext::new(connection, peer, place, &server.settings, Arc::clone(&server.observer));
-    connection::serve(shared, service, &server.settings, &server.drain).await;
+    let _certificate_watch =
+        chain.and_then(|chain| server.identity.watch_client_certificate(&chain, &mut peer, &slot));
+    let context =
+        ConnectionContext::new(connection, peer, slot, &server.settings, Arc::clone(&server.observer));
+    connection::serve(context, service, &server.settings, &server.drain).await;
 }

@@ -1,12 +1,10 @@
-//! One call over HTTP/3: a race between serving it and the end of it.
+//! One gRPC call over HTTP/3 (gRPC proposal G2). Its task races the response against cancellation.
 //!
-//! It never retries and never answers twice.
-//!
-//! Always true:
-//! - whichever wins (served, stopped or reset by the client, connection lost or closed), the handler's future and the
-//!   response body are dropped before the task goes on;
-//! - an answer is complete or reset, never cut silently;
-//! - a panic of the handler ends its call alone.
+//! Invariants:
+//! - When the client stops or resets the stream, or the connection ends, the handler's future and the
+//!   response body are dropped immediately. That is what releases a consumer's leases.
+//! - A response is either complete or reset, never silently truncated.
+//! - A panic in the handler ends only its own call.
 
 use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
@@ -15,10 +13,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use bbq_http3::{Failure, FieldLimit, FrameReader, FrameWriter, close, fields};
+use bbq_http3::fields::TooLarge;
+use bbq_http3::{FieldLimit, FrameReader, FrameWriter, ReadError, fields};
 use futures_util::FutureExt as _;
 use h3::error::Code;
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, HeaderName, Request, Response, response};
 use http_body::Body as _;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -26,30 +25,29 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use super::HEADER_BYTES_MAX;
-use super::incoming::Incoming;
-use super::response::{self, take_status};
-use super::shared::ConnectionContext;
+use super::context::ConnectionContext;
+use super::upload::Upload;
 use crate::transport::{BoxError, grpc};
 
-/// How much of a response is gathered before it is written.
-const GATHER_BYTES: usize = 64 * 1024;
+/// How many bytes of a response are queued before they are flushed.
+const FLUSH_THRESHOLD: usize = 64 * 1024;
 
-/// How long the few bytes of a last answer (a panic's status) may wait for the client's windows.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+/// How long the status after a panic may wait for flow control.
+const PANIC_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-const CANCELLED: Failure = Failure::Reset(Code::H3_REQUEST_CANCELLED);
+const CANCELLED: ReadError = ReadError::Reset(Code::H3_REQUEST_CANCELLED);
 
-/// How a call ended without a whole answer.
-enum Cut {
-    /// By the client, or with the connection.
-    Gone,
-    /// By us, with this code.
+/// Why a call ended without a complete response.
+enum Abort {
+    /// The client cancelled it, or the connection ended.
+    Cancelled,
+    /// The server resets the stream with this code.
     Reset(Code),
 }
 
 /// Serves one request. Ends promptly when the client or the connection is gone.
 pub(super) async fn run<S>(
-    shared: Arc<ConnectionContext>,
+    context: Arc<ConnectionContext>,
     service: S,
     mut writer: FrameWriter,
     mut frames: FrameReader,
@@ -59,104 +57,103 @@ pub(super) async fn run<S>(
     S::Error: Into<BoxError>,
 {
     let opened = Instant::now();
-    let mut request = match head(&mut frames, &writer, shared.header_timeout).await {
+    let mut request = match read_request(&mut frames, &writer, context.header_timeout).await {
         Ok(request) => request,
         Err(failure) => {
             writer.reset(failure.code());
             frames.stop(failure.code());
-            failure.close_if_fatal(&shared.connection);
-            if matches!(failure, Failure::Reset(_)) {
-                shared.cancelled_early(opened);
+            failure.close_if_fatal(&context.connection);
+            if matches!(failure, ReadError::Reset(_)) {
+                context.record_cancel(opened);
             }
             return;
         }
     };
-    let incoming = Incoming::new(frames, request.headers());
-    shared.peer.insert_into(request.extensions_mut());
-    shared.place.insert_into(request.extensions_mut());
-    let stream_count = shared.count_stream();
-    let request = request.map(|()| incoming.body());
-    // Boxed, because each future below would have a copy of it, and the task is copied when it starts and ends.
-    let response = Box::pin(grpc::answer(service, request));
-    let ended = serve(response, &shared.field_limit, &mut writer, &incoming).await;
+    let upload = Upload::new(frames, request.headers());
+    context.peer.insert_into(request.extensions_mut());
+    context.slot.insert_into(request.extensions_mut());
+    let stream_count = context.count_stream();
+    let request = request.map(|()| upload.body());
+    // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and exit.
+    let response = Box::pin(grpc::call(service, request));
+    let ended = serve(response, &context.field_limit, &mut writer, &upload).await;
     drop(stream_count);
     match ended {
         Ok(stream) => {
-            shared.unacknowledged.keep(stream);
-            incoming.answered().await;
+            context.unacknowledged.push(stream);
+            upload.linger_and_close().await;
         }
-        Err(Cut::Reset(code)) => {
+        Err(Abort::Reset(code)) => {
             writer.reset(code);
-            incoming.close(code);
+            upload.close(code);
         }
-        Err(Cut::Gone) => {
+        Err(Abort::Cancelled) => {
             if !writer.started() {
-                shared.cancelled_early(opened);
+                context.record_cancel(opened);
             }
             writer.reset(Code::H3_REQUEST_CANCELLED);
-            incoming.close(Code::H3_REQUEST_CANCELLED);
+            upload.close(Code::H3_REQUEST_CANCELLED);
         }
     }
-    if let Some(failure) = incoming.failure() {
-        failure.close_if_fatal(&shared.connection);
+    if let Some(failure) = upload.failure() {
+        failure.close_if_fatal(&context.connection);
     }
 }
 
-async fn head(
+async fn read_request(
     frames: &mut FrameReader,
     writer: &FrameWriter,
     limit: Duration,
-) -> Result<Request<()>, Failure> {
+) -> Result<Request<()>, ReadError> {
     let section = tokio::select! {
         biased;
         section = frames.first_section(HEADER_BYTES_MAX) => section?,
-        // Only made when the headers are not there yet, which is rare.
+        // The timer is created only if the headers have not arrived yet, which is rare.
         waited = async { Box::pin(timeout(limit, writer.stopped())).await } => {
-            return Err(if waited.is_ok() { CANCELLED } else { Failure::Late });
+            return Err(if waited.is_ok() { CANCELLED } else { ReadError::HeaderTimeout });
         }
     };
     fields::decode_request(section, HEADER_BYTES_MAX)
 }
 
-/// The race. On success the answer is complete and its stream finished.
+/// Writes the response unless the call is cancelled first. On success, returns the finished stream.
 async fn serve(
     response: impl Future<Output = Response<Body>>,
     limit: &FieldLimit,
     writer: &mut FrameWriter,
-    incoming: &Incoming,
-) -> Result<quinn::SendStream, Cut> {
+    upload: &Upload,
+) -> Result<quinn::SendStream, Abort> {
     let mut stopped = pin!(writer.stopped());
     let raced = {
-        let answer = AssertUnwindSafe(answer(response, limit, writer)).catch_unwind();
+        let write = AssertUnwindSafe(write_response(response, limit, writer)).catch_unwind();
         tokio::select! {
             biased;
-            answered = answer => Ok(answered),
+            result = write => Ok(result),
             _ = &mut stopped => Err(CANCELLED),
-            failure = poll_fn(|cx| incoming.poll_cancelled(cx)) => Err(failure),
+            failure = poll_fn(|cx| upload.poll_cancelled(cx)) => Err(failure),
         }
     };
     match raced {
-        Err(Failure::Reset(_) | Failure::Lost) => Err(Cut::Gone),
-        Err(failure) => Err(Cut::Reset(failure.code())),
-        Ok(Ok(answered)) => answered,
-        Ok(Err(_panic)) if writer.started() => Err(Cut::Reset(Code::H3_INTERNAL_ERROR)),
+        Err(ReadError::Reset(_) | ReadError::ConnectionLost) => Err(Abort::Cancelled),
+        Err(failure) => Err(Abort::Reset(failure.code())),
+        Ok(Ok(result)) => result,
+        Ok(Err(_panic)) if writer.started() => Err(Abort::Reset(Code::H3_INTERNAL_ERROR)),
         Ok(Err(_panic)) => {
-            let words = last_words(Status::internal("the handler panicked"), limit, writer);
-            timeout(LAST_WORDS, words).await.unwrap_or(Err(Cut::Reset(Code::H3_INTERNAL_ERROR)))
+            let write = write_status(Status::internal("the handler panicked"), limit, writer);
+            timeout(PANIC_STATUS_TIMEOUT, write).await.unwrap_or(Err(Abort::Reset(Code::H3_INTERNAL_ERROR)))
         }
     }
 }
 
-/// Writes the whole response.
-async fn answer(
+async fn write_response(
     response: impl Future<Output = Response<Body>>,
     limit: &FieldLimit,
     writer: &mut FrameWriter,
-) -> Result<quinn::SendStream, Cut> {
+) -> Result<quinn::SendStream, Abort> {
     let (body, mut trailers) = {
         let (mut parts, body) = response.await.into_parts();
         let trailers = take_status(&mut parts.headers);
-        response::head(&parts, limit, writer).map_err(|_| Cut::Reset(Code::H3_INTERNAL_ERROR))?;
+        push_head(&parts, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
         (body, trailers)
     };
     let mut body = pin!(body);
@@ -167,49 +164,78 @@ async fn answer(
             polled => polled.map(Some),
         });
         match polled.await {
-            None => writer.flush().await.map_err(|_| Cut::Gone)?,
+            None => writer.flush().await.map_err(|_| Abort::Cancelled)?,
             Some(None) => break,
             Some(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
                     writer.push_data(data);
-                    if writer.queued() >= GATHER_BYTES {
-                        writer.flush().await.map_err(|_| Cut::Gone)?;
+                    if writer.queued() >= FLUSH_THRESHOLD {
+                        writer.flush().await.map_err(|_| Abort::Cancelled)?;
                     }
                 }
                 Err(frame) => trailers = frame.into_trailers().ok().or(trailers),
             },
-            Some(Some(Err(_))) if writer.started() => return Err(Cut::Reset(Code::H3_REQUEST_CANCELLED)),
-            Some(Some(Err(status))) => return last_words(status, limit, writer).await,
+            Some(Some(Err(_))) if writer.started() => return Err(Abort::Reset(Code::H3_REQUEST_CANCELLED)),
+            Some(Some(Err(status))) => return write_status(status, limit, writer).await,
         }
     }
     finish(trailers, limit, writer).await
 }
 
-/// Answers with a status, when nothing has left yet.
-async fn last_words(
+/// Replaces anything queued with a response that has only a status. Nothing may have been flushed yet.
+async fn write_status(
     status: Status,
     limit: &FieldLimit,
     writer: &mut FrameWriter,
-) -> Result<quinn::SendStream, Cut> {
-    response::status(status, limit, writer).map_err(|_| Cut::Reset(Code::H3_INTERNAL_ERROR))?;
-    writer.finish().await.map_err(|_| Cut::Gone)
+) -> Result<quinn::SendStream, Abort> {
+    writer.clear();
+    let (mut parts, ()) = status.into_http::<()>().into_parts();
+    let trailers = take_status(&mut parts.headers).unwrap_or_default();
+    push_head(&parts, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
+    finish(Some(trailers), limit, writer).await
 }
 
 async fn finish(
     trailers: Option<HeaderMap>,
     limit: &FieldLimit,
     writer: &mut FrameWriter,
-) -> Result<quinn::SendStream, Cut> {
+) -> Result<quinn::SendStream, Abort> {
     if let Some(trailers) = trailers {
-        response::trailers(&trailers, limit, writer).map_err(|_| Cut::Reset(Code::H3_INTERNAL_ERROR))?;
+        push_trailers(&trailers, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
     }
-    writer.finish().await.map_err(|_| Cut::Gone)
+    writer.finish().await.map_err(|_| Abort::Cancelled)
 }
 
-impl ConnectionContext {
-    fn cancelled_early(&self, opened: Instant) {
-        if self.early_cancels.count(opened, Instant::now()).is_err() {
-            close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
-        }
+const STATUS_FIELDS: [HeaderName; 3] = [
+    HeaderName::from_static("grpc-status"),
+    HeaderName::from_static("grpc-message"),
+    HeaderName::from_static("grpc-status-details-bin"),
+];
+
+fn push_head(parts: &response::Parts, limit: &FieldLimit, writer: &mut FrameWriter) -> Result<(), TooLarge> {
+    writer.push_headers(&fields::encode_response(parts.status, &parts.headers, limit.bytes())?);
+    Ok(())
+}
+
+/// Queues the trailers, or only `grpc-status` if they exceed the client's limit.
+fn push_trailers(trailers: &HeaderMap, limit: &FieldLimit, writer: &mut FrameWriter) -> Result<(), TooLarge> {
+    let section = fields::encode_trailers(trailers, limit.bytes()).or_else(|error| {
+        let status = trailers.get(&STATUS_FIELDS[0]).ok_or(error)?;
+        fields::encode_trailers(
+            &HeaderMap::from_iter([(STATUS_FIELDS[0].clone(), status.clone())]),
+            limit.bytes(),
+        )
+    });
+    writer.push_headers(&section?);
+    Ok(())
+}
+
+/// Removes the status of a trailers-only response from its headers, so that it can be sent as trailers.
+/// Envoy with an HTTP/3 upstream turns trailers-only responses into UNKNOWN, or hangs.
+fn take_status(headers: &mut HeaderMap) -> Option<HeaderMap> {
+    if !headers.contains_key(&STATUS_FIELDS[0]) {
+        return None;
     }
+    let moved = STATUS_FIELDS.into_iter().filter_map(|name| headers.remove(&name).map(|value| (name, value)));
+    Some(moved.collect())
 }

@@ -1,8 +1,7 @@
-//! Decides which client certificates the server accepts. Authorities and revocation lists may change while it runs.
+//! Verifies client certificates, against CAs and revocation lists that can be reloaded at run time.
 //!
-//! It never decides what a client may do.
-//!
-//! Always true: no connection outlasts its certificate. It drains when that expires, and is cut when that is no longer trusted.
+//! Invariant: a connection does not outlive its certificate. It is drained when the certificate expires, and
+//! closed when a reload revokes it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,64 +18,63 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{IdentityError, contents, pem, provider};
+use super::{IdentityError, pem, provider, x509};
 use crate::transport::peer::PeerInfo;
 
-/// Whether clients show a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientAuth {
-    /// The server asks for none.
+    /// The server does not request one.
     Off,
     /// A client without one needs a token.
     #[default]
     Optional,
-    /// A client without one gets no connection.
+    /// The handshake fails without one.
     Required,
 }
 
 /// The files and the mode for verifying client certificates.
 #[derive(Clone, Debug)]
 pub struct ClientFiles {
-    /// PEM: the authorities.
+    /// PEM: the trusted CA certificates.
     pub ca: PathBuf,
     /// PEM: their revocation lists.
     pub crl: Option<PathBuf>,
-    /// Whether clients must show one.
     pub auth: ClientAuth,
 }
 
-/// Verifies clients by the files as they were read last.
+/// A client certificate verifier that can be reloaded.
 #[derive(Debug)]
 pub(super) struct ClientTrust {
     files: ClientFiles,
-    /// The authority of nodes. A client with one of its certificates could act as a node.
-    of_nodes: Vec<CertificateDer<'static>>,
-    in_use: watch::Sender<Trusted>,
+    /// The cluster's CA. It must not sign client certificates, because their holders could act as nodes.
+    cluster_cas: Vec<CertificateDer<'static>>,
+    current: watch::Sender<TrustStore>,
 }
 
 #[derive(Debug)]
-struct Trusted {
-    read: (Vec<CertificateDer<'static>>, Vec<CertificateRevocationListDer<'static>>),
+struct TrustStore {
+    contents: (Vec<CertificateDer<'static>>, Vec<CertificateRevocationListDer<'static>>),
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Trusted {
-    fn read(files: &ClientFiles, of_nodes: &[CertificateDer<'static>]) -> Result<Self, IdentityError> {
+impl TrustStore {
+    fn read(files: &ClientFiles, cluster_cas: &[CertificateDer<'static>]) -> Result<Self, IdentityError> {
         let authorities = pem::certificates(&files.ca)?;
-        if authorities.iter().any(|authority| of_nodes.contains(authority)) {
+        if authorities.iter().any(|authority| cluster_cas.contains(authority)) {
             let reason = "holds the server's own authority, whose certificates give all rights of a node; \
                           sign client certificates with another one (tls.client_ca)";
             return Err(IdentityError::unusable(&files.ca, &reason));
         }
         let mut lists = files.crl.as_deref().map(pem::revocation_lists).transpose()?.unwrap_or_default();
-        // The verifier takes an authority's first list, so the newest must come first.
-        lists.sort_by_cached_key(|list| contents::list_made_at(list));
+        // The verifier uses the first list that it finds for a CA, so the newest must come first.
+        lists.sort_by_cached_key(|list| x509::crl_issued_at(list));
         lists.reverse();
         for name in authorities
             .iter()
             .filter(|_| files.crl.is_some())
-            .filter_map(|it| contents::without_list(it, &lists))
+            .filter_map(|it| x509::subject_without_crl(it, &lists))
         {
             tracing::warn!(
                 authority = name,
@@ -86,65 +84,67 @@ impl Trusted {
         let verifier =
             WebPkiClientVerifier::builder_with_provider(pem::roots(&files.ca, &authorities)?, provider())
                 .with_crls(lists.clone())
-                // Not every authority has a list.
+                // A CA need not have a revocation list.
                 .allow_unknown_revocation_status()
                 .build()
                 .map_err(|error| IdentityError::unusable(files.crl.as_ref().unwrap_or(&files.ca), &error))?;
-        Ok(Self { read: (authorities, lists), verifier })
+        Ok(Self { contents: (authorities, lists), verifier })
     }
 }
 
 impl ClientTrust {
     pub(super) fn load(
         files: ClientFiles,
-        of_nodes: Vec<CertificateDer<'static>>,
+        cluster_cas: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
-        let in_use = watch::Sender::new(Trusted::read(&files, &of_nodes)?);
-        Ok(Self { files, of_nodes, in_use })
+        let current = watch::Sender::new(TrustStore::read(&files, &cluster_cas)?);
+        Ok(Self { files, cluster_cas, current })
     }
 
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
-        let fresh = Trusted::read(&self.files, &self.of_nodes)?;
-        // A change costs a signature check for each connection.
-        if fresh.read != self.in_use.borrow().read {
-            self.in_use.send_replace(fresh);
+        let fresh = TrustStore::read(&self.files, &self.cluster_cas)?;
+        // Publish only real changes, because each costs a signature check per connection.
+        if fresh.contents != self.current.borrow().contents {
+            self.current.send_replace(fresh);
         }
         Ok(())
     }
 
-    /// Notes a verified chain in `peer`. Cancels `cut` if it loses trust before the result is dropped.
-    pub(super) fn follow(
+    /// Records the names and expiry of a verified chain in `peer`, and re-verifies it after every reload until the
+    /// returned handle is dropped. Cancels `evict` if that fails. Returns `None` for an empty chain.
+    pub(super) fn watch(
         &self,
         chain: &[CertificateDer<'static>],
         peer: &mut PeerInfo,
-        cut: CancellationToken,
+        evict: CancellationToken,
     ) -> Option<AbortOnDropHandle<()>> {
         let (leaf, rest) = chain.split_first()?;
-        peer.certificate = Some(contents::client_names(leaf));
-        // It is valid during its last second.
-        let left = |link: &CertificateDer<'_>| {
-            contents::ends_at(link)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
+        peer.certificate = Some(x509::client_names(leaf));
+        // `notAfter` is inclusive, hence the extra second.
+        let remaining = |link: &CertificateDer<'_>| {
+            x509::expires_at(link)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
         };
-        // An intermediate that has expired already was not needed.
-        let left = chain.iter().filter_map(left).min();
-        let expiry = left.and_then(|left| Instant::now().checked_add(Duration::from_secs(left)));
-        peer.ends_at = peer.ends_at.into_iter().chain(expiry).min();
+        // An intermediate that has already expired cannot have been part of the verified path.
+        let remaining = chain.iter().filter_map(remaining).min();
+        let expiry =
+            remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));
+        peer.expires_at = peer.expires_at.into_iter().chain(expiry).min();
 
-        let (leaf, rest, address, mut in_use) =
-            (leaf.clone(), rest.to_vec(), peer.address, self.in_use.subscribe());
+        let (leaf, rest, address, mut current) =
+            (leaf.clone(), rest.to_vec(), peer.address, self.current.subscribe());
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
-            // It looks at once, too: the files may have changed during the handshake.
-            let refuses =
-                |now: &Trusted| now.verifier.verify_client_cert(&leaf, &rest, UnixTime::now()).is_err();
-            if in_use.wait_for(refuses).await.is_ok() {
-                tracing::info!(?address, "a connection ends: its client certificate is no longer trusted");
-                cut.cancel();
+            // `wait_for` also checks the current value, which covers a reload during the handshake.
+            let rejects =
+                |now: &TrustStore| now.verifier.verify_client_cert(&leaf, &rest, UnixTime::now()).is_err();
+            if current.wait_for(rejects).await.is_ok() {
+                tracing::info!(?address, "closing a connection: its client certificate is no longer trusted");
+                evict.cancel();
             }
         })))
     }
 
     fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::clone(&self.in_use.borrow().verifier)
+        Arc::clone(&self.current.borrow().verifier)
     }
 }
 
@@ -153,7 +153,7 @@ impl ClientCertVerifier for ClientTrust {
         self.files.auth == ClientAuth::Required
     }
 
-    /// None, because they change. A client then shows the certificate that it has.
+    /// Empty, because the CAs can change. Without hints, a client presents whichever certificate it has.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -1,22 +1,17 @@
-//! The certificate that both listeners show, and whose certificates they accept.
+//! The server's TLS identity, and the rustls configuration of each listener.
 //!
-//! It never decides what a verified client may do. Errors name the file and what is wrong with it.
-//!
-//! Always true:
-//! - a certificate that is in use matches its key;
-//! - a certificate of a set that the server made has the signature that it was given, whenever it is read;
-//! - a failed reload changes nothing: the old certificate stays in use;
-//! - private keys are readable by their owner alone.
+//! Invariants:
+//! - A certificate in use matches its key. A generated one also has a valid signature from its CA.
+//! - After a failed reload, the old certificate stays in use.
+//! - Private keys that the server writes have mode 0600.
 
-mod certified;
 mod clients;
-mod contents;
 mod generate;
 mod pem;
 mod resolver;
-mod signature;
 #[cfg(test)]
 mod tests;
+mod x509;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +20,7 @@ use std::time::Duration;
 use clients::ClientTrust;
 pub use clients::{ClientAuth, ClientFiles};
 pub use generate::{
-    CertificateSet, GENERATED_ADVICE, GeneratedFiles, adopt, generate_if_absent, issue, renew,
+    CertificateSet, GENERATED_ADVICE, GeneratedFiles, generate_if_absent, install, issue, renew,
     verify_generated,
 };
 pub use resolver::ReloadingResolver;
@@ -38,14 +33,14 @@ use rustls::version::{TLS12, TLS13};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::peer::PeerInfo;
-use super::places::ConnectionPlace;
+use super::slots::ConnectionSlot;
 
-/// A certificate, key or directory of them cannot be used.
+/// A certificate, a key or their directory cannot be used. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("{path}: no such file; name another one, or let the server make its own certificate")]
     Missing { path: PathBuf },
-    /// The file is there and cannot be read or written.
+    /// The file exists but cannot be read or written.
     #[error("{path}: {source}")]
     Io {
         /// The file or directory.
@@ -78,25 +73,19 @@ pub enum IdentityError {
         /// The key's file.
         key: PathBuf,
     },
-    /// Part of a generated set is missing, and making it anew would overwrite the rest.
+    /// Part of a generated set is missing, and regenerating it would overwrite the rest.
     #[error(
-        "{directory}: has {present} but not {absent}; restore it, or move the others away to have all made anew"
+        "{directory}: has {present} but not {absent}; restore it, or move the others away to regenerate all of them"
     )]
-    Incomplete {
-        directory: PathBuf,
-        /// The first file that is there.
-        present: &'static str,
-        /// The first file that is not.
-        absent: &'static str,
-    },
-    /// Part of a generated set is not as it was made.
+    Incomplete { directory: PathBuf, present: &'static str, absent: &'static str },
+    /// A generated file is corrupt or has been replaced.
     #[error("{reason}; {GENERATED_ADVICE}")]
     Damaged {
         path: PathBuf,
         /// The problem, including the file's name.
         reason: String,
     },
-    #[error("a certificate cannot be made: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -106,24 +95,23 @@ impl IdentityError {
     }
 }
 
-/// Where a certificate of the server is.
+/// The paths of a server certificate and its key.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
     /// PEM: the server's certificate first, then its intermediates.
     pub certificate: PathBuf,
     /// PEM: the private key of the first certificate.
     pub key: PathBuf,
-    /// PEM: the CA that signed the certificate, if this server made both. Then they are used only as they were made, and
-    /// that is looked at whenever they are read.
-    pub made_by: Option<PathBuf>,
+    /// PEM: the CA, if the server generated this certificate. The signatures are then verified on every read.
+    pub generated_ca: Option<PathBuf>,
 }
 
-/// The server's certificates and the authorities of clients, ready for all listeners. Clones share them.
+/// The server's certificates and the CAs trusted for clients. Clones share them, and see each reload.
 #[derive(Clone, Debug)]
 pub struct ServerIdentity {
-    /// Clients see this one.
+    /// The certificate presented to clients.
     resolver: Arc<ReloadingResolver>,
-    /// Other nodes see this one, of this authority.
+    /// The certificate presented to other nodes, and the path of the cluster's CA.
     node: Option<(Arc<ReloadingResolver>, PathBuf)>,
     clients: Option<Arc<ClientTrust>>,
 }
@@ -135,74 +123,78 @@ impl ServerIdentity {
     /// See [`IdentityError`]: it names the file.
     pub fn load(files: &CertificateFiles) -> Result<Self, IdentityError> {
         let resolver = Arc::new(ReloadingResolver::load(files, provider())?);
-        let node = files.made_by.clone().map(|ca| (Arc::clone(&resolver), ca));
+        let node = files.generated_ca.clone().map(|ca| (Arc::clone(&resolver), ca));
         Ok(Self { resolver, node, clients: None })
     }
 
-    /// Shows another certificate to clients. Nodes still see the first one.
-    pub fn showing(self, files: &CertificateFiles) -> Result<Self, IdentityError> {
+    /// Presents the certificate in `files` to clients. Other nodes still get the one from [`Self::load`].
+    pub fn with_public_certificate(self, files: &CertificateFiles) -> Result<Self, IdentityError> {
         Ok(Self { resolver: Self::load(files)?.resolver, ..self })
     }
 
-    /// Asks clients for their certificates.
-    pub fn trusting(self, files: ClientFiles) -> Result<Self, IdentityError> {
+    /// Verifies client certificates against `files`, unless its mode is [`ClientAuth::Off`].
+    pub fn with_client_auth(self, files: ClientFiles) -> Result<Self, IdentityError> {
         if files.auth == ClientAuth::Off {
             return Ok(self);
         }
-        let of_nodes = self.node.as_ref().map(|(_, ca)| pem::certificates(ca)).transpose()?;
-        Ok(Self { clients: Some(Arc::new(ClientTrust::load(files, of_nodes.unwrap_or_default())?)), ..self })
+        let cluster_cas = self.node.as_ref().map(|(_, ca)| pem::certificates(ca)).transpose()?;
+        Ok(Self {
+            clients: Some(Arc::new(ClientTrust::load(files, cluster_cas.unwrap_or_default())?)),
+            ..self
+        })
     }
 
     /// Reads all files again. New connections get the new certificate.
     ///
     /// # Errors
-    /// See [`IdentityError`]. The part that failed stays as it was, and the others are new.
+    /// The first error. A part that fails keeps its old state; the other parts are still reloaded.
     pub fn reload(&self) -> Result<(), IdentityError> {
         let node = self.node.as_ref().map_or(Ok(()), |(node, _)| node.reload());
         let clients = self.clients.as_ref().map_or(Ok(()), |clients| clients.reload());
         self.resolver.reload().and(node).and(clients)
     }
 
-    /// Ties a connection to the certificate that its client showed, until the result is dropped.
-    pub(super) fn follow_client(
+    /// Records the client's certificate in `peer`, and evicts the connection if a reload revokes it. The check
+    /// runs until the returned handle is dropped.
+    pub(super) fn watch_client_certificate(
         &self,
         chain: &[CertificateDer<'static>],
         peer: &mut PeerInfo,
-        place: &ConnectionPlace,
+        slot: &ConnectionSlot,
     ) -> Option<AbortOnDropHandle<()>> {
-        self.clients.as_ref()?.follow(chain, peer, place.end_signal())
+        self.clients.as_ref()?.watch(chain, peer, slot.eviction_token())
     }
 
-    /// The resolver behind this identity.
+    /// The resolver of the certificate that clients see.
     #[must_use]
     pub fn resolver(&self) -> &Arc<ReloadingResolver> {
         &self.resolver
     }
 
-    /// When the certificate in use ends, in seconds since the Unix epoch.
+    /// When the certificate that clients see expires, in seconds since the Unix epoch.
     #[must_use]
-    pub fn ends_at(&self) -> Option<u64> {
-        contents::ends_at(self.resolver.in_use().cert.first()?)
+    pub fn expires_at(&self) -> Option<u64> {
+        x509::expires_at(self.resolver.current().cert.first()?)
     }
 
-    /// The TLS side of QUIC: TLS 1.3 alone, `h3`, no early data.
+    /// For QUIC: TLS 1.3 only, ALPN `h3`.
     pub(super) fn quic_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         self.config(&[&TLS13], b"h3")
     }
 
-    /// The TLS side of TCP: TLS 1.2 and 1.3, `h2`.
+    /// For HTTP/2: TLS 1.2 and 1.3, ALPN `h2`.
     pub(super) fn tcp_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         self.config(&[&TLS13, &TLS12], b"h2")
     }
 
-    /// The TLS side for browsers: HTTP/1.1. They are asked for a certificate only if one is required, because they pass the question on to a person.
+    /// For browsers: ALPN `http/1.1`. Requests a client certificate only if one is required, because the browser
+    /// prompts its user for it.
     pub(super) fn browser_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         let clients = self.clients.clone().filter(|clients| clients.client_auth_mandatory());
         Self { clients, ..self.clone() }.config(&[&TLS13, &TLS12], b"http/1.1")
     }
 
-    /// Both sides of TLS between the nodes of a cluster, whose certificates are of the same authority; none if this one's is somebody
-    /// else's.
+    /// The server and client configurations for mutual TLS between nodes; `None` without a generated certificate.
     pub(super) fn node_configs(
         &self,
     ) -> Result<Option<(rustls::ServerConfig, rustls::ClientConfig)>, IdentityError> {
@@ -211,12 +203,12 @@ impl ServerIdentity {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
         let verifier = verifier.map_err(|error| IdentityError::unusable(ca, &error))?;
         let unusable = |error: rustls::Error| IdentityError::unusable(ca, &error);
-        let server = rustls::ServerConfig::builder_with_details(provider(), Arc::new(NoDates))
+        let server = rustls::ServerConfig::builder_with_details(provider(), Arc::new(FrozenClock))
             .with_protocol_versions(&[&TLS13])
             .map_err(unusable)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::clone(resolver) as _);
-        let client = rustls::ClientConfig::builder_with_details(provider(), Arc::new(NoDates))
+        let client = rustls::ClientConfig::builder_with_details(provider(), Arc::new(FrozenClock))
             .with_protocol_versions(&[&TLS13])
             .map_err(unusable)?
             .with_root_certificates(roots)
@@ -240,7 +232,7 @@ impl ServerIdentity {
         // A replayed Publish would be a duplicate, so no early data.
         config.max_early_data_size = 0;
         if self.clients.is_some() {
-            // A resumed session shows no certificate, so a revoked one would get in.
+            // A resumed session skips certificate verification, so a revoked client could reconnect.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
@@ -252,11 +244,12 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Nodes ignore the dates of each other's certificates, so that a wrong clock can't split a cluster. Each has the authority's key anyway.
+/// A frozen clock for verifying nodes, so that clock skew cannot partition a cluster. Expiry would add no
+/// security, because every node holds the CA's key.
 #[derive(Debug)]
-struct NoDates;
+struct FrozenClock;
 
-impl TimeProvider for NoDates {
+impl TimeProvider for FrozenClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(generate::VALID_FROM)))
     }

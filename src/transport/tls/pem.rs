@@ -1,13 +1,16 @@
-//! PEM files: certificates and private keys, with errors that name the file.
+//! Reads certificates, revocation lists and private keys from PEM files (RFC 7468).
+//!
+//! Every error names the file. A file without the expected kind of section is an error, not an empty list.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem};
+use rustls::sign::CertifiedKey;
 
 use super::IdentityError;
 
@@ -22,7 +25,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// Certificates that were read from `path`, as authorities to trust.
+/// Builds a trust store from certificates that were read from `path`.
 pub(super) fn roots(path: &Path, read: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, IdentityError> {
     let mut roots = RootCertStore::empty();
     for certificate in read {
@@ -45,7 +48,7 @@ pub(super) fn revocation_lists(
 }
 
 /// The first private key of a file.
-pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
+pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
     let text = read(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
         pem::Error::NoItemsFound => IdentityError::NoKey { path: path.to_owned() },
@@ -68,4 +71,27 @@ fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
 
 fn not_pem(path: &Path, error: &pem::Error) -> IdentityError {
     IdentityError::NotPem { path: path.to_owned(), reason: error.to_string() }
+}
+
+/// Loads the key from `key` and checks that it matches `chain`, which was read from `certificate`.
+pub(super) fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    certificate: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<Arc<CertifiedKey>, IdentityError> {
+    let signer = provider
+        .key_provider
+        .load_private_key(private_key(key)?)
+        .map_err(|error| IdentityError::unusable(key, &error))?;
+    let certified = CertifiedKey::new(chain, signer);
+    match certified.keys_match() {
+        Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
+            Ok(Arc::new(certified))
+        }
+        Err(rustls::Error::InconsistentKeys(_)) => {
+            Err(IdentityError::KeyMismatch { certificate: certificate.to_owned(), key: key.to_owned() })
+        }
+        Err(error) => Err(IdentityError::unusable(certificate, &error)),
+    }
 }

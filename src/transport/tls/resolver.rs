@@ -1,6 +1,6 @@
-//! The certificate in use, exchangeable while the server runs.
+//! Holds the server's current certificate, which can be replaced while the server runs.
 //!
-//! Always true: what is in use was complete and matched its key when it was read, and was as it was made if the server made it.
+//! Invariant: a certificate replaces the current one only after it has been read and checked against its key.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -10,51 +10,50 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::certified::certified;
 use super::{CertificateFiles, GeneratedFiles, IdentityError, pem};
 
-/// Answers each handshake with the certificate read last.
+/// Supplies each handshake with the most recently loaded certificate.
 #[derive(Debug)]
 pub struct ReloadingResolver {
     files: CertificateFiles,
     provider: Arc<CryptoProvider>,
-    in_use: RwLock<Arc<CertifiedKey>>,
+    current: RwLock<Arc<CertifiedKey>>,
 }
 
 impl ReloadingResolver {
     /// Reads both files and checks that they belong together.
     pub fn load(files: &CertificateFiles, provider: Arc<CryptoProvider>) -> Result<Self, IdentityError> {
-        let in_use = RwLock::new(read(files, &provider)?);
-        Ok(Self { files: files.clone(), provider, in_use })
+        let current = RwLock::new(read(files, &provider)?);
+        Ok(Self { files: files.clone(), provider, current })
     }
 
     /// Reads both files again and uses them from the next handshake on.
     ///
     /// # Errors
-    /// See [`IdentityError`]; what was in use stays in use.
+    /// See [`IdentityError`]. The current certificate then stays in use.
     pub fn reload(&self) -> Result<(), IdentityError> {
         let fresh = read(&self.files, &self.provider)?;
-        *self.in_use.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = fresh;
         Ok(())
     }
 
     /// The certificate and key in use.
     #[must_use]
-    pub fn in_use(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.in_use.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl ResolvesServerCert for ReloadingResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.in_use())
+        Some(self.current())
     }
 }
 
-/// Between nodes both sides show it.
+/// A node presents the same certificate when it connects to another node.
 impl ResolvesClientCert for ReloadingResolver {
     fn resolve(&self, _issuers: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.in_use())
+        Some(self.current())
     }
 
     fn has_certs(&self) -> bool {
@@ -63,8 +62,13 @@ impl ResolvesClientCert for ReloadingResolver {
 }
 
 fn read(files: &CertificateFiles, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, IdentityError> {
-    match GeneratedFiles::behind(files) {
-        Some(made) => made.read(provider),
-        None => certified(pem::certificates(&files.certificate)?, &files.certificate, &files.key, provider),
+    match GeneratedFiles::from_server_files(files) {
+        Some(set) => set.read(provider),
+        None => pem::certified_key(
+            pem::certificates(&files.certificate)?,
+            &files.certificate,
+            &files.key,
+            provider,
+        ),
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of generating, verifying, reloading and renewing certificates.
+
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
@@ -24,7 +26,7 @@ fn the_generated_set_loads_and_is_made_once() {
 }
 
 #[test]
-fn the_generated_key_is_its_owners_alone() {
+fn the_generated_key_is_readable_only_by_its_owner() {
     let directory = tempfile::tempdir().unwrap();
     let files = generated(directory.path());
     assert_eq!(fs::metadata(&files.key).unwrap().permissions().mode() & 0o777, 0o600);
@@ -39,42 +41,43 @@ fn half_a_generated_set_is_refused_and_not_overwritten() {
     assert!(error.contains("has ca.pem but not server.pem"), "{error}");
 }
 
-/// A power cut keeps any of the names, and what was removed last may be there again.
+/// A power cut may keep any subset of the renames, and may undo the removal of `tls.unfinished`.
 #[test]
-fn a_set_whose_names_a_power_cut_took_is_finished_as_it_was_begun() {
+fn an_interrupted_set_is_completed_with_the_same_contents() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let files = generated(path);
     let all = [path.join("server.key"), path.join("ca.pem"), path.join("server.pem")];
-    let made = all.each_ref().map(|file| fs::read(file).unwrap());
+    let set = all.each_ref().map(|file| fs::read(file).unwrap());
     let ca_key = fs::read(path.join("ca.key")).unwrap();
-    for left in 0..8 {
-        for (bit, (file, bytes)) in all.iter().zip(&made).enumerate() {
+    for remaining in 0..8 {
+        for (bit, (file, bytes)) in all.iter().zip(&set).enumerate() {
             fs::remove_file(file).unwrap();
-            if left >> bit & 1 == 1 {
+            if remaining >> bit & 1 == 1 {
                 fs::write(file, bytes).unwrap();
             }
         }
-        fs::write(path.join("tls.unfinished"), [made.concat(), ca_key.clone()].concat()).unwrap();
+        fs::write(path.join("tls.unfinished"), [set.concat(), ca_key.clone()].concat()).unwrap();
         fs::write(path.join(".server.key.new"), "half").unwrap();
         fs::set_permissions(path.join(".server.key.new"), fs::Permissions::from_mode(0o644)).unwrap();
         generated(path);
         ServerIdentity::load(&files).unwrap();
-        let kept = left == 0 || all.iter().zip(&made).all(|(file, bytes)| fs::read(file).unwrap() == *bytes);
-        assert!(kept, "names {left:03b}: it is another set");
-        // Where the key was made: the test's own copy is anybody's.
+        let kept =
+            remaining == 0 || all.iter().zip(&set).all(|(file, bytes)| fs::read(file).unwrap() == *bytes);
+        assert!(kept, "names {remaining:03b}: it is another set");
+        // Unless the test wrote the key itself, with default permissions.
         let mode = fs::metadata(&files.key).unwrap().permissions().mode() & 0o077;
-        assert!(mode == 0 || left & 1 == 1, "names {left:03b}: the key has mode {mode:o}");
+        assert!(mode == 0 || remaining & 1 == 1, "names {remaining:03b}: the key has mode {mode:o}");
         assert!(!path.join("tls.unfinished").exists());
-        assert_eq!(fs::read(path.join("ca.key")).unwrap() == ca_key, left > 0, "names {left:03b}");
+        assert_eq!(fs::read(path.join("ca.key")).unwrap() == ca_key, remaining > 0, "names {remaining:03b}");
         fs::write(path.join("ca.key"), &ca_key).unwrap();
-        for (file, bytes) in all.iter().zip(&made) {
+        for (file, bytes) in all.iter().zip(&set) {
             fs::write(file, bytes).unwrap();
         }
     }
 }
 
-/// Somebody put files of his own there before the set was finished.
+/// An operator added files from another set before this one was finished.
 #[test]
 fn a_foreign_file_is_never_made_part_of_an_unfinished_set() {
     let directory = tempfile::tempdir().unwrap();
@@ -98,14 +101,14 @@ fn a_foreign_file_is_never_made_part_of_an_unfinished_set() {
 
 /// Loads the files as a server start would, after a test changed a bit in one.
 fn read_again(directory: &Path) -> Result<[Vec<u8>; 3], IdentityError> {
-    let made = generate_if_absent(directory, &[])?;
-    ServerIdentity::load(&made.server_files())?;
+    let set = generate_if_absent(directory, &[])?;
+    ServerIdentity::load(&set.server_files())?;
     let [ca, certificate] =
-        [&made.ca, &made.certificate].map(|path| pem::certificates(path).unwrap()[0].to_vec());
-    Ok([ca, certificate, pem::key(&made.key).unwrap().secret_der().to_vec()])
+        [&set.ca, &set.certificate].map(|path| pem::certificates(path).unwrap()[0].to_vec());
+    Ok([ca, certificate, pem::private_key(&set.key).unwrap().secret_der().to_vec()])
 }
 
-/// Whatever bit changes at rest, a start refuses it by name, or it has no effect.
+/// Any flipped bit either fails the start with the file's name, or has no effect on what is loaded.
 #[test]
 fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
@@ -117,8 +120,8 @@ fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
         let file = fs::File::options().write(true).open(&path).unwrap();
         let (mut refused, mut same) = (0, 0);
         for bit in 0..good.len() * 8 {
-            let (place, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
-            file.write_all_at(&[byte ^ 1 << (bit % 8)], place).unwrap();
+            let (slot, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
+            file.write_all_at(&[byte ^ 1 << (bit % 8)], slot).unwrap();
             let found = read_again(directory.path());
             assert_eq!(verify_generated(directory.path()).is_ok(), found.is_ok(), "{name}, bit {bit}");
             match found {
@@ -136,15 +139,15 @@ fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
                     );
                 }
             }
-            file.write_all_at(&[byte], place).unwrap();
+            file.write_all_at(&[byte], slot).unwrap();
         }
         println!("{name}: {refused} refused, {same} the same");
-        assert!(read_again(directory.path()).unwrap() == whole, "each bit was turned back");
+        assert!(read_again(directory.path()).unwrap() == whole, "every bit was restored");
         assert!(refused > 10 * same, "{name}: {refused} refused, {same} the same");
     }
 }
 
-/// A whole file of another server's set is damage too: clients that trust this one's could not connect.
+/// Clients that trust this server's CA could not connect with it.
 #[test]
 fn a_certificate_of_another_authority_is_refused() {
     let directory = tempfile::tempdir().unwrap();
@@ -154,7 +157,7 @@ fn a_certificate_of_another_authority_is_refused() {
     fs::copy(&other.certificate, &files.certificate).unwrap();
     fs::copy(&other.key, &files.key).unwrap();
     let error = generate_if_absent(directory.path(), &[]).unwrap_err().to_string();
-    assert!(error.contains("server.pem: is not as it was signed by ca.pem"), "{error}");
+    assert!(error.contains("server.pem: has no valid signature by ca.pem"), "{error}");
 }
 
 #[test]
@@ -195,40 +198,40 @@ fn a_failed_reload_keeps_the_old_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let files = generated(directory.path());
     let identity = ServerIdentity::load(&files).unwrap();
-    let old = identity.resolver().in_use();
+    let old = identity.resolver().current();
     fs::write(&files.certificate, "torn").unwrap();
     identity.reload().unwrap_err();
-    assert_eq!(identity.resolver().in_use().cert, old.cert);
+    assert_eq!(identity.resolver().current().cert, old.cert);
 }
 
 #[test]
-fn a_reload_shows_a_new_set_once_it_is_whole() {
+fn a_reload_switches_to_a_new_set_once_it_is_complete() {
     let directory = tempfile::tempdir().unwrap();
     let files = generated(directory.path());
     let identity = ServerIdentity::load(&files).unwrap();
-    let old = identity.resolver().in_use();
+    let old = identity.resolver().current();
     let other = tempfile::tempdir().unwrap();
     let other = generated(other.path());
     fs::copy(&other.certificate, &files.certificate).unwrap();
     fs::copy(&other.key, &files.key).unwrap();
     let error = identity.reload().unwrap_err().to_string();
-    assert!(error.contains("server.pem: is not as it was signed by ca.pem"), "{error}");
-    assert_eq!(identity.resolver().in_use().cert, old.cert);
-    fs::copy(other.made_by.unwrap(), files.made_by.unwrap()).unwrap();
+    assert!(error.contains("server.pem: has no valid signature by ca.pem"), "{error}");
+    assert_eq!(identity.resolver().current().cert, old.cert);
+    fs::copy(other.generated_ca.unwrap(), files.generated_ca.unwrap()).unwrap();
     identity.reload().unwrap();
-    assert_ne!(identity.resolver().in_use().cert, old.cert);
+    assert_ne!(identity.resolver().current().cert, old.cert);
 }
 
 #[test]
-fn a_certificate_is_renewed_before_it_ends_and_keeps_its_names() {
+fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     const DAY: u64 = 24 * 3600;
     let directory = tempfile::tempdir().unwrap();
     let names = ["queue.example.com", "10.0.0.1", "2001:db8:0::1"].map(str::to_owned);
-    let made = generate_if_absent(directory.path(), &names).unwrap();
-    let identity = ServerIdentity::load(&made.server_files()).unwrap();
-    let shown = || contents::server_names(&identity.resolver().in_use().cert[0]);
+    let set = generate_if_absent(directory.path(), &names).unwrap();
+    let identity = ServerIdentity::load(&set.server_files()).unwrap();
+    let shown = || x509::server_names(&identity.resolver().current().cert[0]);
     let (today, before) = (UnixTime::now().as_secs(), shown());
-    let days_left = || (identity.ends_at().unwrap() - today).div_ceil(DAY);
+    let days_left = || (identity.expires_at().unwrap() - today).div_ceil(DAY);
     let renew_after = |days: u64, names: &[String]| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(today + days * DAY));
         renew(directory.path(), names, now).inspect(|_| identity.reload().unwrap())
@@ -240,16 +243,16 @@ fn a_certificate_is_renewed_before_it_ends_and_keeps_its_names() {
     assert!(renew_after(300, &["new.example.com".to_owned()]).unwrap());
     assert_eq!(shown().last().unwrap(), "new.example.com");
 
-    fs::write(&made.ca_key, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    fs::write(&set.ca_key, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
     assert!(matches!(renew_after(600, &[]), Err(IdentityError::KeyMismatch { .. })));
     verify_generated(directory.path()).unwrap();
 }
 
 #[test]
-fn the_authority_of_nodes_signs_no_clients() {
+fn the_cluster_ca_is_rejected_as_a_client_ca() {
     let directory = tempfile::tempdir().unwrap();
-    let made = generate_if_absent(directory.path(), &[]).unwrap();
-    let clients = ClientFiles { ca: made.ca.clone(), crl: None, auth: ClientAuth::Optional };
-    let error = ServerIdentity::load(&made.server_files()).unwrap().trusting(clients).unwrap_err();
+    let set = generate_if_absent(directory.path(), &[]).unwrap();
+    let clients = ClientFiles { ca: set.ca.clone(), crl: None, auth: ClientAuth::Optional };
+    let error = ServerIdentity::load(&set.server_files()).unwrap().with_client_auth(clients).unwrap_err();
     assert!(error.to_string().contains("all rights of a node"), "{error}");
 }

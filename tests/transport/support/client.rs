@@ -1,4 +1,4 @@
-//! Clients: quinn by the byte, h3 for whole calls, and TLS for tonic's channel.
+//! Test clients: [`Raw`] writes HTTP/3 bytes directly to quinn, and [`Client`] makes ordinary calls through h3.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub fn tls(ca: &CertificateDer<'static>, alpn: &[u8], identity: Option<Identity>
     config
 }
 
-/// A client's endpoint; dropping it does not tell the server.
+/// A client endpoint. Dropping it does not notify the server.
 pub fn endpoint(server: &Server, identity: Option<Identity>) -> quinn::Endpoint {
     endpoint_with(tls(&server.ca, b"h3", identity))
 }
@@ -43,7 +43,7 @@ pub fn endpoint_with(tls: rustls::ClientConfig) -> quinn::Endpoint {
     endpoint_over(tls, quinn::TransportConfig::default())
 }
 
-/// A client's endpoint that takes `window` bytes of a stream before it reads any.
+/// A client endpoint whose stream receive window is `window` bytes.
 pub fn endpoint_with_window(server: &Server, window: u32) -> quinn::Endpoint {
     let mut transport = quinn::TransportConfig::default();
     transport.stream_receive_window(window.into());
@@ -64,7 +64,7 @@ pub async fn connect(endpoint: &quinn::Endpoint, address: SocketAddr) -> quinn::
     within("a connection", endpoint.connect(address, "localhost").unwrap()).await.unwrap()
 }
 
-/// A connection that speaks HTTP/3 only as far as the test does.
+/// A QUIC connection that has sent SETTINGS. The test writes all other HTTP/3 bytes itself.
 pub struct Raw {
     pub endpoint: quinn::Endpoint,
     pub connection: quinn::Connection,
@@ -115,7 +115,7 @@ pub async fn reset_code(recv: &mut quinn::RecvStream) -> u64 {
     }
 }
 
-/// The frames of a whole response, as (kind, payload).
+/// Reads a response to its end, and returns its frames as (type, payload).
 pub async fn response_frames(recv: &mut quinn::RecvStream) -> Vec<(u64, Vec<u8>)> {
     let bytes = within("the end of the response", recv.read_to_end(1 << 24)).await.unwrap();
     let mut rest = Bytes::from(bytes);
@@ -137,7 +137,7 @@ fn take_varint(bytes: &mut Bytes) -> u64 {
     value
 }
 
-/// A whole HTTP/3 client; its connection lives as long as it does.
+/// An ordinary h3 client. Dropping it closes the connection.
 pub struct Client {
     pub endpoint: quinn::Endpoint,
     pub connection: quinn::Connection,
@@ -145,9 +145,9 @@ pub struct Client {
     pub driver: tokio::task::JoinHandle<h3::error::ConnectionError>,
 }
 
-/// What a whole call brought.
+/// A complete response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Reply {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
@@ -175,15 +175,11 @@ impl Client {
             .unwrap()
     }
 
-    pub async fn call(&mut self, path: &str, body: &[u8]) -> Answer {
+    pub async fn call(&mut self, path: &str, body: &[u8]) -> Reply {
         self.send(Self::request(path), body).await.unwrap()
     }
 
-    pub async fn send(
-        &mut self,
-        request: Request<()>,
-        body: &[u8],
-    ) -> Result<Answer, h3::error::StreamError> {
+    pub async fn send(&mut self, request: Request<()>, body: &[u8]) -> Result<Reply, h3::error::StreamError> {
         let mut stream = within("a stream", self.sender.send_request(request)).await?;
         if !body.is_empty() {
             stream.send_data(Bytes::copy_from_slice(body)).await?;
@@ -196,6 +192,6 @@ impl Client {
         }
         let trailers = within("the trailers", stream.recv_trailers()).await?.unwrap_or_default();
         let (parts, ()) = response.into_parts();
-        Ok(Answer { status: parts.status.as_u16(), headers: parts.headers, body, trailers })
+        Ok(Reply { status: parts.status.as_u16(), headers: parts.headers, body, trailers })
     }
 }

@@ -1,4 +1,4 @@
-//! HTTP/3 by the byte: frames and header sections as a client may send them, well-formed or not.
+//! Builds HTTP/3 frames and field sections as raw bytes, well-formed or not.
 
 use bytes::BufMut;
 
@@ -17,7 +17,7 @@ pub fn varint(value: u64) -> Vec<u8> {
     out
 }
 
-/// The head of a frame that claims `length` bytes.
+/// A frame header that declares `length` bytes of payload.
 pub fn head(kind: u64, length: u64) -> Vec<u8> {
     [varint(kind), varint(length)].concat()
 }
@@ -57,7 +57,7 @@ fn prefixed(out: &mut Vec<u8>, flags: u8, bits: u32, value: usize) {
     out.push(rest as u8);
 }
 
-/// The fields of a good call.
+/// The header fields of a valid gRPC request.
 pub fn fields(path: &str) -> Vec<(&str, &str)> {
     vec![
         (":method", "POST"),
@@ -69,12 +69,12 @@ pub fn fields(path: &str) -> Vec<(&str, &str)> {
     ]
 }
 
-/// The HEADERS frame of a good call.
+/// The HEADERS frame of a valid gRPC request.
 pub fn call(path: &str) -> Vec<u8> {
     frame(HEADERS, &section(&fields(path)))
 }
 
-/// The HEADERS frame of a call with more fields.
+/// Like [`call`], with additional fields.
 pub fn call_with(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     frame(HEADERS, &section(&[fields(path), more.to_vec()].concat()))
 }

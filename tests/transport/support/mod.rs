@@ -1,4 +1,4 @@
-//! A server with a service that tells what happens to its calls, and clients that speak HTTP/3 by the byte.
+//! A test server that runs [`Probe`] behind both transports, and helpers to wait for conditions.
 
 #![allow(dead_code, reason = "each test uses a part")]
 #![allow(unused_imports, clippy::unwrap_used, clippy::cast_possible_truncation, reason = "test code")]
@@ -25,8 +25,8 @@ use rustls::pki_types::pem::PemObject as _;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-/// Nothing that works takes so long; it is only how a broken test ends.
-pub const LONG: Duration = Duration::from_secs(20);
+/// The timeout of every wait. Only a failing test reaches it.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub struct Counts {
@@ -101,7 +101,8 @@ impl Server {
         let files = generated.server_files();
         let mut identity = ServerIdentity::load(&files).unwrap();
         if let Some(ca) = setup.client_ca {
-            identity = identity.trusting(ClientFiles { ca, crl: None, auth: ClientAuth::Optional }).unwrap();
+            identity =
+                identity.with_client_auth(ClientFiles { ca, crl: None, auth: ClientAuth::Optional }).unwrap();
         }
         let pair = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = pair.address().unwrap();
@@ -136,21 +137,21 @@ impl Server {
     }
 }
 
-/// Waits until `fact` holds, or panics.
-pub async fn eventually(what: &str, fact: impl Fn() -> bool) {
-    let waited = tokio::time::timeout(LONG, async {
-        while !fact() {
+/// Waits until `condition` holds, or panics.
+pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let waited = tokio::time::timeout(TIMEOUT, async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     });
-    assert!(waited.await.is_ok(), "never: {what}");
+    assert!(waited.await.is_ok(), "timed out waiting until {what}");
 }
 
 /// Waits for `future`, or panics.
 pub async fn within<F: Future>(what: &str, future: F) -> F::Output {
-    match tokio::time::timeout(LONG, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("never: {what}"),
+        Err(_) => panic!("timed out waiting for {what}"),
     }
 }
 

@@ -1,21 +1,21 @@
-//! A service whose calls tell what happens to them.
+//! A service that reports what happens to each call as an [`Event`].
 //!
 //! | path | does |
 //! |---|---|
 //! | /t/Echo | sends the upload back |
-//! | /t/Idle | answers headers, then nothing for ever |
-//! | /t/Hang | never answers |
-//! | /t/Wait | answers when the test says so |
-//! | /t/WaitLong | the same, with `LONG_ANSWER` bytes |
-//! | /t/Reader | reads the upload in another task, never answers |
+//! | /t/Idle | sends response headers, then nothing |
+//! | /t/Hang | never responds |
+//! | /t/Wait | responds once the test adds a permit to `Probe::gate` |
+//! | /t/WaitLong | like /t/Wait, with `LONG_RESPONSE` bytes |
+//! | /t/Reader | reads the upload in another task, never responds |
 //! | /t/Early | refuses without reading the upload |
 //! | /t/Fail | an error with message and details |
-//! | /t/Panic, /t/PanicBody | panics before the answer, or in its body |
+//! | /t/Panic, /t/PanicBody | panics before the response, or in its body |
 //! | /t/BreakBody | one message, then the body fails |
 //! | /t/BreakAtOnce | the body fails before the first message |
 //! | /t/Flood | messages for ever, 16 KiB each |
-//! | /t/Peer | tells the peer in header fields |
-//! | /t/Metadata | tells how long `key-bin` is once decoded |
+//! | /t/Peer | returns the `PeerInfo` in response headers |
+//! | /t/Metadata | returns the decoded length of `key-bin` |
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
@@ -33,8 +33,8 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-/// As much as a client's window takes at once, so that the server is done with it long before the client is.
-pub const LONG_ANSWER: usize = 1_000_000;
+/// Fits the client's receive window, so the server finishes writing long before the client has read it.
+pub const LONG_RESPONSE: usize = 1_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
@@ -44,22 +44,22 @@ pub enum Event {
     FutureDropped(String),
     /// Its response body was dropped.
     BodyDropped(String),
-    /// The upload ended cleanly, with so many bytes.
+    /// The request body ended cleanly; holds its length.
     Uploaded(usize),
     /// The upload ended with an error.
     UploadFailed(Code),
-    /// A piece of the upload came.
+    /// A chunk of the request body arrived; holds its length.
     Chunk(usize),
 }
 
 pub type Events = mpsc::UnboundedReceiver<Event>;
 
-/// The next event, within reason.
+/// The next event. Panics on a timeout.
 pub async fn next(events: &mut Events) -> Event {
     super::within("another event", events.recv()).await.unwrap()
 }
 
-/// Waits for `wanted`, past others.
+/// Skips events until `wanted` arrives.
 pub async fn until(events: &mut Events, wanted: &Event) {
     super::within(&format!("{wanted:?}"), async { while events.recv().await.as_ref() != Some(wanted) {} })
         .await;
@@ -68,7 +68,7 @@ pub async fn until(events: &mut Events, wanted: &Event) {
 #[derive(Clone)]
 pub struct Probe {
     events: mpsc::UnboundedSender<Event>,
-    pub go: Arc<Semaphore>,
+    pub gate: Arc<Semaphore>,
 }
 
 /// Reports when it is dropped.
@@ -85,28 +85,28 @@ impl Drop for Guard {
 impl Probe {
     pub fn new() -> (Self, Events) {
         let (events, received) = mpsc::unbounded_channel();
-        (Self { events, go: Arc::new(Semaphore::new(0)) }, received)
+        (Self { events, gate: Arc::new(Semaphore::new(0)) }, received)
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         let _ = self.events.send(event);
     }
 
-    async fn answer(self, request: Request<Body>) -> Response<Body> {
+    async fn response(self, request: Request<Body>) -> Response<Body> {
         let path = request.uri().path().to_owned();
-        self.tell(Event::Called(path.clone()));
+        self.emit(Event::Called(path.clone()));
         let mut guard = Guard(self.events.clone(), Some(Event::FutureDropped(path.clone())));
         let response = match path.as_str() {
             "/t/Echo" => self.echo(request).await,
             "/t/Idle" => grpc(self.body(&path, Vec::new(), End::Never)),
             "/t/Hang" => pending().await,
             "/t/Wait" => {
-                self.go.acquire().await.unwrap().forget();
+                self.gate.acquire().await.unwrap().forget();
                 grpc(self.body(&path, vec![b"done".to_vec().into()], End::Ok))
             }
             "/t/WaitLong" => {
-                self.go.acquire().await.unwrap().forget();
-                grpc(self.body(&path, vec![vec![1; LONG_ANSWER].into()], End::Ok))
+                self.gate.acquire().await.unwrap().forget();
+                grpc(self.body(&path, vec![vec![1; LONG_RESPONSE].into()], End::Ok))
             }
             "/t/Reader" => {
                 let probe = self.clone();
@@ -134,11 +134,11 @@ impl Probe {
         match request.into_body().collect().await {
             Ok(body) => {
                 let data = body.to_bytes();
-                self.tell(Event::Uploaded(data.len()));
+                self.emit(Event::Uploaded(data.len()));
                 grpc(self.body("/t/Echo", vec![data], End::Ok))
             }
             Err(status) => {
-                self.tell(Event::UploadFailed(status.code()));
+                self.emit(Event::UploadFailed(status.code()));
                 status.into_http()
             }
         }
@@ -148,12 +148,12 @@ impl Probe {
         let mut total = 0;
         loop {
             match body.frame().await {
-                None => return self.tell(Event::Uploaded(total)),
-                Some(Err(status)) => return self.tell(Event::UploadFailed(status.code())),
+                None => return self.emit(Event::Uploaded(total)),
+                Some(Err(status)) => return self.emit(Event::UploadFailed(status.code())),
                 Some(Ok(frame)) => {
                     let length = frame.into_data().unwrap().len();
                     total += length;
-                    self.tell(Event::Chunk(length));
+                    self.emit(Event::Chunk(length));
                 }
             }
         }
@@ -181,7 +181,7 @@ impl tower_service::Service<Request<Body>> for Probe {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let probe = self.clone();
-        Box::pin(async move { Ok(probe.answer(request).await) })
+        Box::pin(async move { Ok(probe.response(request).await) })
     }
 }
 
@@ -215,7 +215,7 @@ impl http_body::Body for ProbeBody {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         self.steps += 1;
-        // Gives what came before the time to leave.
+        // Return `Pending` first, so that the transport flushes the data before the failure.
         if matches!(self.end, End::Panic | End::Error) && self.steps < 3 {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -258,13 +258,13 @@ fn ok() -> Response<Body> {
 fn peer(request: &Request<Body>) -> Response<Body> {
     let peer = request.extensions().get::<PeerInfo>().unwrap();
     let mut response = ok();
-    let mut tell = |name: &'static str, value: String| {
+    let mut set_header = |name: &'static str, value: String| {
         response.headers_mut().insert(name, HeaderValue::try_from(value).unwrap());
     };
-    tell("transport", peer.transport.as_str().to_owned());
-    tell("address", peer.address.map_or_else(|| "none".to_owned(), |address| address.to_string()));
+    set_header("transport", peer.transport.as_str().to_owned());
+    set_header("address", peer.address.map_or_else(|| "none".to_owned(), |address| address.to_string()));
     if let Some(certificate) = &peer.certificate {
-        tell("names", certificate.to_string());
+        set_header("names", certificate.to_string());
     }
     response
 }

@@ -1,4 +1,4 @@
-//! A UDP path between a client and a server that can lose everything the client sends, or all large packets.
+//! A UDP relay between a client and a server that can drop all the client's packets, or those above an MTU.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,35 +17,35 @@ pub struct Relay {
 #[derive(Default)]
 struct Path {
     mute: AtomicBool,
-    width: AtomicUsize,
+    mtu: AtomicUsize,
     clients: AtomicUsize,
     largest_up: AtomicUsize,
     largest_down: AtomicUsize,
 }
 
 impl Relay {
-    /// For one client.
+    /// Starts a relay to `server` for one client at a time.
     pub async fn to(server: SocketAddr) -> Self {
         let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let back = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         back.connect(server).await.unwrap();
         let address = front.local_addr().unwrap();
-        let path = Arc::new(Path { width: AtomicUsize::new(usize::MAX), ..Path::default() });
-        let task = tokio::spawn(carry(front, back, Arc::clone(&path)));
+        let path = Arc::new(Path { mtu: AtomicUsize::new(usize::MAX), ..Path::default() });
+        let task = tokio::spawn(forward(front, back, Arc::clone(&path)));
         Self { address, path, task }
     }
 
-    /// From now on nothing of the client's arrives, not even an acknowledgement.
+    /// Drops all further packets from the client, including acknowledgements.
     pub fn mute_client(&self) {
         self.path.mute.store(true, Ordering::SeqCst);
     }
 
-    /// From now on larger packets get lost, in either direction and without a word.
+    /// Silently drops all further packets larger than `bytes`, in both directions.
     pub fn narrow(&self, bytes: usize) {
-        self.path.width.store(bytes, Ordering::SeqCst);
+        self.path.mtu.store(bytes, Ordering::SeqCst);
     }
 
-    /// The sizes of the largest packets that got through since the last call: of the client's, and of the server's.
+    /// The largest packet sizes forwarded since the last call, as (from the client, from the server).
     pub fn take_largest(&self) -> (usize, usize) {
         let take = |largest: &AtomicUsize| largest.swap(0, Ordering::SeqCst);
         (take(&self.path.largest_up), take(&self.path.largest_down))
@@ -58,12 +58,12 @@ impl Relay {
 }
 
 impl Path {
-    fn takes(&self, length: usize, largest: &AtomicUsize) -> bool {
-        let takes = length <= self.width.load(Ordering::SeqCst);
-        if takes {
+    fn admits(&self, length: usize, largest: &AtomicUsize) -> bool {
+        let admits = length <= self.mtu.load(Ordering::SeqCst);
+        if admits {
             largest.fetch_max(length, Ordering::SeqCst);
         }
-        takes
+        admits
     }
 }
 
@@ -73,7 +73,7 @@ impl Drop for Relay {
     }
 }
 
-async fn carry(front: UdpSocket, back: UdpSocket, path: Arc<Path>) {
+async fn forward(front: UdpSocket, back: UdpSocket, path: Arc<Path>) {
     let mut client = None;
     let (mut up, mut down) = (vec![0; 65_536], vec![0; 65_536]);
     loop {
@@ -82,14 +82,14 @@ async fn carry(front: UdpSocket, back: UdpSocket, path: Arc<Path>) {
                 if client.replace(from) != Some(from) {
                     path.clients.fetch_add(1, Ordering::SeqCst);
                 }
-                if !path.mute.load(Ordering::SeqCst) && path.takes(length, &path.largest_up) {
+                if !path.mute.load(Ordering::SeqCst) && path.admits(length, &path.largest_up) {
                     // Datagrams may be lost.
                     let _ = back.send(&up[..length]).await;
                 }
             }
             Ok(length) = back.recv(&mut down) => {
                 if let Some(client) = client
-                    && path.takes(length, &path.largest_down)
+                    && path.admits(length, &path.largest_down)
                 {
                     let _ = front.send_to(&down[..length], client).await;
                 }

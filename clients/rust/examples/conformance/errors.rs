@@ -1,4 +1,4 @@
-//! Scenarios of what is refused, and of what takes too long.
+//! Scenarios for error codes, error reasons and deadlines.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use bbq_client::{Client, Error, Message, Profile};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::context::{Context, expect_eq};
 use crate::host::Host;
-use crate::world::{World, same};
 use crate::{Failure, Outcome};
 
-/// The code of an error, by the variant that stands for it.
+/// The gRPC code that an error's variant stands for.
 fn code(error: &Error) -> &'static str {
     match error {
         Error::NotFound(_) => "NOT_FOUND",
@@ -32,20 +32,20 @@ fn code(error: &Error) -> &'static str {
 
 fn refused<T>(call: &str, result: Result<T, Error>, as_code: &str, reason: &str) -> Outcome {
     let error = result.err().ok_or_else(|| format!("{call} is not refused"))?;
-    same(call, (code(&error), error.reason()), (as_code, Some(reason)))
+    expect_eq(call, (code(&error), error.reason()), (as_code, Some(reason)))
 }
 
-async fn client_of(world: &World, token: Option<&str>) -> Result<Client, Failure> {
-    let profile = Profile { token: token.map(ToOwned::to_owned), ..world.profile.clone() };
+async fn client_of(context: &Context, token: Option<&str>) -> Result<Client, Failure> {
+    let profile = Profile { token: token.map(ToOwned::to_owned), ..context.profile.clone() };
     Ok(Client::connect(profile).await?)
 }
 
-pub async fn refusals(world: &World) -> Outcome {
-    let (client, queue) = (&world.client, &world.queue);
-    world.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await?;
+pub async fn refusals(context: &Context) -> Outcome {
+    let (client, queue) = (&context.client, &context.queue);
+    context.create(QueueSettings { max_messages: 1, ..QueueSettings::default() }).await?;
     let none = format!("{queue}-none");
     refused("publish to none", client.publish(&none, "x").await, "NOT_FOUND", "QUEUE_NOT_FOUND")?;
-    // Over HTTP/3 the refusal is the first item.
+    // Over HTTP/3 the error is the subscription's first item.
     let subscribed = match client.subscribe(&none).start().await {
         Ok(mut subscription) => subscription.next().await.ok_or("it ended without an error")?.map(drop),
         Err(error) => Err(error),
@@ -65,48 +65,48 @@ pub async fn refusals(world: &World) -> Outcome {
     let two = client.publish_all(queue, vec!["1".into(), "2".into()]).await;
     refused("two messages", two, "RESOURCE_EXHAUSTED", "QUEUE_FULL")?;
 
-    let wrong = client_of(world, Some("wrong")).await?.get_queue(queue).await;
+    let wrong = client_of(context, Some("wrong")).await?.get_queue(queue).await;
     refused("a wrong token", wrong, "UNAUTHENTICATED", "BAD_TOKEN")?;
-    let without = client_of(world, None).await?.get_queue(queue).await;
+    let without = client_of(context, None).await?.get_queue(queue).await;
     refused("no token", without, "UNAUTHENTICATED", "NO_TOKEN")?;
     let grant = Grant { permission: Permission::Consume.into(), queue_pattern: queue.clone() };
     let (_, secret) = client.create_token(queue, vec![grant], None).await?;
-    let consumer = client_of(world, Some(&secret)).await?.publish(queue, "x").await;
+    let consumer = client_of(context, Some(&secret)).await?.publish(queue, "x").await;
     refused("a consumer's publish", consumer, "PERMISSION_DENIED", "PERMISSION_MISSING")
 }
 
-pub async fn table(world: &World) -> Outcome {
-    let answer = Host::ask("errors").await?;
-    let profile = answer["profile"].as_str().ok_or("no profile")?;
-    let profile = Profile { transport: world.profile.transport, ..Profile::load(profile)? };
+pub async fn table(context: &Context) -> Outcome {
+    let reply = Host::ask("errors").await?;
+    let profile = reply["profile"].as_str().ok_or("no profile")?;
+    let profile = Profile { transport: context.profile.transport, ..Profile::load(profile)? };
     let client = Client::connect(profile).await?.with_deadline(Duration::from_secs(20));
-    let cases = answer["cases"].as_array().ok_or("no cases")?;
-    same("whether there are cases", cases.len() >= 12, true)?;
+    let cases = reply["cases"].as_array().ok_or("no cases")?;
+    expect_eq("whether there are cases", cases.len() >= 12, true)?;
     for case in cases {
         let queue = case["queue"].as_str().ok_or("no queue")?;
         let error =
             client.publish(queue, "x").await.err().ok_or_else(|| format!("{queue} is not refused"))?;
         let retry_ms = error.retry_after().map(|delay| u64::try_from(delay.as_millis())).transpose()?;
         let got = (Value::from(code(&error)), Value::from(error.reason()), Value::from(retry_ms));
-        same(queue, got, (case["code"].clone(), case["reason"].clone(), case["retry_ms"].clone()))?;
+        expect_eq(queue, got, (case["code"].clone(), case["reason"].clone(), case["retry_ms"].clone()))?;
     }
     client.close().await;
     Ok(())
 }
 
-pub async fn deadline(world: &World) -> Outcome {
-    world.create(QueueSettings::default()).await?;
-    world.client.publish(&world.queue, "before").await?;
+pub async fn deadline(context: &Context) -> Outcome {
+    context.create(QueueSettings::default()).await?;
+    context.client.publish(&context.queue, "before").await?;
     Host::ask("pause").await?;
     let began = Instant::now();
     let published =
-        world.client.with_deadline(Duration::from_secs(1)).publish(&world.queue, "never confirmed").await;
+        context.client.with_deadline(Duration::from_secs(1)).publish(&context.queue, "never confirmed").await;
     let took = began.elapsed();
     Host::ask("resume").await?;
-    let error = published.err().ok_or("a server that stands still confirmed")?;
-    same("the code", code(&error), "DEADLINE_EXCEEDED")?;
+    let error = published.err().ok_or("a paused server confirmed a publish")?;
+    expect_eq("the code", code(&error), "DEADLINE_EXCEEDED")?;
     let bounds = Duration::from_millis(900)..=Duration::from_secs(25);
-    same(&format!("whether {took:?} is about the deadline"), bounds.contains(&took), true)?;
-    world.client.get_queue(&world.queue).await?;
+    expect_eq(&format!("whether {took:?} is about the deadline"), bounds.contains(&took), true)?;
+    context.client.get_queue(&context.queue).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the host is asked and told: JSON lines over the standard streams.
+//! The protocol with the test harness that runs this process: JSON lines on stdin and stdout.
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -8,11 +8,11 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::Failure;
 
-/// The host of this process.
+/// The test harness.
 pub struct Host;
 
 impl Host {
-    /// Asks for something to be done, and returns the answer when it is done.
+    /// Asks the harness for an action, such as `restart`, and returns its reply once that is done.
     pub async fn ask(what: &str) -> Result<Value, Failure> {
         println!("{}", json!({ "ask": what }));
         let mut line = String::new();

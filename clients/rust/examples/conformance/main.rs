@@ -1,23 +1,23 @@
 //! The runner of `clients/conformance/scenarios.md` for this client.
 //!
-//! It decides nothing: the page says what each scenario does and expects, under the same name.
+//! That page defines what each scenario does and expects, under the same name.
 
-#![allow(clippy::unwrap_used, reason = "a scenario ends where something is not as it must be")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the scenario")]
 
 mod bodies;
-mod choosing;
 mod consuming;
+mod context;
 mod errors;
+mod failover;
 mod host;
 mod leases;
 mod outage;
 mod working;
-mod world;
 
 use std::process::ExitCode;
 
+use context::Context;
 use host::Host;
-use world::World;
 
 /// Why a scenario failed.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -25,34 +25,34 @@ type Outcome = Result<(), Failure>;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let (scenario, world) = match World::of_arguments().await {
+    let (scenario, context) = match Context::from_args().await {
         Ok(given) => given,
         Err(error) => return Host::failed(&*error),
     };
     let outcome = match scenario.as_str() {
-        "publish-consume" => consuming::publish_consume(&world).await,
-        "cancel" => consuming::cancel(&world).await,
-        "restart" => consuming::outlived(&world, "restart").await,
-        "kill" => consuming::outlived(&world, "kill").await,
-        "idle" => consuming::idle(&world).await,
-        "lease-expiry" => leases::expiry(&world).await,
-        "lease-extension" => leases::extension(&world).await,
-        "stale-receipt" => leases::stale(&world).await,
-        "handler" => leases::handler(&world).await,
-        "no-room" => leases::no_room(&world).await,
-        "refusals" => errors::refusals(&world).await,
-        "errors" => errors::table(&world).await,
-        "deadline" => errors::deadline(&world).await,
-        "outage" => outage::outage(&world).await,
-        "node-lost" => choosing::node_lost(&world).await,
-        "large-body" => bodies::large(&world).await,
-        "binary-bodies" => bodies::binary(&world).await,
-        "unicode" => bodies::unicode(&world).await,
-        "work" => working::work(&world).await,
-        "auto" => choosing::auto(&world).await,
+        "publish-consume" => consuming::publish_consume(&context).await,
+        "cancel" => consuming::cancel(&context).await,
+        "restart" => consuming::survives(&context, "restart").await,
+        "kill" => consuming::survives(&context, "kill").await,
+        "idle" => consuming::idle(&context).await,
+        "lease-expiry" => leases::expiry(&context).await,
+        "lease-extension" => leases::extension(&context).await,
+        "stale-receipt" => leases::stale(&context).await,
+        "handler" => leases::handler(&context).await,
+        "no-room" => leases::no_room(&context).await,
+        "refusals" => errors::refusals(&context).await,
+        "errors" => errors::table(&context).await,
+        "deadline" => errors::deadline(&context).await,
+        "outage" => outage::outage(&context).await,
+        "node-lost" => failover::node_lost(&context).await,
+        "large-body" => bodies::large(&context).await,
+        "binary-bodies" => bodies::binary(&context).await,
+        "unicode" => bodies::unicode(&context).await,
+        "work" => working::work(&context).await,
+        "auto" => failover::auto(&context).await,
         other => Err(format!("no scenario {other}").into()),
     };
-    world.client.close().await;
+    context.client.close().await;
     match outcome {
         Ok(()) => Host::passed(),
         Err(error) => Host::failed(&*error),

@@ -1,4 +1,4 @@
-//! The scenario of a server that is away for a while.
+//! The scenario in which the server is down for a few seconds while the client keeps publishing.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -6,15 +6,15 @@ use bbq_client::proto::QueueSettings;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::Outcome;
+use crate::context::{Context, TIMEOUT, expect_eq};
 use crate::host::Host;
-use crate::world::{BOUND, World, same};
 
-pub async fn outage(world: &World) -> Outcome {
-    world.create(QueueSettings::default()).await?;
+pub async fn outage(context: &Context) -> Outcome {
+    context.create(QueueSettings::default()).await?;
     Host::ask("stop").await?;
     let mut publishing = JoinSet::new();
     let mut publish = |body: String, deadline: Duration| {
-        let (client, queue) = (world.client.with_deadline(deadline), world.queue.clone());
+        let (client, queue) = (context.client.with_deadline(deadline), context.queue.clone());
         publishing.spawn(async move {
             let began = Instant::now();
             let outcome = client.publish(&queue, body.clone()).await;
@@ -25,7 +25,7 @@ pub async fn outage(world: &World) -> Outcome {
         publish(number.to_string(), Duration::from_secs(5));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    publish("last".to_owned(), BOUND);
+    publish("last".to_owned(), TIMEOUT);
     let (mut confirmed, mut failed) = (HashSet::new(), 0);
     while let Some(published) = publishing.join_next().await {
         let (body, took, outcome) = published?;
@@ -33,16 +33,16 @@ pub async fn outage(world: &World) -> Outcome {
             confirmed.insert(body);
             continue;
         }
-        same(&format!("whether {body} failed too early"), took < Duration::from_millis(4500), false)?;
+        expect_eq(&format!("whether {body} failed too early"), took < Duration::from_millis(4500), false)?;
         failed += 1;
         if failed == 5 {
             Host::ask("start").await?;
         }
     }
-    same("whether the last one was confirmed", confirmed.contains("last"), true)?;
-    let received = world.client.receive(&world.queue, 100, Duration::ZERO, None).await?;
+    expect_eq("whether the last one was confirmed", confirmed.contains("last"), true)?;
+    let received = context.client.receive(&context.queue, 100, Duration::ZERO, None).await?;
     let bodies: HashSet<String> =
         received.iter().map(|delivery| String::from_utf8_lossy(delivery.body()).into_owned()).collect();
-    same("how many are there once", bodies.len(), received.len())?;
-    same("what is missing", confirmed.difference(&bodies).next(), None)
+    expect_eq("how many are there once", bodies.len(), received.len())?;
+    expect_eq("what is missing", confirmed.difference(&bodies).next(), None)
 }

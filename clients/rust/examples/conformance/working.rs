@@ -5,19 +5,19 @@ use std::time::Duration;
 use bbq_client::{Delivery, HandlerError, Permanent};
 
 use crate::Outcome;
-use crate::world::World;
+use crate::context::Context;
 
 /// Works until SIGTERM.
-pub async fn work(world: &World) -> Outcome {
-    let results = format!("{}-results", world.queue);
+pub async fn work(context: &Context) -> Outcome {
+    let results = format!("{}-results", context.queue);
     let handler = move |job: Delivery| {
         let results = results.clone();
-        async move { carry_out(job, &results).await }
+        async move { process(job, &results).await }
     };
-    Ok(world.client.work(&world.queue, handler).await?)
+    Ok(context.client.work(&context.queue, handler).await?)
 }
 
-async fn carry_out(job: Delivery, results: &str) -> Result<(), HandlerError> {
+async fn process(job: Delivery, results: &str) -> Result<(), HandlerError> {
     let body = String::from_utf8(job.body().to_vec())?;
     let (how, number) = body.split_once(' ').unwrap_or(("", &body));
     match how {

@@ -1,7 +1,7 @@
-//! Spans of OpenTelemetry, and the context that travels with messages: see "Tracing" in docs/protocol.md.
+//! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in docs/protocol.md.
 //!
-//! `spans/off.rs` is the same without the feature `opentelemetry`: it does nothing. What the client does by itself, such as extending
-//! leases, has no span.
+//! Background work such as extending leases has no span. Without the `opentelemetry` feature, `off.rs` replaces
+//! this module with no-ops.
 
 use std::{collections::HashMap, fmt::Display};
 
@@ -14,7 +14,7 @@ use opentelemetry::{
 };
 use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
-use crate::{Delivery, Error, Published, proto};
+use crate::{Error, proto};
 
 /// The server's limits on the attributes of a message.
 const ATTRIBUTES_MAX: usize = 64;
@@ -24,54 +24,53 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct Span(Context);
 
-/// A delivered message's number, and the trace context that it was published with.
+/// A delivered message's sequence number, and the trace context that it was published with.
 #[derive(Debug)]
-pub(crate) struct Sent {
+pub(crate) struct MessageTrace {
     sequence: u64,
     context: Context,
 }
 
-impl Sent {
+impl MessageTrace {
     pub(crate) fn new(sequence: u64, attributes: &HashMap<String, String>) -> Self {
         Self { sequence, context: context_of(attributes) }
     }
 }
 
 impl Span {
-    /// Works with this span as the current one.
-    pub(crate) fn around<F: Future>(&self, work: F) -> WithContext<F> {
+    /// Makes this span current whenever `work` is polled.
+    pub(crate) fn instrument<F: Future>(&self, work: F) -> WithContext<F> {
         work.with_context(self.0.clone())
     }
 
-    /// The same for a function.
+    /// Makes this span current while `work` runs.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let _current = self.0.clone().attach();
         work()
     }
 
     /// Records the number of deliveries, and links to the trace of each.
-    pub(crate) fn has(&self, deliveries: &[Delivery]) {
+    pub(crate) fn record_deliveries<'a>(&self, deliveries: impl ExactSizeIterator<Item = &'a MessageTrace>) {
         self.0.span().set_attribute(count(deliveries.len()));
-        for delivery in deliveries {
-            let context = &delivery.claim().sent.context;
+        for MessageTrace { context, .. } in deliveries {
             if context.span().span_context().is_valid() {
                 self.0.span().add_link(context.span().span_context().clone(), Vec::new());
             }
         }
     }
 
-    /// The operation has failed.
+    /// Marks the span as failed, with `kind` as its `error.type`.
     pub(crate) fn fail(&self, kind: &str, error: &dyn Display) {
         self.0.span().set_attribute(KeyValue::new("error.type", kind.to_owned()));
         self.0.span().set_status(Status::error(error.to_string()));
     }
 
-    /// The operation is over, however that was.
+    /// Ends the span.
     pub(crate) fn finish(&self) {
         self.0.span().end();
     }
 
-    /// The operation has ended so.
+    /// Ends the span, as failed if `result` is an error.
     pub(crate) fn end<T>(&self, result: &Result<T, Error>) {
         if let Err(error) = result {
             self.fail(error.reason().unwrap_or("bbq_client::Error"), error);
@@ -79,72 +78,73 @@ impl Span {
         self.finish();
     }
 
-    /// The same for one message that was published.
-    pub(crate) fn confirm(&self, result: &Result<Published, Error>) {
-        if let Ok(Published { sequence, .. }) = result {
-            self.0.span().set_attribute(id(*sequence));
+    /// Ends the span of a single publish, and records the message's sequence number.
+    pub(crate) fn confirm(&self, result: Result<u64, &Error>) {
+        if let Ok(sequence) = result {
+            self.0.span().set_attribute(id(sequence));
         }
-        self.end(result);
+        self.end(&result.map_err(Error::clone));
     }
 }
 
-/// Publishing messages. They get the span's context, unless the application gave them one.
+/// Starts a `send` span, and injects its context into each message that does not already carry one.
 pub(crate) fn send(destination: &str, messages: &mut [proto::Message], is_batch: bool) -> Span {
     let own: Vec<Option<SpanContext>> =
-        messages.iter().map(|sent| creation(&context_of(&sent.attributes))).collect();
+        messages.iter().map(|trace| valid_span_context(&context_of(&trace.attributes))).collect();
     let is_all_own = !own.is_empty() && own.iter().all(Option::is_some);
     let kind = if is_all_own { SpanKind::Client } else { SpanKind::Producer };
     let more = if is_batch { vec![count(messages.len())] } else { Vec::new() };
     let links = own.iter().flatten().cloned();
     let span = start(kind, ["send", "send", destination], more, links, &Context::current());
-    let mut carried = Carrier(HashMap::new());
-    global::get_text_map_propagator(|propagator| propagator.inject_context(&span.0, &mut carried));
+    let mut injected = Carrier(HashMap::new());
+    global::get_text_map_propagator(|propagator| propagator.inject_context(&span.0, &mut injected));
     for (message, _) in messages.iter_mut().zip(own).filter(|(_, own)| own.is_none()) {
-        carry(&mut message.attributes, &carried.0);
+        add_attributes(&mut message.attributes, &injected.0);
     }
     span
 }
 
-/// Asking for messages.
+/// Starts the span of a long poll.
 pub(crate) fn receive(queue: &str) -> Span {
     start(SpanKind::Client, ["receive", "receive", queue], Vec::new(), [], &Context::current())
 }
 
-/// Settling messages by their receipts.
-pub(crate) fn settle_all(how: &str, queue: &str, receipts: usize) -> Span {
-    start(SpanKind::Client, ["settle", how, queue], vec![count(receipts)], [], &Context::current())
+/// Starts the span of an ack or nack by receipts.
+pub(crate) fn settle_all(operation_name: &str, queue: &str, receipts: usize) -> Span {
+    start(SpanKind::Client, ["settle", operation_name, queue], vec![count(receipts)], [], &Context::current())
 }
 
-/// A subscription gave a message to the application.
-pub(crate) fn handed_over(delivery: &Delivery) {
-    about(SpanKind::Client, ["receive", "receive", delivery.queue()], &delivery.claim().sent).0.span().end();
+/// Records that a subscription returned a message to the application.
+pub(crate) fn record_receive(queue: &str, trace: &MessageTrace) {
+    start_for_message(SpanKind::Client, ["receive", "receive", queue], trace).0.span().end();
 }
 
-/// A worker's handler at work.
-pub(crate) fn process(queue: &str, sent: &Sent) -> Span {
-    about(SpanKind::Consumer, ["process", "process", queue], sent)
+/// Starts the span in which a worker's handler runs.
+pub(crate) fn process(queue: &str, trace: &MessageTrace) -> Span {
+    start_for_message(SpanKind::Consumer, ["process", "process", queue], trace)
 }
 
-/// Settling a message.
-pub(crate) fn settle(how: &str, queue: &str, sent: &Sent) -> Span {
-    about(SpanKind::Client, ["settle", how, queue], sent)
+/// Starts the span of an ack or nack of one delivery.
+pub(crate) fn settle(operation_name: &str, queue: &str, trace: &MessageTrace) -> Span {
+    start_for_message(SpanKind::Client, ["settle", operation_name, queue], trace)
 }
 
-/// Uses the message's trace context and no other. A call that several messages share belongs to the first one's trace.
-pub(crate) fn of(message: &proto::Message) -> Span {
+/// The trace context that `message` carries, without starting a span.
+pub(crate) fn of_message(message: &proto::Message) -> Span {
     Span(context_of(&message.attributes))
 }
 
-/// Adds the current context to the headers of a call.
-pub(crate) fn sign(headers: &mut MetadataMap) {
+/// Injects the current context into the headers of a call.
+pub(crate) fn inject_context(headers: &mut MetadataMap) {
     global::get_text_map_propagator(|propagator| propagator.inject(&mut Headers(headers)));
 }
 
-/// A span about one message, linked to the one that sent it. It is a child of the current span, or else of that one.
-fn about(kind: SpanKind, names: [&str; 3], sent: &Sent) -> Span {
+/// Starts a span for one message, linked to its `send` span. The parent is the current span, if there is one,
+/// and otherwise the `send` span.
+fn start_for_message(kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> Span {
     let current = Context::current();
-    let parent = if creation(&current).is_some() { current } else { sent.context.clone() };
-    start(kind, names, vec![id(sent.sequence)], creation(&sent.context), &parent)
+    let parent = if valid_span_context(&current).is_some() { current } else { trace.context.clone() };
+    start(kind, names, vec![id(trace.sequence)], valid_span_context(&trace.context), &parent)
 }
 
 fn start(
@@ -184,24 +184,24 @@ fn context_of(attributes: &HashMap<String, String>) -> Context {
     global::get_text_map_propagator(|propagator| propagator.extract_with_context(&Context::new(), attributes))
 }
 
-fn creation(context: &Context) -> Option<SpanContext> {
+fn valid_span_context(context: &Context) -> Option<SpanContext> {
     Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
 }
 
-/// Adds a context where there is room for it: a message is worth more than its trace.
-fn carry(attributes: &mut HashMap<String, String>, carried: &HashMap<String, String>) {
+/// Adds the trace attributes, unless they would push the message over the server's limits.
+fn add_attributes(attributes: &mut HashMap<String, String>, injected: &HashMap<String, String>) {
     let size =
         |map: &HashMap<String, String>| map.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-    if attributes.len() + carried.len() <= ATTRIBUTES_MAX
-        && size(attributes) + size(carried) <= ATTRIBUTE_BYTES_MAX
+    if attributes.len() + injected.len() <= ATTRIBUTES_MAX
+        && size(attributes) + size(injected) <= ATTRIBUTE_BYTES_MAX
     {
-        for (key, value) in carried {
+        for (key, value) in injected {
             attributes.entry(key.clone()).or_insert_with(|| value.clone());
         }
     }
 }
 
-/// Keys as the propagator writes them.
+/// Collects the propagator's keys unchanged. The `Injector` for `HashMap` would lowercase them.
 struct Carrier(HashMap<String, String>);
 
 impl Injector for Carrier {

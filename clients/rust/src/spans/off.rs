@@ -1,25 +1,25 @@
-//! Empty stand-ins for `spans.rs`, used without the feature `opentelemetry`.
+//! No-op versions of everything in `spans/mod.rs`, used without the `opentelemetry` feature.
 
 use std::{collections::HashMap, fmt::Display};
 
 use tonic::metadata::MetadataMap;
 
-use crate::{Delivery, Error, Published, proto};
+use crate::{Error, proto};
 
 #[derive(Debug)]
 pub(crate) struct Span;
 
 #[derive(Debug)]
-pub(crate) struct Sent;
+pub(crate) struct MessageTrace;
 
-impl Sent {
+impl MessageTrace {
     pub(crate) fn new(_: u64, _: &HashMap<String, String>) -> Self {
         Self
     }
 }
 
 impl Span {
-    pub(crate) fn around<F: Future>(&self, work: F) -> F {
+    pub(crate) fn instrument<F: Future>(&self, work: F) -> F {
         work
     }
 
@@ -27,7 +27,7 @@ impl Span {
         work()
     }
 
-    pub(crate) fn has(&self, _: &[Delivery]) {}
+    pub(crate) fn record_deliveries<'a>(&self, _: impl ExactSizeIterator<Item = &'a MessageTrace>) {}
 
     pub(crate) fn fail(&self, _: &str, _: &dyn Display) {}
 
@@ -35,7 +35,7 @@ impl Span {
 
     pub(crate) fn end<T>(&self, _: &Result<T, Error>) {}
 
-    pub(crate) fn confirm(&self, _: &Result<Published, Error>) {}
+    pub(crate) fn confirm(&self, _: Result<u64, &Error>) {}
 }
 
 pub(crate) fn send(_: &str, _: &mut [proto::Message], _: bool) -> Span {
@@ -50,18 +50,18 @@ pub(crate) fn settle_all(_: &str, _: &str, _: usize) -> Span {
     Span
 }
 
-pub(crate) fn handed_over(_: &Delivery) {}
+pub(crate) fn record_receive(_: &str, _: &MessageTrace) {}
 
-pub(crate) fn process(_: &str, _: &Sent) -> Span {
+pub(crate) fn process(_: &str, _: &MessageTrace) -> Span {
     Span
 }
 
-pub(crate) fn settle(_: &str, _: &str, _: &Sent) -> Span {
+pub(crate) fn settle(_: &str, _: &str, _: &MessageTrace) -> Span {
     Span
 }
 
-pub(crate) fn of(_: &proto::Message) -> Span {
+pub(crate) fn of_message(_: &proto::Message) -> Span {
     Span
 }
 
-pub(crate) fn sign(_: &mut MetadataMap) {}
+pub(crate) fn inject_context(_: &mut MetadataMap) {}

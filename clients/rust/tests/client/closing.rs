@@ -1,4 +1,4 @@
-//! Clients that were closed.
+//! What `Client::close` does to later calls and to calls in progress.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::{
 
 const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
-/// The error of a call that came after the close, and that certainly did nothing.
+/// Asserts the error of a call that was made after the close, and was therefore never sent.
 fn assert_closed<T: std::fmt::Debug>(outcome: Result<T, Error>) {
     let error = outcome.unwrap_err();
     assert!(matches!(error, Error::Closed(_)), "{error:?}");
     assert_eq!(
         error.to_string(),
-        "the client is closed, and its clones with it; connect another one with `Client::connect`"
+        "the client or one of its clones was closed; create a new one with `Client::connect`"
     );
     assert!(error.is_unprocessed() && !error.is_retryable());
 }
 
-/// A client that was closed makes no call any more, nor does a clone of it, or what it made before.
+/// This includes its clones, and publishers created earlier.
 #[tokio::test]
 async fn closed_client_makes_no_calls() {
     for transport in BOTH {
@@ -46,19 +46,19 @@ async fn closed_client_makes_no_calls() {
         assert!(fake.publishes.try_recv().is_err());
         assert!(fake.receives.try_recv().is_err());
         assert!(fake.acks.try_recv().is_err());
-        assert!(fake.feeds.try_recv().is_err());
+        assert!(fake.subscribes.try_recv().is_err());
     }
 }
 
-/// What is under way ends with the client, on the server's side too. Whether a call had an effect is not known.
+/// The server sees the cancellation too. The outcome of such a call is unknown.
 #[tokio::test]
-async fn closing_ends_what_is_under_way() {
+async fn closing_cancels_calls_in_progress() {
     for transport in BOTH {
         let mut fake = Fake::start().await;
         let client = fake.client(transport).await;
         let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-        let feed = fake.feed().await;
-        feed.deliver([1]).await;
+        let stream = fake.stream().await;
+        stream.deliver([1]).await;
         within(subscription.next()).await.unwrap().unwrap();
         let receive = tokio::spawn({
             let client = client.clone();
@@ -71,17 +71,16 @@ async fn closing_ends_what_is_under_way() {
         let last = within(subscription.next()).await.unwrap();
         assert!(matches!(last, Err(Error::Closed(_))), "{last:?}");
         assert!(within(subscription.next()).await.is_none());
-        // Over HTTP/3 the whole connection ends, of which the tests' server tells nobody.
+        // The fake server does not report cancellation over HTTP/3.
         if transport == Transport::Http2 {
             call.cancelled().await;
-            feed.cancelled().await;
+            stream.cancelled().await;
         }
     }
 }
 
-/// A call that waits for a connection ends too, and the connection is not used.
 #[tokio::test]
-async fn closing_ends_waiting_for_a_connection() {
+async fn closing_cancels_a_call_that_waits_for_a_connection() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let profile = Certificate::new().profile(silent.local_addr().unwrap(), Transport::Http2);
     let client = Client::connect_lazily(&profile).unwrap();
@@ -94,9 +93,8 @@ async fn closing_ends_waiting_for_a_connection() {
     assert_closed(within(publish).await.unwrap());
 }
 
-/// A call that waits for its next try does not wait on.
 #[tokio::test]
-async fn closing_ends_waiting_for_another_try() {
+async fn closing_cancels_a_call_that_waits_to_retry() {
     const HOUR: Duration = Duration::from_secs(3600);
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
@@ -104,9 +102,9 @@ async fn closing_ends_waiting_for_another_try() {
     let publish = tokio::spawn(async move { patient.publish("q", "a").await });
     let details = ErrorDetails::with_retry_info(Some(HOUR));
     let full = Status::with_error_details(Code::ResourceExhausted, "full", details);
-    fake.publish().await.answer(Err(full));
+    fake.publish().await.respond(Err(full));
     within(client.close()).await;
     let error = within(publish).await.unwrap().unwrap_err();
-    // What the server said, unless the client was closed before it arrived.
+    // The server's error, unless the client was closed before it arrived.
     assert!(matches!(error, Error::ResourceExhausted(_) | Error::Closed(_)), "{error:?}");
 }

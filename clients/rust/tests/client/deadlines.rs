@@ -1,4 +1,4 @@
-//! Calls that take too long.
+//! Deadlines: how they reach the server, and what an expired call reports.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{
     within,
 };
 
-/// A call without an answer ends at its deadline, which the server is told, and is cancelled there.
+/// The deadline is sent as `grpc-timeout`, and the call is cancelled on the server when it passes.
 #[tokio::test]
 async fn deadline_ends_a_call() {
     let ends = |transport| async move {
@@ -29,9 +29,8 @@ async fn deadline_ends_a_call() {
     tokio::join!(ends(Transport::Http3), ends(Transport::Http2));
 }
 
-/// A call whose time ends while it waits for a connection did nothing, and says so.
 #[tokio::test]
-async fn a_call_without_a_connection_did_nothing() {
+async fn a_call_that_times_out_while_connecting_is_unprocessed() {
     let fake = Fake::start().await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}", silent.local_addr().unwrap());
@@ -40,9 +39,9 @@ async fn a_call_without_a_connection_did_nothing() {
     assert!(matches!(error, Error::DeadlineExceeded(_)) && error.is_unprocessed(), "{error:?}");
 }
 
-/// That later tries did not get there says nothing of the first one.
+/// The first attempt may have been stored, even though the retries never reached the server.
 #[tokio::test]
-async fn what_may_have_been_stored_stays_in_doubt() {
+async fn an_unknown_outcome_stays_unknown_after_failed_retries() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http2).await.with_deadline(Duration::from_secs(5));
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
@@ -52,7 +51,7 @@ async fn what_may_have_been_stored_stays_in_doubt() {
     assert!(!error.is_unprocessed(), "{error:?}");
 }
 
-/// A long poll may take its wait on top of the deadline.
+/// A long poll's deadline is the client's deadline plus its wait.
 #[tokio::test]
 async fn receive_may_wait_beyond_the_deadline() {
     let mut fake = Fake::start().await;
@@ -62,7 +61,7 @@ async fn receive_may_wait_beyond_the_deadline() {
     assert!((540..=601).contains(&seconds(&call.metadata)), "{:?}", call.metadata);
 }
 
-/// A settlement takes the deadline of the client that its message was delivered to.
+/// A settlement uses the deadline of the client that received its message.
 #[tokio::test]
 async fn deadlines_of_settlements_do_not_mix() {
     let mut fake = Fake::start().await;
@@ -71,18 +70,18 @@ async fn deadlines_of_settlements_do_not_mix() {
     for deadline in [60, 600] {
         let client = client.with_deadline(Duration::from_secs(deadline));
         let receive = tokio::spawn(async move { client.receive("q", 1, Duration::ZERO, None).await });
-        let answer = ReceiveResponse { deliveries: vec![fake::delivery(deadline)] };
-        fake.receive().await.answer(Ok(answer));
+        let respond = ReceiveResponse { deliveries: vec![fake::delivery(deadline)] };
+        fake.receive().await.respond(Ok(respond));
         deliveries.extend(within(receive).await.unwrap().unwrap());
     }
     for (delivery, bounds) in deliveries.into_iter().zip([0..=60, 300..=600]) {
-        let _on_its_way = delivery.ack();
+        let _settlement = delivery.ack();
         let call = fake.ack().await;
         assert!(bounds.contains(&seconds(&call.metadata)), "{:?}", call.metadata);
     }
 }
 
-/// How long the call may take, as the server is told.
+/// The call's `grpc-timeout`, in seconds.
 fn seconds(metadata: &MetadataMap) -> u64 {
     let timeout = metadata.get("grpc-timeout").unwrap().to_str().unwrap();
     let (number, unit) = timeout.split_at(timeout.len() - 1);

@@ -1,4 +1,4 @@
-//! What the server says, as the caller sees it.
+//! How gRPC statuses are converted to `Error`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ async fn refused(transport: Transport, status: Status) -> Error {
     let mut fake = Fake::start().await;
     let client = fake.client(transport).await;
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
-    fake.publish().await.answer(Err(status));
+    fake.publish().await.respond(Err(status));
     within(publish).await.unwrap().unwrap_err()
 }
 
@@ -54,14 +54,14 @@ async fn codes_are_mapped() {
     ];
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    // Too late for another try.
+    // A retry delay beyond the deadline, so that no code is retried.
     let late = ErrorDetails::with_retry_info(Some(Duration::from_secs(3600)));
     for (code, is) in table {
         let publish = tokio::spawn({
             let client = client.clone();
             async move { client.publish("q", "a").await }
         });
-        fake.publish().await.answer(Err(Status::with_error_details(code, "two\nlines", late.clone())));
+        fake.publish().await.respond(Err(Status::with_error_details(code, "two\nlines", late.clone())));
         let error = within(publish).await.unwrap().unwrap_err();
         assert!(is(&error), "{code:?} became {error:?}");
         assert!(error.to_string().starts_with("two lines"), "{error}");

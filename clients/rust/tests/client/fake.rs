@@ -1,6 +1,6 @@
-//! A server whose every call waits for the test to answer it.
+//! A fake server that hands every call to the test, which supplies the response.
 //!
-//! It speaks HTTP/3 and HTTP/2 with TLS on one port of loopback, and decides nothing.
+//! It serves HTTP/3 and HTTP/2 with TLS on one loopback port.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -35,7 +35,7 @@ use tonic::{
     transport::{Identity, Server, ServerTlsConfig},
 };
 
-use crate::{http3, ports::lasting_address, within};
+use crate::{http3, ports::non_ephemeral_address, within};
 
 #[allow(clippy::all, clippy::pedantic, missing_docs, unused, reason = "generated code")]
 mod stubs {
@@ -43,31 +43,31 @@ mod stubs {
 }
 use stubs::queue_service_server::{QueueService, QueueServiceServer};
 
-/// A call that waits for its answer.
+/// A call that is waiting for the test to respond.
 pub struct Call<Q, A> {
     pub request: Q,
     pub metadata: MetadataMap,
-    answer: oneshot::Sender<Result<A, Status>>,
+    respond: oneshot::Sender<Result<A, Status>>,
 }
 
 impl<Q, A> Call<Q, A> {
-    pub fn answer(self, answer: Result<A, Status>) {
-        let _ = self.answer.send(answer);
+    pub fn respond(self, respond: Result<A, Status>) {
+        let _ = self.respond.send(respond);
     }
 
     /// Resolves once the server's side of the call was dropped.
     pub async fn cancelled(mut self) {
-        within(self.answer.closed()).await;
+        within(self.respond.closed()).await;
     }
 }
 
 /// The server's end of a subscription.
-pub struct Feed {
+pub struct SubscribeCall {
     pub request: SubscribeRequest,
     responses: mpsc::Sender<Result<SubscribeResponse, Status>>,
 }
 
-impl Feed {
+impl SubscribeCall {
     /// Sends messages with these sequences, `r<sequence>` for a receipt.
     pub async fn deliver(&self, sequences: impl IntoIterator<Item = u64>) {
         self.send(sequences.into_iter().map(delivery).collect()).await;
@@ -78,7 +78,7 @@ impl Feed {
         self.respond(SubscribeResponse { deliveries, ..Default::default() }).await;
     }
 
-    /// Says that the consumer does not hold these any more.
+    /// Reports these leases as lost.
     pub async fn lose(&self, receipts: &[&str]) {
         let failure = |receipt: &&str| ReceiptFailure {
             receipt: (*receipt).to_owned(),
@@ -112,7 +112,7 @@ pub fn delivery(sequence: u64) -> Delivery {
     }
 }
 
-/// The test's side.
+/// The test's handle to the server, with one queue of incoming calls per RPC.
 pub struct Fake {
     pub address: SocketAddr,
     pub publishes: mpsc::UnboundedReceiver<Call<PublishRequest, PublishResponse>>,
@@ -121,13 +121,13 @@ pub struct Fake {
     pub nacks: mpsc::UnboundedReceiver<Call<NackRequest, NackResponse>>,
     pub extends: mpsc::UnboundedReceiver<Call<ExtendRequest, ExtendResponse>>,
     pub transactions: mpsc::UnboundedReceiver<Call<TransactRequest, TransactResponse>>,
-    pub feeds: mpsc::UnboundedReceiver<Feed>,
-    /// How many of the next subscriptions are turned away, as by a server that drains.
-    pub turned_away: Arc<AtomicU32>,
+    pub subscribes: mpsc::UnboundedReceiver<SubscribeCall>,
+    /// How many of the next Subscribe calls fail with UNAVAILABLE, as during a drain.
+    pub rejected_subscribes: Arc<AtomicU32>,
     certificate: Certificate,
     endpoint: Option<quinn::Endpoint>,
     routes: Routes,
-    /// All of the server runs here, so that all of it can go at once.
+    /// The server has its own runtime, so that all its tasks can be stopped at once.
     runtime: Option<Runtime>,
 }
 
@@ -180,19 +180,19 @@ impl Fake {
         Self::start_at(None, Certificate::new()).await
     }
 
-    /// Takes the server down and brings a new one up in its place. Calls in flight break off.
+    /// Restarts the server on the same port. Calls in flight fail.
     pub async fn restart(mut self) -> Self {
         self.stop().await;
         Self::start_at(Some(self.address), self.certificate.clone()).await
     }
 
-    /// The same with another certificate, which none of the clients knows.
-    pub async fn restart_as_somebody_else(mut self) -> Self {
+    /// Restarts the server with a new certificate, which no existing client trusts.
+    pub async fn restart_with_new_certificate(mut self) -> Self {
         self.stop().await;
         Self::start_at(Some(self.address), Certificate::new()).await
     }
 
-    /// Breaks all connections off and frees the port, unless that has been done.
+    /// Drops all connections and frees the port. Idempotent.
     pub async fn stop(&mut self) {
         self.close_udp().await;
         if let Some(runtime) = self.runtime.take() {
@@ -201,7 +201,7 @@ impl Fake {
         }
     }
 
-    /// Frees the UDP port alone, unless it is free.
+    /// Frees only the UDP port. Idempotent.
     pub async fn close_udp(&mut self) {
         let Some(endpoint) = self.endpoint.take() else { return };
         endpoint.close(0x100_u32.into(), b"");
@@ -210,15 +210,15 @@ impl Fake {
         // The port is free when the last task that knows the endpoint is gone.
         within(async {
             while UdpSocket::bind(self.address).is_err() {
-                // A subscription that nobody has taken from here holds its connection, and that the endpoint.
-                let _untaken = self.feeds.try_recv();
+                // An unclaimed subscription keeps its connection alive, and with it the endpoint.
+                let _untaken = self.subscribes.try_recv();
                 tokio::task::yield_now().await;
             }
         })
         .await;
     }
 
-    /// On a port that nobody else gets while this one is down, unless it must be a certain one.
+    /// Starts on `address`, or on a non-ephemeral port, which stays free during a restart.
     async fn start_at(address: Option<SocketAddr>, certificate: Certificate) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -230,10 +230,10 @@ impl Fake {
 
     async fn start_here(address: Option<SocketAddr>, certificate: Certificate) -> Self {
         let (endpoint, listener) = loop {
-            let chosen = address.unwrap_or_else(lasting_address);
+            let chosen = address.unwrap_or_else(non_ephemeral_address);
             match (quinn::Endpoint::server(certificate.quic(), chosen), TcpListener::bind(chosen).await) {
                 (Ok(endpoint), Ok(listener)) => break (endpoint, listener),
-                // Somebody was quicker: another one, unless it must be this one.
+                // Another process took the port first. Try another, unless the address was given.
                 (Err(error), _) | (_, Err(error)) => assert!(address.is_none(), "{chosen}: {error}"),
             }
         };
@@ -244,8 +244,8 @@ impl Fake {
         let (nack, nacks) = mpsc::unbounded_channel();
         let (extend, extends) = mpsc::unbounded_channel();
         let (transact, transactions) = mpsc::unbounded_channel();
-        let (subscribe, feeds) = mpsc::unbounded_channel();
-        let turned_away = Arc::<AtomicU32>::default();
+        let (subscribe, subscribes) = mpsc::unbounded_channel();
+        let rejected_subscribes = Arc::<AtomicU32>::default();
         let service = Service {
             publish,
             receive,
@@ -254,7 +254,7 @@ impl Fake {
             extend,
             transact,
             subscribe,
-            turned_away: Arc::clone(&turned_away),
+            rejected_subscribes: Arc::clone(&rejected_subscribes),
         };
         let routes = Routes::new(QueueServiceServer::new(service)).prepare();
         tokio::spawn(http3::serve(endpoint.clone(), routes.clone()));
@@ -273,8 +273,8 @@ impl Fake {
             nacks,
             extends,
             transactions,
-            feeds,
-            turned_away,
+            subscribes,
+            rejected_subscribes,
             certificate,
             endpoint: Some(endpoint),
             routes,
@@ -282,7 +282,7 @@ impl Fake {
         }
     }
 
-    /// Serves the same without TLS on a Unix socket and on a port of its own.
+    /// Also serves plaintext HTTP/2, on the Unix socket `path` and on a new port, whose address is returned.
     pub async fn serve_plain(&mut self, path: &std::path::Path) -> SocketAddr {
         let unix = UnixListenerStream::new(UnixListener::bind(path).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -328,12 +328,12 @@ impl Fake {
         within(self.transactions.recv()).await.unwrap()
     }
 
-    pub async fn feed(&mut self) -> Feed {
-        within(self.feeds.recv()).await.unwrap()
+    pub async fn stream(&mut self) -> SubscribeCall {
+        within(self.subscribes.recv()).await.unwrap()
     }
 }
 
-/// A runtime must not be waited for where futures are polled.
+/// Dropping a runtime blocks, which tokio forbids inside an async test.
 impl Drop for Fake {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
@@ -342,7 +342,7 @@ impl Drop for Fake {
     }
 }
 
-/// The answer to a publish of `count` messages, numbered from `first`.
+/// A successful response to a publish of `count` messages, with sequences starting at `first`.
 pub fn published(first: u64, count: usize) -> Result<PublishResponse, Status> {
     let result = |sequence| PublishResult { sequence, ..PublishResult::default() };
     Ok(PublishResponse { results: (first..).take(count).map(result).collect() })
@@ -357,15 +357,15 @@ struct Service {
     nack: Inbox<NackRequest, NackResponse>,
     extend: Inbox<ExtendRequest, ExtendResponse>,
     transact: Inbox<TransactRequest, TransactResponse>,
-    subscribe: mpsc::UnboundedSender<Feed>,
-    turned_away: Arc<AtomicU32>,
+    subscribe: mpsc::UnboundedSender<SubscribeCall>,
+    rejected_subscribes: Arc<AtomicU32>,
 }
 
-async fn ask<Q, A>(inbox: &Inbox<Q, A>, request: Request<Q>) -> Result<Response<A>, Status> {
+async fn forward<Q, A>(inbox: &Inbox<Q, A>, request: Request<Q>) -> Result<Response<A>, Status> {
     let (metadata, _, request) = request.into_parts();
-    let (answer, answered) = oneshot::channel();
-    let _ = inbox.send(Call { request, metadata, answer });
-    answered.await.map_err(|_| Status::internal("the test did not answer"))?.map(Response::new)
+    let (respond, responded) = oneshot::channel();
+    let _ = inbox.send(Call { request, metadata, respond });
+    responded.await.map_err(|_| Status::internal("the test did not answer"))?.map(Response::new)
 }
 
 #[tonic::async_trait]
@@ -373,7 +373,7 @@ impl QueueService for Service {
     type SubscribeStream = Pin<Box<dyn Stream<Item = Result<SubscribeResponse, Status>> + Send>>;
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
-        ask(&self.publish, request).await
+        forward(&self.publish, request).await
     }
 
     async fn subscribe(
@@ -384,35 +384,35 @@ impl QueueService for Service {
         if request.queue == "missing" {
             return Err(Status::not_found("there is no queue \"missing\""));
         }
-        let turn_away = |left: u32| left.checked_sub(1);
-        if self.turned_away.fetch_update(Ordering::SeqCst, Ordering::SeqCst, turn_away).is_ok() {
+        let decrement = |left: u32| left.checked_sub(1);
+        if self.rejected_subscribes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement).is_ok() {
             return Err(Status::unavailable("draining"));
         }
         let (responses, stream) = mpsc::channel(16);
-        let _ = self.subscribe.send(Feed { request, responses });
+        let _ = self.subscribe.send(SubscribeCall { request, responses });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
-        ask(&self.receive, request).await
+        forward(&self.receive, request).await
     }
 
     async fn ack(&self, request: Request<AckRequest>) -> Result<Response<AckResponse>, Status> {
-        ask(&self.ack, request).await
+        forward(&self.ack, request).await
     }
 
     async fn nack(&self, request: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
-        ask(&self.nack, request).await
+        forward(&self.nack, request).await
     }
 
     async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
-        ask(&self.extend, request).await
+        forward(&self.extend, request).await
     }
 
     async fn transact(
         &self,
         request: Request<TransactRequest>,
     ) -> Result<Response<TransactResponse>, Status> {
-        ask(&self.transact, request).await
+        forward(&self.transact, request).await
     }
 }

@@ -25,7 +25,7 @@ async fn listening() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// The next connection. It takes one stream at a time.
+/// Accepts a connection that allows one stream at a time.
 async fn accept(listener: &TcpListener) -> Connection<TcpStream, Bytes> {
     let (tcp, _) = within(listener.accept()).await.unwrap();
     Builder::new().max_concurrent_streams(1).handshake(tcp).await.unwrap()
@@ -41,7 +41,7 @@ fn calls_of(mut connection: Connection<TcpStream, Bytes>) -> UnboundedReceiver<C
     calls
 }
 
-/// A Receive is repeated only if the server certainly did nothing, so its error shows what the transport said.
+/// Receive is not idempotent, so it is rarely retried and its error shows what the transport reported.
 fn receive(client: &Client, queue: &'static str) -> JoinHandle<Result<usize, Error>> {
     let client = client.clone();
     tokio::spawn(async move {
@@ -49,7 +49,7 @@ fn receive(client: &Client, queue: &'static str) -> JoinHandle<Result<usize, Err
     })
 }
 
-fn answer_nothing(respond: &mut SendResponse<Bytes>) {
+fn respond_empty(respond: &mut SendResponse<Bytes>) {
     let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
     let mut body = respond.send_response(head, false).unwrap();
     body.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
@@ -66,7 +66,7 @@ async fn next(calls: &mut UnboundedReceiver<Call>, queue: &str) -> Call {
     (request, respond)
 }
 
-/// Lets the client's tasks run until they wait. The tests have one thread.
+/// Yields until the client's tasks are blocked. This works because the tests are single-threaded.
 async fn let_calls_begin() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
@@ -79,7 +79,7 @@ async fn calls_that_wait_for_a_stream_can_be_cancelled() {
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
     let first = receive(&client, "first");
     let mut calls = calls_of(accept(&listener).await);
-    answer_nothing(&mut next(&mut calls, "first").await.1);
+    respond_empty(&mut next(&mut calls, "first").await.1);
     // By now the client knows the limit.
     assert_eq!(within(first).await.unwrap(), Ok(0));
 
@@ -91,7 +91,7 @@ async fn calls_that_wait_for_a_stream_can_be_cancelled() {
     let_calls_begin().await;
     dropped.abort();
     _ = dropped.await;
-    answer_nothing(&mut open.1);
+    respond_empty(&mut open.1);
 
     let (_request, mut respond) = next(&mut calls, "waiting").await;
     waiting.abort();
@@ -101,14 +101,14 @@ async fn calls_that_wait_for_a_stream_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn after_a_goaway_the_open_call_ends_and_the_next_has_a_new_connection() {
+async fn after_goaway_the_open_call_completes_and_the_next_uses_a_new_connection() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
     let open = receive(&client, "open");
     let mut old = accept(&listener).await;
     let (_request, mut respond) = within(old.accept()).await.unwrap().unwrap();
     old.graceful_shutdown();
-    // The answer to a second ping proves that the client has read the GOAWAY.
+    // The reply to a second ping proves that the client has read the GOAWAY.
     let mut pings = old.ping_pong().unwrap();
     let _old_calls = calls_of(old);
     for _ in 0..2 {
@@ -117,14 +117,14 @@ async fn after_a_goaway_the_open_call_ends_and_the_next_has_a_new_connection() {
 
     let later = receive(&client, "later");
     let mut calls = calls_of(accept(&listener).await);
-    answer_nothing(&mut next(&mut calls, "later").await.1);
+    respond_empty(&mut next(&mut calls, "later").await.1);
     assert_eq!(within(later).await.unwrap(), Ok(0));
-    answer_nothing(&mut respond);
+    respond_empty(&mut respond);
     assert_eq!(within(open).await.unwrap(), Ok(0));
 }
 
 #[tokio::test]
-async fn a_stream_that_a_proxy_resets_may_have_had_its_effect() {
+async fn a_call_reset_by_a_proxy_may_have_been_processed() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
     let call = receive(&client, "jobs");
@@ -135,7 +135,7 @@ async fn a_stream_that_a_proxy_resets_may_have_had_its_effect() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_refused_after_its_headers_may_have_had_its_effect() {
+async fn a_call_refused_after_its_headers_may_have_been_processed() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
     let call = receive(&client, "jobs");
@@ -144,7 +144,7 @@ async fn a_call_that_is_refused_after_its_headers_may_have_had_its_effect() {
     let mut calls = calls_of(connection);
     let (_request, mut respond) = next(&mut calls, "jobs").await;
     let mut body = respond.send_response(Response::new(()), false).unwrap();
-    // A reset would overtake headers that have not left.
+    // Wait until the headers are sent, because the reset would discard them.
     for _ in 0..2 {
         within(pings.ping(h2::Ping::opaque())).await.unwrap();
     }
@@ -153,7 +153,7 @@ async fn a_call_that_is_refused_after_its_headers_may_have_had_its_effect() {
 }
 
 #[tokio::test]
-async fn a_server_that_answers_no_ping_counts_as_dead() {
+async fn a_ping_timeout_fails_the_connection() {
     let (listener, url) = listening().await;
     let client = Client::connect_lazily(&Profile::new(url)).unwrap();
     let call = receive(&client, "jobs");
@@ -161,5 +161,5 @@ async fn a_server_that_answers_no_ping_counts_as_dead() {
     let _call = within(frozen.accept()).await;
     tokio::time::pause();
     let error = call.await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("no sign of life") && !error.is_unprocessed(), "{error:?}");
+    assert!(error.to_string().contains("stopped responding") && !error.is_unprocessed(), "{error:?}");
 }

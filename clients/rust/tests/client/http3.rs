@@ -1,4 +1,4 @@
-//! The HTTP/3 side of the tests' server: ready-made parts, no cancellation.
+//! The fake server's HTTP/3 listener, on stock h3. It cannot observe cancellation.
 
 use bytes::{Buf, Bytes};
 use h3::server::RequestResolver;
@@ -20,13 +20,13 @@ pub async fn serve(endpoint: quinn::Endpoint, routes: Routes) {
                 return;
             };
             while let Ok(Some(resolver)) = connection.accept().await {
-                tokio::spawn(answer(resolver, routes.clone()));
+                tokio::spawn(respond(resolver, routes.clone()));
             }
         });
     }
 }
 
-async fn answer(resolver: RequestResolver<h3_quinn::Connection, Bytes>, routes: Routes) -> Option<()> {
+async fn respond(resolver: RequestResolver<h3_quinn::Connection, Bytes>, routes: Routes) -> Option<()> {
     let (request, mut stream) = resolver.resolve_request().await.ok()?;
     let mut body = Vec::new();
     while let Some(mut data) = stream.recv_data().await.ok()? {

@@ -1,4 +1,4 @@
-//! The client against a server that the tests drive by hand, over real sockets on loopback.
+//! Tests of the client against fake servers that each test controls, over real loopback sockets.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
@@ -23,10 +23,10 @@ mod working;
 
 use std::time::Duration;
 
-/// What must happen happens within this time, on a busy machine too; nothing waits for it to pass.
-const BOUND: Duration = Duration::from_secs(60);
+/// The timeout of every wait. It is long enough for a busy machine, and only a failing test reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fails a test that would wait for ever.
+/// Awaits `future`, and panics on a timeout.
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(BOUND, future).await.expect("it did not happen within the bound")
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }

@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
-    BOUND,
+    TIMEOUT,
     fake::{Fake, published},
     within,
 };
@@ -34,20 +34,20 @@ async fn next_call_fills_while_one_is_in_flight() {
     for body in ["b", "c", "d"] {
         rest.push(within(publisher.publish(body)).await);
     }
-    call.answer(published(1, 1));
+    call.respond(published(1, 1));
     assert_eq!(within(first).await.unwrap().sequence, 1);
 
     let call = fake.publish().await;
     assert_eq!(bodies(&call.request), ["b", "c", "d"]);
-    call.answer(published(2, 3));
+    call.respond(published(2, 3));
     let sequences: Vec<u64> =
         within(join_all(rest)).await.into_iter().map(|published| published.unwrap().sequence).collect();
     assert_eq!(sequences, [2, 3, 4]);
 }
 
-/// A call ends at its bounds of messages and bytes; a message over the bound goes alone.
+/// A batch is limited by message count and by bytes. A message above the byte limit is sent alone.
 #[tokio::test]
-async fn calls_keep_their_bounds() {
+async fn batches_respect_their_limits() {
     let options =
         PublisherOptions { call_messages_max: 3, call_bytes_max: 100, ..PublisherOptions::default() };
     let (mut fake, _client, publisher) = publisher(options).await;
@@ -58,19 +58,18 @@ async fn calls_keep_their_bounds() {
     for body in ["a", "b", "c", "d", &large, &half, &half] {
         confirmations.push(within(publisher.publish(body.to_owned())).await);
     }
-    held.answer(published(1, 1));
+    held.respond(published(1, 1));
     let mut counts = Vec::new();
     while counts.iter().sum::<usize>() < 7 {
         let call = fake.publish().await;
         let count = call.request.messages.len();
         counts.push(count);
-        call.answer(published(1, count));
+        call.respond(published(1, count));
     }
     assert_eq!(counts, [3, 1, 1, 1, 1]);
     assert!(within(join_all(confirmations)).await.iter().all(Result::is_ok));
 }
 
-/// So many calls as are allowed are in flight, and no more.
 #[tokio::test]
 async fn calls_in_flight_are_bounded() {
     let options =
@@ -81,31 +80,30 @@ async fn calls_in_flight_are_bounded() {
         confirmations.push(within(publisher.publish(body)).await);
     }
     let (one, two) = (fake.publish().await, fake.publish().await);
-    assert!(fake.publishes.try_recv().is_err(), "a third call before an answer");
-    one.answer(published(1, 1));
-    two.answer(published(2, 1));
-    fake.publish().await.answer(published(3, 1));
+    assert!(fake.publishes.try_recv().is_err(), "a third call was made before any response");
+    one.respond(published(1, 1));
+    two.respond(published(2, 1));
+    fake.publish().await.respond(published(3, 1));
     assert!(within(join_all(confirmations)).await.iter().all(Result::is_ok));
 }
 
-/// A publish waits while too many messages are unconfirmed.
 #[tokio::test]
-async fn publish_waits_for_room() {
+async fn publish_waits_while_too_many_messages_are_unconfirmed() {
     let options = PublisherOptions { unconfirmed_max: 1, ..PublisherOptions::default() };
     let (mut fake, _client, publisher) = publisher(options).await;
     let first = within(publisher.publish("a")).await;
     let mut second = Box::pin(publisher.publish("b"));
-    assert!((&mut second).now_or_never().is_none(), "there was no room");
-    fake.publish().await.answer(published(1, 1));
+    assert!((&mut second).now_or_never().is_none(), "publish did not wait");
+    fake.publish().await.respond(published(1, 1));
     within(first).await.unwrap();
     let second = within(second).await;
-    fake.publish().await.answer(published(2, 1));
+    fake.publish().await.respond(published(2, 1));
     assert_eq!(within(second).await.unwrap().sequence, 2);
 }
 
 /// One bad message among good ones fails alone, and the order of the others stays.
 #[tokio::test]
-async fn refusal_reaches_the_message_it_is_about() {
+async fn a_rejected_message_fails_alone() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
     let held = within(publisher.publish("first")).await;
     let call = fake.publish().await;
@@ -113,7 +111,7 @@ async fn refusal_reaches_the_message_it_is_about() {
     for body in ["a", "b", "bad", "d", "e"] {
         confirmations.push(within(publisher.publish(body)).await);
     }
-    call.answer(published(1, 1));
+    call.respond(published(1, 1));
     within(held).await.unwrap();
     let server = tokio::spawn(async move {
         let mut stored = Vec::new();
@@ -121,10 +119,10 @@ async fn refusal_reaches_the_message_it_is_about() {
             let call = fake.publish().await;
             let bodies = bodies(&call.request);
             if bodies.iter().any(|body| body == "bad") {
-                call.answer(Err(Status::invalid_argument("message 0: it is bad")));
+                call.respond(Err(Status::invalid_argument("message 0: it is bad")));
             } else {
                 let first = u64::try_from(stored.len()).unwrap() + 2;
-                call.answer(published(first, bodies.len()));
+                call.respond(published(first, bodies.len()));
                 stored.extend(bodies);
             }
         }
@@ -137,13 +135,13 @@ async fn refusal_reaches_the_message_it_is_about() {
         results.iter().map(|one| one.as_ref().ok().map(|one| one.sequence)).collect();
     assert_eq!(sequences, [Some(2), Some(3), None, Some(4), Some(5)]);
     assert!(
-        matches!(&results[2], Err(Error::InvalidArgument(refusal)) if refusal.message == "message 0: it is bad")
+        matches!(&results[2], Err(Error::InvalidArgument(rejection)) if rejection.message == "message 0: it is bad")
     );
 }
 
-/// So does one that is refused under a code that may be about anything, and never one because of the queue.
+/// A batch is bisected for errors about individual messages, but not for errors about the queue.
 #[tokio::test]
-async fn reason_says_whether_a_refusal_is_of_one_message() {
+async fn the_error_reason_decides_whether_a_batch_is_bisected() {
     for (code, reason, alone) in [
         (Code::InvalidArgument, "DELAY_NOT_SUPPORTED", true),
         (Code::FailedPrecondition, "PRIORITY_NOT_SUPPORTED", true),
@@ -160,17 +158,17 @@ async fn reason_says_whether_a_refusal_is_of_one_message() {
         let held = within(publisher.publish("first")).await;
         let call = fake.publish().await;
         let both = [within(publisher.publish("good")).await, within(publisher.publish("bad")).await];
-        call.answer(published(1, 1));
+        call.respond(published(1, 1));
         within(held).await.unwrap();
 
-        let refusal =
+        let rejection =
             || Status::with_error_details(code, "no", ErrorDetails::with_error_info(reason, "bbq.v1", []));
         let call = fake.publish().await;
         assert_eq!(bodies(&call.request), ["good", "bad"]);
-        call.answer(Err(refusal()));
+        call.respond(Err(rejection()));
         if alone {
-            fake.publish().await.answer(published(2, 1));
-            fake.publish().await.answer(Err(refusal()));
+            fake.publish().await.respond(published(2, 1));
+            fake.publish().await.respond(Err(rejection()));
         }
         let [good, bad] = within(join_all(both)).await.try_into().unwrap();
         assert_eq!(good.is_ok(), alone, "{reason}: {good:?}");
@@ -178,29 +176,29 @@ async fn reason_says_whether_a_refusal_is_of_one_message() {
     }
 }
 
-/// Closing the client waits for what publishers took, also what is in no call yet and whose publisher is gone.
+/// This includes messages that are not yet in a call, and whose publisher has been dropped.
 #[tokio::test]
-async fn close_waits_for_what_was_taken() {
+async fn close_waits_for_queued_messages() {
     let options = PublisherOptions { call_messages_max: 1, ..PublisherOptions::default() };
     let (mut fake, client, publisher) = publisher(options).await;
     let confirmations = [within(publisher.publish("a")).await, within(publisher.publish("b")).await];
     drop(publisher);
     let close = tokio::spawn({
         let client = client.clone();
-        async move { client.close_within(BOUND, BOUND).await }
+        async move { client.close_within(TIMEOUT, TIMEOUT).await }
     });
     for (first, body) in (1..).zip(["a", "b"]) {
         let call = fake.publish().await;
         assert_eq!(bodies(&call.request), [body]);
-        // A whole call goes by, which is more than closing takes if it waits for nothing.
+        // A full round trip, which gives a `close` that did not wait enough time to finish.
         let ack = tokio::spawn({
             let client = client.clone();
             async move { client.ack("q", &["r1"]).await }
         });
-        fake.ack().await.answer(Ok(AckResponse::default()));
+        fake.ack().await.respond(Ok(AckResponse::default()));
         assert_eq!(within(ack).await.unwrap(), Ok(Vec::new()));
         assert!(!close.is_finished(), "closed before {body} was confirmed");
-        call.answer(published(first, 1));
+        call.respond(published(first, 1));
     }
     within(close).await.unwrap();
     for (first, result) in (1..).zip(within(join_all(confirmations)).await) {
@@ -208,19 +206,17 @@ async fn close_waits_for_what_was_taken() {
     }
 }
 
-/// Flush waits for all, tells the first error, and tells it once.
 #[tokio::test]
-async fn flush_waits_and_tells_the_first_error() {
+async fn flush_waits_and_reports_the_first_error_once() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
     let _lost = within(publisher.publish("a")).await;
     let mut flush = Box::pin(publisher.flush());
     assert!((&mut flush).now_or_never().is_none(), "flushed before the answer");
-    fake.publish().await.answer(Err(Status::not_found("there is no queue \"q\"")));
+    fake.publish().await.respond(Err(Status::not_found("there is no queue \"q\"")));
     assert!(matches!(within(flush).await, Err(Error::NotFound(_))));
     assert_eq!(within(publisher.flush()).await, Ok(()));
 }
 
-/// What was taken is published even if publisher and confirmation are gone.
 #[tokio::test]
 async fn dropped_publisher_still_sends() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
@@ -228,5 +224,5 @@ async fn dropped_publisher_still_sends() {
     drop(publisher);
     let call = fake.publish().await;
     assert_eq!(bodies(&call.request), ["a"]);
-    call.answer(published(1, 1));
+    call.respond(published(1, 1));
 }

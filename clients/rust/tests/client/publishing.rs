@@ -1,4 +1,4 @@
-//! Publishing call by call.
+//! Publishing without the batching publisher.
 
 use bbq_client::{Message, Transport, proto::publish_request::Target};
 
@@ -9,7 +9,7 @@ use crate::{
 
 const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
-/// A publish carries all of the message, and the token, and returns its number.
+/// The request carries every message field and the token, and the call returns the sequence.
 #[tokio::test]
 async fn publish_is_confirmed_on_both_transports() {
     for transport in BOTH {
@@ -26,12 +26,12 @@ async fn publish_is_confirmed_on_both_transports() {
         let sent = &call.request.messages[0];
         assert_eq!((&sent.body[..], &sent.ordering_key[..], sent.priority), (&b"hello"[..], "k", 3));
         assert_eq!(sent.attributes["kind"], "greeting");
-        call.answer(published(41, 1));
+        call.respond(published(41, 1));
         assert_eq!(within(publish).await.unwrap(), Ok(41));
     }
 }
 
-/// A body of several megabytes passes both ways' flow control.
+/// The body is larger than the flow control windows of both transports.
 #[tokio::test]
 async fn large_publish_arrives_whole() {
     for transport in BOTH {
@@ -44,22 +44,20 @@ async fn large_publish_arrives_whole() {
         });
         let call = fake.publish().await;
         assert!(call.request.messages[0].body == body);
-        call.answer(published(1, 1));
+        call.respond(published(1, 1));
         assert_eq!(within(publish).await.unwrap(), Ok(1));
     }
 }
 
-/// An answer that lacks results is an error, not a panic.
 #[tokio::test]
 async fn wrong_number_of_results_is_an_error() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
     let publish = tokio::spawn(async move { client.publish_all("q", vec!["a".into(), "b".into()]).await });
-    fake.publish().await.answer(published(1, 1));
+    fake.publish().await.respond(published(1, 1));
     assert!(within(publish).await.unwrap().is_err());
 }
 
-/// Nothing to publish needs no call.
 #[tokio::test]
 async fn publishing_nothing_makes_no_call() {
     let fake = Fake::start().await;

@@ -1,4 +1,4 @@
-//! An HTTP/3 server made of bytes, for what the ready-made one cannot do or see.
+//! Tests against a raw HTTP/3 server, for behaviour that the stock h3 server cannot produce or observe.
 
 use bbq_client::{Client, Error, Transport};
 use quinn::VarInt;
@@ -45,7 +45,7 @@ impl Raw {
 }
 
 impl Connection {
-    /// All that the next request consists of.
+    /// The bytes of the next request.
     async fn bytes(&self) -> Vec<u8> {
         let (_send, mut recv) = within(self.quic.accept_bi()).await.unwrap();
         within(recv.read_to_end(1 << 20)).await.unwrap()
@@ -60,16 +60,16 @@ impl Connection {
 }
 
 /// Answers one publish with these bytes and the end of the stream.
-async fn answered_with(bytes: &[u8]) -> (Result<u64, Error>, Client, Connection, Raw) {
+async fn publish_with_response(bytes: &[u8]) -> (Result<u64, Error>, Client, Connection, Raw) {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
     let publish = client.publish("q", "hello");
-    let answer = async {
+    let respond = async {
         let (mut send, _) = connection.request().await;
         send.write_all(bytes).await.unwrap();
         send.finish().unwrap();
     };
-    let (result, ()) = within(async { tokio::join!(publish, answer) }).await;
+    let (result, ()) = within(async { tokio::join!(publish, respond) }).await;
     (result, client, connection, raw)
 }
 
@@ -90,7 +90,6 @@ async fn reset_with(code: u32) -> Error {
     }
 }
 
-/// A subscription that is dropped while nothing happens is cancelled on the wire at once.
 #[tokio::test]
 async fn dropped_idle_subscription_stops_its_stream() {
     let raw = Raw::start();
@@ -110,7 +109,6 @@ async fn dropped_idle_subscription_stops_its_stream() {
     let _ = send.finish();
 }
 
-/// A call that is dropped before its answer is cancelled on the wire at once.
 #[tokio::test]
 async fn dropped_call_stops_its_stream() {
     let raw = Raw::start();
@@ -124,14 +122,14 @@ async fn dropped_call_stops_its_stream() {
     assert_eq!(within(send.stopped()).await.unwrap(), Some(VarInt::from_u32(CANCELLED)));
 }
 
-/// A call that is dropped while its request is still on its way resets it: half a publish never looks whole.
+/// A truncated publish must never look complete to the server.
 #[tokio::test]
 async fn dropped_upload_is_reset() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
     let publish = tokio::spawn({
         let client = client.clone();
-        // Larger than what the server's stream window lets through unread.
+        // Larger than the server's stream window, so the upload blocks.
         async move { client.publish("q", vec![0; 8 << 20]).await }
     });
     let (send, mut recv) = within(connection.quic.accept_bi()).await.unwrap();
@@ -141,7 +139,7 @@ async fn dropped_upload_is_reset() {
     assert_eq!(end, quinn::ReadToEndError::Read(quinn::ReadError::Reset(VarInt::from_u32(CANCELLED))));
 }
 
-/// What a reset says about the call, as gRPC over HTTP/3 has it.
+/// The mapping is that of gRPC proposal G2.
 #[tokio::test]
 async fn resets_are_mapped() {
     assert!(matches!(reset_with(0x10c).await, Error::Cancelled(_)));
@@ -149,9 +147,9 @@ async fn resets_are_mapped() {
     assert!(matches!(reset_with(0x101).await, Error::Internal(_)));
 }
 
-/// A call that the server did not take is made again, even a publish.
+/// H3_REQUEST_REJECTED and H3_INTERNAL_ERROR are retried; other codes are not.
 #[tokio::test]
-async fn rejected_publish_is_repeated() {
+async fn rejected_publish_is_retried() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
     let publish = tokio::spawn({
@@ -160,18 +158,18 @@ async fn rejected_publish_is_repeated() {
     });
     let (mut send, _) = connection.request().await;
     send.reset(VarInt::from_u32(0x10b)).unwrap();
-    // A proxy has lost its own connection.
+    // What a proxy sends when it has lost its upstream connection.
     let (mut send, _) = connection.request().await;
     send.reset(VarInt::from_u32(0x102)).unwrap();
-    // The last try.
+    // Not retried.
     let (mut send, _) = connection.request().await;
     send.reset(VarInt::from_u32(0x101)).unwrap();
     assert!(matches!(within(publish).await.unwrap(), Err(Error::Internal(_))));
 }
 
-/// The server may have stored it. By its number it knows it again.
+/// The server may have stored it, and needs the same sequence number to deduplicate the retry.
 #[tokio::test]
-async fn lost_publish_is_repeated_as_it_was() {
+async fn a_publish_is_retried_unchanged_after_a_lost_connection() {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;
     let publish = tokio::spawn({
@@ -181,17 +179,17 @@ async fn lost_publish_is_repeated_as_it_was() {
     let sent = connection.bytes().await;
     connection.quic.close(VarInt::from_u32(0x100), b"");
     let again = within(raw.accept()).await.bytes().await;
-    // Headers tell how much time is left. The message has the producer's id of 32 bytes, and the numbers behind it.
+    // `grpc-timeout` differs, so compare only the tail: the 32-byte producer id and the sequence numbers.
     assert!(again.ends_with(&sent[sent.len() - 50..]), "{sent:?} {again:?}");
     publish.abort();
 }
 
-/// After GOAWAY new calls go over a new connection, and a subscription goes on over the old one.
+/// After GOAWAY, new calls use a new connection, while a subscription continues on the old one.
 #[tokio::test]
 async fn goaway_moves_new_calls_and_spares_old_ones() {
     let raw = Raw::start();
     let (client, mut old) = raw.connect().await;
-    let (subscription, mut feed) = within(async {
+    let (subscription, mut stream) = within(async {
         tokio::join!(client.subscribe("q").start(), async {
             let (mut send, _) = old.request().await;
             send.write_all(&HEADERS).await.unwrap();
@@ -209,7 +207,7 @@ async fn goaway_moves_new_calls_and_spares_old_ones() {
     let new = loop {
         tokio::select! {
             new = within(raw.accept()) => break new,
-            // GOAWAY was not read yet: the call is turned away, and made again.
+            // The client has not read the GOAWAY yet. Reject the call, so that it is retried.
             (mut send, _) = old.request() => send.reset(VarInt::from_u32(0x10b)).unwrap(),
         }
     };
@@ -218,32 +216,33 @@ async fn goaway_moves_new_calls_and_spares_old_ones() {
     assert!(matches!(within(publish).await.unwrap(), Err(Error::Internal(_))));
 
     // DATA with one SubscribeResponse { deliveries: [Delivery { sequence: 7 }] }.
-    feed.write_all(&[0x00, 0x09, 0, 0, 0, 0, 4, 0x0a, 0x02, 0x10, 0x07]).await.unwrap();
+    stream.write_all(&[0x00, 0x09, 0, 0, 0, 0, 4, 0x0a, 0x02, 0x10, 0x07]).await.unwrap();
     assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 7);
 }
 
-/// DATA that ends before its length is a broken answer, and neither a panic nor a clean end.
+/// A truncated DATA frame must be neither a panic nor a clean end.
 #[tokio::test]
-async fn answer_cut_short_is_an_error() {
+async fn a_truncated_response_is_an_error() {
     let mut bytes = HEADERS.to_vec();
     bytes.extend([0x00, 0x10, 1, 2, 3]);
-    let (result, _client, connection, _raw) = answered_with(&bytes).await;
+    let (result, _client, connection, _raw) = publish_with_response(&bytes).await;
     let error = result.unwrap_err();
-    assert!(matches!(&error, Error::Internal(refusal) if refusal.message.contains("cut short")), "{error:?}");
-    assert_eq!(connection.quic.close_reason(), None, "one broken answer does not end the connection");
+    assert!(
+        matches!(&error, Error::Internal(rejection) if rejection.message.contains("cut short")),
+        "{error:?}"
+    );
+    assert_eq!(connection.quic.close_reason(), None, "one broken response does not close the connection");
 }
 
-/// A stream that ends without an answer fails its call and leaves the connection to the others.
 #[tokio::test]
-async fn absent_answer_is_an_error() {
-    let (result, _client, connection, _raw) = answered_with(&[]).await;
+async fn a_stream_without_a_response_fails_only_its_call() {
+    let (result, _client, connection, _raw) = publish_with_response(&[]).await;
     assert!(matches!(result.unwrap_err(), Error::Internal(_)));
     assert_eq!(connection.quic.close_reason(), None);
 }
 
-/// An empty DATA frame means nothing.
 #[tokio::test]
-async fn empty_data_is_passed_over() {
+async fn empty_data_frames_are_ignored() {
     let mut bytes = HEADERS.to_vec();
     bytes.extend([0x00, 0x00]);
     // One message: PublishResponse { results: [PublishResult { sequence: 7 }] }.
@@ -256,19 +255,19 @@ async fn empty_data_is_passed_over() {
     let length = u8::try_from(2 + 2 + 11 + 2).unwrap();
     let at = bytes.len() - usize::from(length) - 1;
     bytes[at] = length;
-    let (result, ..) = answered_with(&bytes).await;
+    let (result, ..) = publish_with_response(&bytes).await;
     assert_eq!(result, Ok(7));
 }
 
-/// Headers of a size that nobody needs are refused before they are all read.
+/// They are rejected by their declared length, before they are read.
 #[tokio::test]
 async fn oversized_headers_are_an_error() {
     let mut bytes = vec![0x01];
     bytes.extend(0x8100_0000_u32.to_be_bytes());
-    let (result, ..) = answered_with(&bytes).await;
+    let (result, ..) = publish_with_response(&bytes).await;
     let error = result.unwrap_err();
     assert!(
-        matches!(&error, Error::Internal(refusal) if refusal.message.contains("the limit is")),
+        matches!(&error, Error::Internal(rejection) if rejection.message.contains("the limit is")),
         "{error:?}"
     );
 }

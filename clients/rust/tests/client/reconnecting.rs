@@ -1,4 +1,4 @@
-//! Servers that go away and come back.
+//! Reconnecting and retrying when the server restarts or drains.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -12,25 +12,25 @@ use crate::{
 
 const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 
-/// A subscription outlives its server and keeps what it has, but for what the server says is lost.
+/// The subscription keeps its leases, except those that the server reports as lost.
 #[tokio::test]
 async fn subscription_survives_a_restart_with_its_messages() {
     for transport in BOTH {
         let mut fake = Fake::start().await;
         let client = fake.client(transport).await;
         let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-        let feed = fake.feed().await;
-        let session = feed.request.session.clone();
-        assert_eq!((session.len(), feed.request.receipts.len()), (32, 0));
-        feed.deliver([1, 2, 3, 4]).await;
+        let stream = fake.stream().await;
+        let session = stream.request.session.clone();
+        assert_eq!((session.len(), stream.request.receipts.len()), (32, 0));
+        stream.deliver([1, 2, 3, 4]).await;
         let held = within(subscription.next()).await.unwrap().unwrap();
         let lost = within(subscription.next()).await.unwrap().unwrap();
-        drop(feed);
+        drop(stream);
         let mut fake = within(fake.restart()).await;
-        let feed = fake.feed().await;
-        assert_eq!((&feed.request.session, feed.request.receipts.len()), (&session, 4));
-        feed.lose(&["r2", "r3"]).await;
-        feed.deliver([5]).await;
+        let stream = fake.stream().await;
+        assert_eq!((&stream.request.session, stream.request.receipts.len()), (&session, 4));
+        stream.lose(&["r2", "r3"]).await;
+        stream.deliver([5]).await;
         within(lost.lost().cancelled()).await;
         for sequence in [4, 5] {
             assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), sequence);
@@ -39,34 +39,31 @@ async fn subscription_survives_a_restart_with_its_messages() {
     }
 }
 
-/// A server that is going away says UNAVAILABLE: the stream is opened again.
 #[tokio::test]
 async fn subscription_survives_unavailable() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    fake.feed().await.end(Status::unavailable("draining")).await;
-    let feed = fake.feed().await;
-    feed.deliver([1]).await;
+    fake.stream().await.end(Status::unavailable("draining")).await;
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
     assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 1);
 }
 
-/// So it is when the first open meets such a server, over either transport: the subscription waits for the next one.
 #[tokio::test]
-async fn subscription_begins_though_the_server_is_going_away() {
+async fn a_subscription_starts_although_the_server_is_draining() {
     for transport in BOTH {
         let mut fake = Fake::start().await;
-        fake.turned_away.store(3, Ordering::SeqCst);
+        fake.rejected_subscribes.store(3, Ordering::SeqCst);
         let client = fake.client(transport).await;
         let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-        let feed = fake.feed().await;
-        feed.deliver([1]).await;
+        let stream = fake.stream().await;
+        stream.deliver([1]).await;
         assert_eq!(within(subscription.next()).await.unwrap().unwrap().sequence(), 1);
-        assert_eq!(fake.turned_away.load(Ordering::SeqCst), 0);
+        assert_eq!(fake.rejected_subscribes.load(Ordering::SeqCst), 0);
     }
 }
 
-/// Where there never was a connection the subscription does not begin.
 #[tokio::test]
 async fn subscription_does_not_begin_without_a_server() {
     let mut fake = Fake::start().await;
@@ -77,16 +74,16 @@ async fn subscription_does_not_begin_without_a_server() {
     assert!(matches!(error, Error::Connect { .. }), "{error:?}");
 }
 
-/// A server that comes back with a certificate that nobody signed ends the subscription, and calls fail at their first try.
+/// The certificate error ends the subscription, and calls are not retried.
 #[tokio::test]
-async fn foreign_certificate_is_final() {
+async fn an_untrusted_certificate_is_not_retried() {
     for transport in BOTH {
         let mut fake = Fake::start().await;
         let client = fake.client(transport).await;
         let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-        let feed = fake.feed().await;
-        drop(feed);
-        let _impostor = within(fake.restart_as_somebody_else()).await;
+        let stream = fake.stream().await;
+        drop(stream);
+        let _impostor = within(fake.restart_with_new_certificate()).await;
         let error = within(subscription.next()).await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Certificate { .. }), "{error:?}");
         assert!(within(subscription.next()).await.is_none());
@@ -98,7 +95,6 @@ async fn foreign_certificate_is_final() {
     }
 }
 
-/// Calls find the server again after a restart.
 #[tokio::test]
 async fn calls_survive_a_restart() {
     for transport in BOTH {
@@ -106,44 +102,42 @@ async fn calls_survive_a_restart() {
         let client = fake.client(transport).await;
         let mut fake = within(fake.restart()).await;
         let ack = tokio::spawn(async move { client.ack("q", &["r1"]).await });
-        fake.ack().await.answer(Ok(bbq_client::proto::AckResponse::default()));
+        fake.ack().await.respond(Ok(bbq_client::proto::AckResponse::default()));
         assert_eq!(within(ack).await.unwrap(), Ok(Vec::new()));
     }
 }
 
-/// Whatever call met a server going away is made again. A publish has its number then, by which the server knows it.
 #[tokio::test]
-async fn calls_are_tried_again_and_a_publish_is_known_again() {
+async fn calls_are_retried_and_a_publish_keeps_its_sequence_number() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
     let calls = tokio::spawn(async move {
         let ack = client.ack("q", &["r1"]).await;
         (ack, client.publish("q", "a").await, client.publish("q", "b").await)
     });
-    fake.ack().await.answer(Err(Status::unavailable("draining")));
-    fake.ack().await.answer(Ok(bbq_client::proto::AckResponse::default()));
+    fake.ack().await.respond(Err(Status::unavailable("draining")));
+    fake.ack().await.respond(Ok(bbq_client::proto::AckResponse::default()));
     let first = fake.publish().await;
     let request = first.request.clone();
     assert_eq!(
         (request.producer_id.len(), request.request_sequence, request.first_unconfirmed_sequence),
         (32, 1, 1)
     );
-    first.answer(Err(Status::unavailable("gone")));
+    first.respond(Err(Status::unavailable("gone")));
     let again = fake.publish().await;
     assert_eq!(again.request, request);
-    again.answer(published(1, 1));
+    again.respond(published(1, 1));
     let next = fake.publish().await;
     assert_eq!((next.request.request_sequence, next.request.first_unconfirmed_sequence), (2, 2));
-    next.answer(published(2, 1));
+    next.respond(published(2, 1));
     assert_eq!(within(calls).await.unwrap(), (Ok(Vec::new()), Ok(1), Ok(2)));
 }
 
-/// What would do its work twice is not made again.
 #[tokio::test]
-async fn a_receive_is_not_repeated_when_it_may_have_happened() {
+async fn a_receive_is_not_retried_if_it_may_have_been_processed() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
     let receive = tokio::spawn(async move { client.receive("q", 1, Duration::ZERO, None).await });
-    fake.receive().await.answer(Err(Status::unavailable("gone")));
+    fake.receive().await.respond(Err(Status::unavailable("gone")));
     assert!(matches!(within(receive).await.unwrap(), Err(Error::Unavailable(_))));
 }

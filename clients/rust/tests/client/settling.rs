@@ -1,4 +1,4 @@
-//! Acks and nacks on their way.
+//! Batching of acks and nacks, and how their results reach the caller.
 
 use std::time::Duration;
 
@@ -10,22 +10,24 @@ use futures_util::future::join_all;
 use tonic::Status;
 
 use crate::{
-    BOUND,
-    fake::{Fake, Feed, published},
+    TIMEOUT,
+    fake::{Fake, SubscribeCall, published},
     within,
 };
 
-async fn held(sequences: std::ops::RangeInclusive<u64>) -> (Fake, Feed, Subscription, Vec<Delivery>) {
+async fn held(
+    sequences: std::ops::RangeInclusive<u64>,
+) -> (Fake, SubscribeCall, Subscription, Vec<Delivery>) {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
     let mut subscription = within(client.subscribe("q").auto_extend(false).start()).await.unwrap();
-    let feed = fake.feed().await;
-    feed.deliver(sequences.clone()).await;
+    let stream = fake.stream().await;
+    stream.deliver(sequences.clone()).await;
     let mut deliveries = Vec::new();
     for _ in sequences {
         deliveries.push(within(subscription.next()).await.unwrap().unwrap());
     }
-    (fake, feed, subscription, deliveries)
+    (fake, stream, subscription, deliveries)
 }
 
 fn failure(receipt: &str, reason: ReceiptFailureReason) -> proto::ReceiptFailure {
@@ -40,21 +42,20 @@ async fn acks_are_batched() {
     let call = fake.ack().await;
     assert_eq!(call.request.receipts, ["r1"]);
     let rest: Vec<_> = deliveries.into_iter().map(Delivery::ack).collect();
-    call.answer(Ok(AckResponse::default()));
+    call.respond(Ok(AckResponse::default()));
     assert_eq!(within(first).await, Ok(()));
     let call = fake.ack().await;
     assert_eq!(call.request.receipts.len(), 99);
-    call.answer(Ok(AckResponse::default()));
+    call.respond(Ok(AckResponse::default()));
     assert!(within(join_all(rest)).await.iter().all(Result::is_ok));
 }
 
-/// Each settlement learns what became of its own receipt.
 #[tokio::test]
 async fn failures_are_typed_and_reach_their_settlement() {
     let (mut fake, _feed, _subscription, deliveries) = held(1..=5).await;
     let settlements: Vec<_> = deliveries.into_iter().map(Delivery::ack).collect();
     let call = fake.ack().await;
-    call.answer(Ok(AckResponse {
+    call.respond(Ok(AckResponse {
         failures: vec![
             failure("r5", ReceiptFailureReason::Invalid),
             failure("r2", ReceiptFailureReason::Superseded),
@@ -63,7 +64,7 @@ async fn failures_are_typed_and_reach_their_settlement() {
         ],
     }));
     let results = within(join_all(settlements)).await;
-    let failed = |receipt: &str, why| Err(Error::Receipt { receipt: receipt.into(), why });
+    let failed = |receipt: &str, reason| Err(Error::Receipt { receipt: receipt.into(), reason });
     assert_eq!(
         results,
         [
@@ -76,19 +77,18 @@ async fn failures_are_typed_and_reach_their_settlement() {
     );
 }
 
-/// A settlement is on its way without being awaited.
 #[tokio::test]
-async fn settlements_need_no_waiting() {
+async fn settlements_are_sent_without_being_awaited() {
     let (mut fake, _feed, _subscription, mut deliveries) = held(1..=2).await;
     deliveries.remove(0).ack_later();
     let call = fake.ack().await;
     assert_eq!(call.request.receipts, ["r1"]);
-    call.answer(Ok(AckResponse::default()));
+    call.respond(Ok(AckResponse::default()));
     drop(deliveries.remove(0).ack());
     assert_eq!(fake.ack().await.request.receipts, ["r2"]);
 }
 
-/// Nacks of one kind share a call; each kind has its own.
+/// Nacks with equal options share a call.
 #[tokio::test]
 async fn nacks_are_batched_by_kind() {
     let (mut fake, _feed, _subscription, mut deliveries) = held(1..=4).await;
@@ -113,69 +113,67 @@ async fn nacks_are_batched_by_kind() {
     );
     assert_eq!(calls[2].request.reason, "poison");
     for call in calls {
-        call.answer(Ok(NackResponse::default()));
+        call.respond(Ok(NackResponse::default()));
     }
     assert_eq!(within(last).await, Ok(()));
     assert_eq!(within(late).await, Ok(()));
     assert!(within(join_all(plain)).await.iter().all(Result::is_ok));
 }
 
-/// An error of the call is the error of each settlement in it.
 #[tokio::test]
-async fn refused_call_fails_its_settlements() {
+async fn a_failed_call_fails_all_its_settlements() {
     let (mut fake, _feed, _subscription, deliveries) = held(1..=2).await;
     let settlements: Vec<_> = deliveries.into_iter().map(Delivery::ack).collect();
-    fake.ack().await.answer(Err(Status::permission_denied("not here")));
+    fake.ack().await.respond(Err(Status::permission_denied("not here")));
     for result in within(join_all(settlements)).await {
         assert!(matches!(result, Err(Error::PermissionDenied(_))));
     }
 }
 
-/// Closing a subscription waits for what is on its way, and only then ends the stream.
 #[tokio::test]
 async fn close_flushes_settlements_first() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http2).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    let feed = fake.feed().await;
-    feed.deliver([1]).await;
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
     within(subscription.next()).await.unwrap().unwrap().ack_later();
     let close = tokio::spawn(subscription.close());
     let call = fake.ack().await;
-    // A whole call goes by, which is more than closing takes if it waits for nothing.
+    // A full round trip, which gives a `close` that did not wait enough time to finish.
     let publish = tokio::spawn(async move { client.publish("other", "a").await });
-    fake.publish().await.answer(published(1, 1));
+    fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
     assert!(!close.is_finished(), "closed before the ack was answered");
-    call.answer(Ok(AckResponse::default()));
+    call.respond(Ok(AckResponse::default()));
     within(close).await.unwrap();
-    feed.cancelled().await;
+    stream.cancelled().await;
 }
 
-/// So does closing the client, for what it held of any subscription.
+/// This includes settlements from a subscription that has been dropped.
 #[tokio::test]
 async fn closing_the_client_flushes_settlements_first() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Http3).await;
     let mut subscription = within(client.subscribe("q").start()).await.unwrap();
-    let feed = fake.feed().await;
-    feed.deliver([1]).await;
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
     within(subscription.next()).await.unwrap().unwrap().ack_later();
     drop(subscription);
     let close = tokio::spawn({
         let client = client.clone();
-        async move { client.close_within(BOUND, BOUND).await }
+        async move { client.close_within(TIMEOUT, TIMEOUT).await }
     });
     let call = fake.ack().await;
-    // A whole call goes by, which is more than closing takes if it waits for nothing.
+    // A full round trip, which gives a `close` that did not wait enough time to finish.
     let publish = tokio::spawn({
         let client = client.clone();
         async move { client.publish("other", "a").await }
     });
-    fake.publish().await.answer(published(1, 1));
+    fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
     assert!(!close.is_finished(), "closed before the ack was answered");
-    call.answer(Ok(AckResponse::default()));
+    call.respond(Ok(AckResponse::default()));
     within(close).await.unwrap();
     assert_eq!(client.protocol(), None);
 }
@@ -191,7 +189,7 @@ async fn empty_receipt_settles_without_a_call() {
     });
     let mut delivery = crate::fake::delivery(1);
     delivery.receipt.clear();
-    fake.receive().await.answer(Ok(proto::ReceiveResponse { deliveries: vec![delivery] }));
+    fake.receive().await.respond(Ok(proto::ReceiveResponse { deliveries: vec![delivery] }));
     let delivery = within(receive).await.unwrap().unwrap().remove(0);
     assert_eq!(within(delivery.ack()).await, Ok(()));
     assert!(fake.acks.try_recv().is_err());

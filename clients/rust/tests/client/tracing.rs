@@ -1,4 +1,4 @@
-//! Tracing: which spans there are, what they say, and how they hang together.
+//! OpenTelemetry spans: their names, attributes, parents and links.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -54,20 +54,21 @@ async fn span(name: &str) -> SpanData {
     .await
 }
 
-/// The span as the W3C writes it.
+/// The span's W3C `traceparent` header.
 fn header(span: &SpanData) -> String {
     let context = &span.span_context;
     format!("00-{}-{}-{:02x}", context.trace_id(), context.span_id(), context.trace_flags().to_u8())
 }
 
-/// The attributes of a span, without what all have.
-fn said(span: &SpanData) -> Vec<String> {
+/// The span's attributes as sorted `key=value` strings, without the `messaging.` prefix and `system`.
+fn attributes_of(span: &SpanData) -> Vec<String> {
     let attribute = |one: &opentelemetry::KeyValue| {
         format!("{}={}", one.key.as_str().trim_start_matches("messaging."), one.value)
     };
-    let mut said: Vec<_> = span.attributes.iter().map(attribute).filter(|one| one != "system=bbq").collect();
-    said.sort();
-    said
+    let mut attributes_of: Vec<_> =
+        span.attributes.iter().map(attribute).filter(|one| one != "system=bbq").collect();
+    attributes_of.sort();
+    attributes_of
 }
 
 fn trace_of(headers: &MetadataMap) -> &str {
@@ -87,7 +88,7 @@ async fn a_message_carries_the_span_that_sent_it() {
     for queue in ["one", "many"] {
         let call = fake.publish().await;
         let (request, headers) = (call.request.clone(), call.metadata.clone());
-        call.answer(published(1, 1));
+        call.respond(published(1, 1));
         let send = span(&format!("send {queue}")).await;
         assert_eq!(
             (send.span_kind.clone(), send.parent_span_id),
@@ -95,7 +96,7 @@ async fn a_message_carries_the_span_that_sent_it() {
         );
         let destination = format!("destination.name={queue}");
         assert_eq!(
-            said(&send),
+            attributes_of(&send),
             [destination.as_str(), "message.id=1", "operation.name=send", "operation.type=send"]
         );
         assert_eq!(request.messages[0].attributes["traceparent"], header(&send));
@@ -114,13 +115,13 @@ async fn a_context_of_the_application_is_kept_and_linked() {
     let call = fake.publish().await;
     let carried: Vec<_> =
         call.request.messages.iter().map(|message| message.attributes.get("traceparent").cloned()).collect();
-    call.answer(published(1, 3));
+    call.respond(published(1, 3));
     publishing.await.unwrap().unwrap();
     let send = span("send linked").await;
     assert_eq!(carried, [Some(own), Some(header(&send)), None]);
     let links: Vec<_> = send.links.iter().map(|link| link.span_context.span_id().to_string()).collect();
     assert_eq!(links, [SPAN]);
-    assert!(said(&send).contains(&"batch.message_count=3".to_owned()));
+    assert!(attributes_of(&send).contains(&"batch.message_count=3".to_owned()));
 }
 
 #[tokio::test]
@@ -135,17 +136,17 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     };
     let worker =
         tokio::spawn(client.work("worked", handler).until(stop.clone().cancelled_owned()).into_future());
-    let feed = fake.feed().await;
+    let stream = fake.stream().await;
     let sent = |sequence| {
         let mut sent = delivery(sequence);
         let attributes = &mut sent.message.as_mut().unwrap().attributes;
         attributes.insert("traceparent".to_owned(), format!("00-{TRACE}-{SPAN}-01"));
         sent
     };
-    feed.send(vec![sent(1)]).await;
+    stream.send(vec![sent(1)]).await;
     let call = fake.transaction().await;
     let (request, headers) = (call.request.clone(), call.metadata.clone());
-    call.answer(Ok(TransactResponse { publishes: vec![PublishResponse::default()] }));
+    call.respond(Ok(TransactResponse { publishes: vec![PublishResponse::default()] }));
     let (process, ack, send) =
         (span("process worked").await, span("ack worked").await, span("send next").await);
     assert_eq!(
@@ -155,37 +156,37 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     assert_eq!(process.links[0].span_context.span_id(), process.parent_span_id);
     assert_eq!([ack.parent_span_id, send.parent_span_id], [process.span_context.span_id(); 2]);
     assert_eq!(
-        said(&ack),
+        attributes_of(&ack),
         ["destination.name=worked", "message.id=1", "operation.name=ack", "operation.type=settle"]
     );
     assert_eq!(request.publishes[0].messages[0].attributes["traceparent"], header(&send));
     assert_eq!(trace_of(&headers), header(&send));
 
-    feed.send(vec![sent(2)]).await;
+    stream.send(vec![sent(2)]).await;
     let call = fake.nack().await;
     let headers = call.metadata.clone();
-    call.answer(Ok(NackResponse::default()));
+    call.respond(Ok(NackResponse::default()));
     let nack = span("nack worked").await;
     assert_eq!(trace_of(&headers), header(&nack));
     let spans = EXPORTER.get_finished_spans().unwrap();
     let failed = spans.iter().find(|span| span.span_context.span_id() == nack.parent_span_id).unwrap();
     assert_eq!((failed.name.as_ref(), &failed.status), ("process worked", &Status::error("no such picture")));
     stop.cancel();
-    drop(feed);
+    drop(stream);
     within(worker).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn what_is_taken_by_hand_is_received() {
+async fn a_subscription_creates_receive_and_ack_spans() {
     let (mut fake, client) = traced().await;
     let mut subscription = client.subscribe("taken").start().await.unwrap();
     let mut sent = delivery(1);
     let attributes = &mut sent.message.as_mut().unwrap().attributes;
     attributes.insert("traceparent".to_owned(), format!("00-{TRACE}-{SPAN}-01"));
-    let feed = fake.feed().await;
-    feed.send(vec![sent]).await;
+    let stream = fake.stream().await;
+    stream.send(vec![sent]).await;
     let acked = within(subscription.next()).await.unwrap().unwrap().ack();
-    fake.ack().await.answer(Ok(AckResponse::default()));
+    fake.ack().await.respond(Ok(AckResponse::default()));
     acked.await.unwrap();
     for name in ["receive taken", "ack taken"] {
         let span = span(name).await;

@@ -1,4 +1,4 @@
-//! Which HTTP a client speaks.
+//! Connecting: the choice between HTTP/3 and HTTP/2, and connection errors.
 
 use std::{net::UdpSocket, pin::pin, time::Duration};
 
@@ -10,7 +10,6 @@ use crate::{
     within,
 };
 
-/// HTTP/3 is the first choice.
 #[tokio::test]
 async fn auto_prefers_http3() {
     let fake = Fake::start().await;
@@ -18,20 +17,19 @@ async fn auto_prefers_http3() {
     assert_eq!(fake.client(Transport::Http2).await.protocol(), Some(Protocol::Http2));
 }
 
-/// Where UDP vanishes, HTTP/2 takes over.
 #[tokio::test]
-async fn auto_falls_back_where_udp_is_dead() {
+async fn auto_falls_back_to_http2_when_udp_is_blocked() {
     let mut fake = Fake::start().await;
     fake.close_udp().await;
-    // Takes all that comes and never answers.
+    // A black hole: it receives packets and never replies.
     let _hole = UdpSocket::bind(fake.address).unwrap();
     let client = within(async {
         loop {
             let start = Instant::now();
             let client = fake.client(Transport::Auto).await;
             assert_eq!(client.protocol(), Some(Protocol::Http2));
-            // An attempt over UDP gives up after five seconds, and one that waited for it never takes less. A busy machine may
-            // take that long without waiting, but not each time.
+            // A client that waited for the HTTP/3 attempt to time out would always take five seconds. A busy machine
+            // may be that slow once, so retry.
             if start.elapsed() < Duration::from_secs(5) {
                 break client;
             }
@@ -39,11 +37,10 @@ async fn auto_falls_back_where_udp_is_dead() {
     })
     .await;
     let publish = tokio::spawn(async move { client.publish("q", "a").await });
-    fake.publish().await.answer(published(1, 1));
+    fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
 }
 
-/// That HTTP/2 took over once says nothing about the next connection: HTTP/3 has its head start again.
 #[tokio::test]
 async fn auto_prefers_http3_again_after_falling_back() {
     let mut fake = Fake::start().await;
@@ -51,21 +48,21 @@ async fn auto_prefers_http3_again_after_falling_back() {
     let client = fake.client(Transport::Auto).await;
     assert_eq!(client.protocol(), Some(Protocol::Http2));
     within(async {
-        // A busy machine may use the head start up, but not each time.
+        // On a busy machine HTTP/2 may win despite the head start, so retry.
         while client.protocol() != Some(Protocol::Http3) {
             fake = fake.restart().await;
             let ack = tokio::spawn({
                 let client = client.clone();
                 async move { client.ack("q", &["r1"]).await }
             });
-            fake.ack().await.answer(Ok(AckResponse::default()));
+            fake.ack().await.respond(Ok(AckResponse::default()));
             assert_eq!(ack.await.unwrap(), Ok(Vec::new()));
         }
     })
     .await;
 }
 
-/// A call that the server did not take over HTTP/2 is made again, even a publish. (Over HTTP/3: `raw`.)
+/// The HTTP/3 counterpart is in `raw`.
 #[tokio::test]
 async fn refused_publish_is_repeated_over_http2() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -96,9 +93,8 @@ async fn refused_publish_is_repeated_over_http2() {
     assert_eq!(reasons.next(), None);
 }
 
-/// Nobody there: the message names the place, the reason and the way out.
 #[tokio::test]
-async fn refused_connection_says_what_to_do() {
+async fn a_refused_connection_names_the_address_and_the_remedy() {
     let mut fake = Fake::start().await;
     let profile = fake.profile(Transport::Auto);
     let address = fake.address;
@@ -126,9 +122,9 @@ async fn connecting_waits_for_a_server_that_is_not_there_yet() {
     within(connecting).await.unwrap();
 }
 
-/// A server with another certificate is not trusted, over either transport, and the message blames `ca`.
+/// The error message points to `ca`.
 #[tokio::test]
-async fn foreign_certificate_is_refused() {
+async fn an_untrusted_certificate_is_rejected() {
     let fake = Fake::start().await;
     for transport in [Transport::Http3, Transport::Http2, Transport::Auto] {
         let profile = Profile { ca: Some(Pem::Inline(Certificate::new().pem)), ..fake.profile(transport) };
@@ -148,7 +144,7 @@ async fn plain_transports_speak_http2() {
         let client = within(Client::connect(Profile::new(url))).await.unwrap();
         assert_eq!(client.protocol(), Some(Protocol::Http2));
         let publish = tokio::spawn(async move { client.publish("q", "a").await });
-        fake.publish().await.answer(published(1, 1));
+        fake.publish().await.respond(published(1, 1));
         assert_eq!(within(publish).await.unwrap(), Ok(1));
     }
 }

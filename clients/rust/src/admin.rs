@@ -1,0 +1,535 @@
+//! Administration: queues, topics, tokens, message inspection and the cluster.
+//!
+//! Each method is a thin wrapper around one RPC of `AdminService` or `ClusterService`. A method whose future was
+//! dropped may have taken effect; calling it again is safe unless its documentation says otherwise.
+
+use std::time::Duration;
+
+use tonic::Streaming;
+
+use crate::message::proto_duration;
+use crate::rpc::call;
+use crate::{Client, Error, proto};
+
+/// The responses of a server-streaming call. Dropping it cancels the call.
+pub struct Responses<T> {
+    stream: Streaming<T>,
+    is_heartbeat: fn(&T) -> bool,
+}
+
+impl Client {
+    /// Creates a queue. Succeeds if it already exists with the same settings.
+    ///
+    /// # Errors
+    /// [`Error::AlreadyExists`] if it exists with different settings, and those of any call.
+    pub async fn create_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+    ) -> Result<proto::Queue, Error> {
+        self.try_create_queue(name, settings, false).await
+    }
+
+    /// A dry run of [`Client::create_queue`]: returns the same result, but changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_queue`].
+    pub async fn check_create_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+    ) -> Result<proto::Queue, Error> {
+        self.try_create_queue(name, settings, true).await
+    }
+
+    async fn try_create_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+        validate_only: bool,
+    ) -> Result<proto::Queue, Error> {
+        let request =
+            proto::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), validate_only };
+        required(call!(self.rpc, admin_service, create_queue, request).await?.queue)
+    }
+
+    /// The server's version and limits, and the caller's identity.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn get_server(&self) -> Result<proto::GetServerResponse, Error> {
+        call!(self.rpc, admin_service, get_server, proto::GetServerRequest {}).await
+    }
+
+    /// A queue's settings and statistics.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn get_queue(&self, name: &str) -> Result<proto::Queue, Error> {
+        let request = proto::GetQueueRequest { name: name.to_owned() };
+        required(call!(self.rpc, admin_service, get_queue, request).await?.queue)
+    }
+
+    /// One page of the queues whose name starts with `prefix`, sorted by name.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn list_queues(&self, prefix: &str, page: PageRequest) -> Result<Page<proto::Queue>, Error> {
+        let request = proto::ListQueuesRequest {
+            page_size: page.size,
+            page_token: page.token,
+            prefix: prefix.to_owned(),
+        };
+        let response = call!(self.rpc, admin_service, list_queues, request).await?;
+        Ok(Page { items: response.queues, next_page_token: response.next_page_token })
+    }
+
+    /// All queues whose name starts with `prefix`, sorted by name. Fetches every page.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn all_queues(&self, prefix: &str) -> Result<Vec<proto::Queue>, Error> {
+        collect_pages(|page| self.list_queues(prefix, page)).await
+    }
+
+    /// Changes the settings named in `mask`, such as `max_attempts`, to their values in `settings`.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn update_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+        mask: Vec<String>,
+    ) -> Result<proto::Queue, Error> {
+        self.try_update_queue(name, settings, mask, false).await
+    }
+
+    /// A dry run of [`Client::update_queue`]: returns the same result, but changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`Client::update_queue`].
+    pub async fn check_update_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+        mask: Vec<String>,
+    ) -> Result<proto::Queue, Error> {
+        self.try_update_queue(name, settings, mask, true).await
+    }
+
+    async fn try_update_queue(
+        &self,
+        name: &str,
+        settings: proto::QueueSettings,
+        mask: Vec<String>,
+        validate_only: bool,
+    ) -> Result<proto::Queue, Error> {
+        let request = proto::UpdateQueueRequest {
+            name: name.to_owned(),
+            settings: Some(settings),
+            update_mask: Some(prost_types::FieldMask { paths: mask }),
+            validate_only,
+        };
+        required(call!(self.rpc, admin_service, update_queue, request).await?.queue)
+    }
+
+    /// Deletes a queue and its messages. Calling it again after a lost response returns [`Error::NotFound`].
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, [`Error::FailedPrecondition`] if a queue or a binding refers to it,
+    /// and those of any call.
+    pub async fn delete_queue(&self, name: &str) -> Result<(), Error> {
+        let request = proto::DeleteQueueRequest { name: name.to_owned() };
+        call!(self.rpc, admin_service, delete_queue, request).await.map(drop)
+    }
+
+    /// Deletes all messages that are not leased, and returns how many.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn purge_queue(&self, name: &str) -> Result<u64, Error> {
+        let request = proto::PurgeQueueRequest { name: name.to_owned() };
+        Ok(call!(self.rpc, admin_service, purge_queue, request).await?.purged)
+    }
+
+    /// One page of the messages in `state`, sorted by sequence, without leasing them.
+    /// [`proto::MessageState::Unspecified`] matches every state.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn peek(
+        &self,
+        queue: &str,
+        state: proto::MessageState,
+        page: PageRequest,
+    ) -> Result<Page<proto::PeekedMessage>, Error> {
+        self.peek_matching(queue, proto::MessageFilter { state: state.into(), ..Default::default() }, page)
+            .await
+    }
+
+    /// One page of the messages that match `filter`, sorted by sequence, without leasing them. An empty page is
+    /// not necessarily the last.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn peek_matching(
+        &self,
+        queue: &str,
+        filter: proto::MessageFilter,
+        page: PageRequest,
+    ) -> Result<Page<proto::PeekedMessage>, Error> {
+        let request = proto::PeekMessagesRequest {
+            queue: queue.to_owned(),
+            state: filter.state,
+            page_size: page.size,
+            page_token: page.token,
+            attributes: filter.attributes,
+        };
+        let response = call!(self.rpc, admin_service, peek_messages, request).await?;
+        Ok(Page { items: response.messages, next_page_token: response.next_page_token })
+    }
+
+    /// One page of the queue's leases, sorted by sequence, each with its consumer, start and deadline.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn leases(&self, queue: &str, page: PageRequest) -> Result<Page<proto::Lease>, Error> {
+        let request = proto::ListLeasesRequest {
+            queue: queue.to_owned(),
+            page_size: page.size,
+            page_token: page.token,
+        };
+        let response = call!(self.rpc, admin_service, list_leases, request).await?;
+        Ok(Page { items: response.leases, next_page_token: response.next_page_token })
+    }
+
+    /// Explains why a message is not being delivered, and what to do. A `sequence` of 0 means the whole queue.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn explain_delivery(
+        &self,
+        queue: &str,
+        sequence: u64,
+    ) -> Result<proto::ExplainDeliveryResponse, Error> {
+        let request = proto::ExplainDeliveryRequest { queue: queue.to_owned(), sequence };
+        call!(self.rpc, admin_service, explain_delivery, request).await
+    }
+
+    /// Deletes messages in any state, by sequence or by filter.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn delete_messages(
+        &self,
+        request: proto::DeleteMessagesRequest,
+    ) -> Result<proto::DeleteMessagesResponse, Error> {
+        call!(self.rpc, admin_service, delete_messages, request).await
+    }
+
+    /// Makes delayed messages ready now, by sequence or by filter.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn promote_messages(
+        &self,
+        request: proto::PromoteMessagesRequest,
+    ) -> Result<proto::PromoteMessagesResponse, Error> {
+        call!(self.rpc, admin_service, promote_messages, request).await
+    }
+
+    /// Moves dead-lettered messages back to their source queues, and streams the progress. Not safe to repeat
+    /// with `max_messages` set, because each call moves up to that many.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn redrive(
+        &self,
+        request: proto::RedriveMessagesRequest,
+    ) -> Result<Responses<proto::RedriveMessagesResponse>, Error> {
+        let mut stub = self.rpc.admin_service();
+        Ok(Responses {
+            stream: self.rpc.open_stream(stub.redrive_messages(request)).await?,
+            is_heartbeat: |_| false,
+        })
+    }
+
+    /// Creates a topic. Succeeds if it already exists.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn create_topic(&self, name: &str) -> Result<proto::Topic, Error> {
+        let request = proto::CreateTopicRequest { name: name.to_owned() };
+        required(call!(self.rpc, admin_service, create_topic, request).await?.topic)
+    }
+
+    /// One page of topics with their bindings, sorted by name.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn list_topics(&self, page: PageRequest) -> Result<Page<proto::Topic>, Error> {
+        let request = proto::ListTopicsRequest { page_size: page.size, page_token: page.token };
+        let response = call!(self.rpc, admin_service, list_topics, request).await?;
+        Ok(Page { items: response.topics, next_page_token: response.next_page_token })
+    }
+
+    /// All topics, sorted by name. Fetches every page.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn all_topics(&self) -> Result<Vec<proto::Topic>, Error> {
+        collect_pages(|page| self.list_topics(page)).await
+    }
+
+    /// Deletes a topic and its bindings.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a topic, and those of any call.
+    pub async fn delete_topic(&self, name: &str) -> Result<(), Error> {
+        let request = proto::DeleteTopicRequest { name: name.to_owned() };
+        call!(self.rpc, admin_service, delete_topic, request).await.map(drop)
+    }
+
+    /// Binds a queue to a topic, so that it receives the matching messages.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a topic or queue, and those of any call.
+    pub async fn create_binding(&self, topic: &str, binding: proto::Binding) -> Result<(), Error> {
+        let request = proto::CreateBindingRequest { topic: topic.to_owned(), binding: Some(binding) };
+        call!(self.rpc, admin_service, create_binding, request).await.map(drop)
+    }
+
+    /// Deletes a binding. `binding` must equal the one that was created.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a binding, and those of any call.
+    pub async fn delete_binding(&self, topic: &str, binding: proto::Binding) -> Result<(), Error> {
+        let request = proto::DeleteBindingRequest { topic: topic.to_owned(), binding: Some(binding) };
+        call!(self.rpc, admin_service, delete_binding, request).await.map(drop)
+    }
+
+    /// Streams the depth, rates, ages and consumers of the selected queues, at an interval of 100 ms to 1 h.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn watch_stats(
+        &self,
+        request: proto::WatchStatsRequest,
+    ) -> Result<Responses<proto::WatchStatsResponse>, Error> {
+        let mut stub = self.rpc.admin_service();
+        Ok(Responses {
+            stream: self.rpc.open_stream(stub.watch_stats(request)).await?,
+            is_heartbeat: |report| report.at.is_none(),
+        })
+    }
+
+    /// Streams a consistent backup of the server's data, in chunks.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn backup(&self) -> Result<Responses<proto::BackupResponse>, Error> {
+        let mut stub = self.rpc.admin_service();
+        Ok(Responses {
+            stream: self.rpc.open_stream(stub.backup(proto::BackupRequest {})).await?,
+            is_heartbeat: |_| false,
+        })
+    }
+}
+
+impl<T> Responses<T> {
+    /// The next response, skipping heartbeats; `None` at the end of the stream.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The error that ended the call early.
+    pub async fn next(&mut self) -> Result<Option<T>, Error> {
+        loop {
+            match self.stream.message().await? {
+                Some(response) if (self.is_heartbeat)(&response) => {}
+                response => return Ok(response),
+            }
+        }
+    }
+}
+
+impl<T> std::fmt::Debug for Responses<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Responses").finish_non_exhaustive()
+    }
+}
+
+fn required<T>(part: Option<T>) -> Result<T, Error> {
+    part.ok_or_else(|| Error::internal("the server's response lacks a required field"))
+}
+
+/// The server's maximum page size.
+const PAGE_MAX: u32 = 1_000;
+
+/// A page of a listing.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Page<T> {
+    /// The items of this page.
+    pub items: Vec<T>,
+    /// The token for the next page. It is empty on the last.
+    pub next_page_token: String,
+}
+
+/// Selects a page of a listing. The default is the first page, of the server's default size.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageRequest {
+    /// The maximum number of items, up to 1,000; 0 for the server's default.
+    pub size: u32,
+    /// The previous page's `next_page_token`; empty for the first page.
+    pub token: String,
+}
+
+/// Fetches every page of a listing.
+async fn collect_pages<T, F>(list: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
+where
+    F: Future<Output = Result<Page<T>, Error>>,
+{
+    let mut items = Vec::new();
+    let mut token = String::new();
+    loop {
+        let page = list(PageRequest { size: PAGE_MAX, token }).await?;
+        items.extend(page.items);
+        if page.next_page_token.is_empty() {
+            return Ok(items);
+        }
+        token = page.next_page_token;
+    }
+}
+
+impl Client {
+    /// Creates a bearer token, and returns it with its secret, which cannot be retrieved later. Without
+    /// `time_to_live`, the server's default applies. Not safe to repeat: each call creates a token.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn create_token(
+        &self,
+        name: &str,
+        grants: Vec<proto::Grant>,
+        time_to_live: Option<Duration>,
+    ) -> Result<(proto::Token, String), Error> {
+        self.send_create_token("", name, grants, time_to_live).await
+    }
+
+    /// Creates a token without a secret, for clients whose certificate has this SPIFFE ID or DNS name.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn create_token_for(
+        &self,
+        certificate_name: &str,
+        name: &str,
+        grants: Vec<proto::Grant>,
+        time_to_live: Option<Duration>,
+    ) -> Result<proto::Token, Error> {
+        Ok(self.send_create_token(certificate_name, name, grants, time_to_live).await?.0)
+    }
+
+    /// Creates a replacement for the token `id`, and returns it with its secret. The old token expires after
+    /// `overlap`.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn rotate_token(&self, id: &str, overlap: Duration) -> Result<(proto::Token, String), Error> {
+        let request = proto::RotateTokenRequest { id: id.to_owned(), overlap: Some(proto_duration(overlap)) };
+        let response = call!(self.rpc, admin_service, rotate_token, request).await?;
+        Ok((required(response.token)?, response.secret))
+    }
+
+    async fn send_create_token(
+        &self,
+        certificate_name: &str,
+        name: &str,
+        grants: Vec<proto::Grant>,
+        time_to_live: Option<Duration>,
+    ) -> Result<(proto::Token, String), Error> {
+        let request = proto::CreateTokenRequest {
+            certificate_name: certificate_name.to_owned(),
+            name: name.to_owned(),
+            grants,
+            time_to_live: time_to_live.map(proto_duration),
+        };
+        let response = call!(self.rpc, admin_service, create_token, request).await?;
+        Ok((required(response.token)?, response.secret))
+    }
+
+    /// One page of tokens, without their secrets, sorted by id.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn list_tokens(&self, page: PageRequest) -> Result<Page<proto::Token>, Error> {
+        let request = proto::ListTokensRequest { page_size: page.size, page_token: page.token };
+        let response = call!(self.rpc, admin_service, list_tokens, request).await?;
+        Ok(Page { items: response.tokens, next_page_token: response.next_page_token })
+    }
+
+    /// All tokens, without their secrets, sorted by id. Fetches every page.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn all_tokens(&self) -> Result<Vec<proto::Token>, Error> {
+        collect_pages(|page| self.list_tokens(page)).await
+    }
+
+    /// Revokes a token immediately. Calling it again after a lost response returns [`Error::NotFound`].
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a token, and those of any call.
+    pub async fn revoke_token(&self, id: &str) -> Result<(), Error> {
+        let request = proto::RevokeTokenRequest { id: id.to_owned() };
+        call!(self.rpc, admin_service, revoke_token, request).await.map(drop)
+    }
+}
+
+impl Client {
+    /// The state of the cluster and its nodes. A standalone server reports no nodes.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn cluster(&self) -> Result<proto::GetClusterResponse, Error> {
+        call!(self.rpc, cluster_service, get_cluster, proto::GetClusterRequest {}).await
+    }
+
+    /// Creates a join token for one new node.
+    ///
+    /// # Errors
+    /// [`Error::FailedPrecondition`] if the server can't be part of a cluster, and those of any call.
+    pub async fn invite_node(&self) -> Result<proto::InviteNodeResponse, Error> {
+        call!(self.rpc, cluster_service, invite_node, proto::InviteNodeRequest {}).await
+    }
+
+    /// Transfers leadership to `node`. With 0, the leader chooses its successor.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if there is no such node, and those of any call.
+    pub async fn transfer_leader(&self, node: u64) -> Result<(), Error> {
+        call!(self.rpc, cluster_service, transfer_leader, proto::TransferLeaderRequest { node })
+            .await
+            .map(drop)
+    }
+
+    /// Removes a node from the cluster permanently.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if there is no such node, and those of any call.
+    pub async fn remove_node(&self, node: u64) -> Result<(), Error> {
+        call!(self.rpc, cluster_service, remove_node, proto::RemoveNodeRequest { node }).await.map(drop)
+    }
+
+    /// Adds a new node to the cluster. `bbq serve --join` calls this.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn join_cluster(
+        &self,
+        request: proto::JoinClusterRequest,
+    ) -> Result<proto::JoinClusterResponse, Error> {
+        call!(self.rpc, cluster_service, join_cluster, request).await
+    }
+}

@@ -1,0 +1,171 @@
+//! The credentials of a profile: TLS certificates and the bearer token.
+//!
+//! Both may be rotated on disk while the client runs. Certificates are re-read for each new connection, and a
+//! token file at most once a second. If a read fails, the last good value stays in use.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use http::HeaderValue;
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+
+use crate::{Error, Pem, Profile};
+
+pub(crate) struct Certificates {
+    profile: Profile,
+    last_good: Mutex<TlsSettings>,
+}
+
+#[derive(Clone)]
+pub(crate) struct TlsSettings {
+    pub(crate) http3: Arc<QuicClientConfig>,
+    pub(crate) http2: TlsConnector,
+}
+
+impl Certificates {
+    pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
+        Ok(Self { last_good: Mutex::new(read(profile)?), profile: profile.clone() })
+    }
+
+    pub(crate) fn current(&self) -> TlsSettings {
+        let mut last_good = self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
+        match read(&self.profile) {
+            Ok(fresh) => *last_good = fresh,
+            // During a rotation, the new certificate may be written a moment before its key.
+            Err(error) => tracing::warn!(%error, "cannot reload the certificates; keeping the previous ones"),
+        }
+        last_good.clone()
+    }
+}
+
+fn read(profile: &Profile) -> Result<TlsSettings, Error> {
+    let ca = profile.ca.as_ref().ok_or_else(|| {
+        Error::Profile(format!(
+            "the profile for {} lacks `ca`, the certificate to trust: the server's ca.pem, or the authority of its tls.certificate",
+            profile.url
+        ))
+    })?;
+    let ca = ca.text("ca")?;
+    let identity = identity(profile)?;
+
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
+        let certificate = certificate.map_err(|error| bad_pem("ca", &error))?;
+        roots.add(certificate).map_err(|error| bad_pem("ca", &error))?;
+    }
+    if roots.is_empty() {
+        return Err(Error::Profile("`ca` of the profile holds no certificate".into()));
+    }
+    let config = config(roots, identity)?;
+    let with_alpn = |protocol: &[u8]| {
+        let mut config = config.clone();
+        config.alpn_protocols = vec![protocol.to_vec()];
+        Arc::new(config)
+    };
+    let http3 =
+        QuicClientConfig::try_from(with_alpn(b"h3")).map_err(|error| Error::internal(error.to_string()))?;
+    Ok(TlsSettings { http3: Arc::new(http3), http2: with_alpn(b"h2").into() })
+}
+
+fn identity(profile: &Profile) -> Result<Option<(String, String)>, Error> {
+    let read = |pem: &Option<Pem>, key: &str| pem.as_ref().map(|pem| pem.text(key)).transpose();
+    let chain = read(&profile.client_certificate, "client_certificate")?;
+    let key = read(&profile.client_key, "client_key")?;
+    match (chain, key) {
+        (Some(chain), Some(key)) => Ok(Some((chain, key))),
+        (None, None) => Ok(None),
+        (Some(_), None) | (None, Some(_)) => Err(Error::Profile(
+            "the profile needs both `client_certificate` and `client_key`, or neither".into(),
+        )),
+    }
+}
+
+fn config(
+    roots: rustls::RootCertStore,
+    identity: Option<(String, String)>,
+) -> Result<rustls::ClientConfig, Error> {
+    let builder =
+        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| Error::internal(error.to_string()))?
+            .with_root_certificates(roots);
+    Ok(match identity {
+        None => builder.with_no_client_auth(),
+        Some((chain, key)) => {
+            let chain = CertificateDer::pem_slice_iter(chain.as_bytes())
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(|error| bad_pem("client_certificate", &error))?;
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+                .map_err(|error| bad_pem("client_key", &error))?;
+            builder
+                .with_client_auth_cert(chain, key)
+                .map_err(|error| bad_pem("client_certificate", &error))?
+        }
+    })
+}
+
+fn bad_pem(key: &str, error: &dyn std::error::Error) -> Error {
+    Error::Profile(format!("`{key}` of the profile cannot be used: {error}"))
+}
+
+/// How long a token read from a file is cached.
+const TOKEN_CACHE_TIME: Duration = Duration::from_secs(1);
+
+pub(crate) enum TokenSource {
+    Fixed(Option<HeaderValue>),
+    File(PathBuf, Mutex<(HeaderValue, Instant)>),
+}
+
+impl TokenSource {
+    pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
+        match (&profile.token, &profile.token_file) {
+            (Some(_), Some(_)) => {
+                Err(Error::Profile("the profile has both `token` and `token_file`; keep one".into()))
+            }
+            (None, Some(file)) => {
+                Ok(Self::File(file.clone(), Mutex::new((read_token(file)?, Instant::now()))))
+            }
+            (Some(token), None) => match bearer(token) {
+                None => Err(Error::Profile(
+                    "`token` of the profile has characters that are not allowed in an HTTP header".into(),
+                )),
+                header => Ok(Self::Fixed(header)),
+            },
+            (None, None) => Ok(Self::Fixed(None)),
+        }
+    }
+
+    /// The value of the `authorization` header, if there is a token.
+    pub(crate) fn header(&self) -> Option<HeaderValue> {
+        match self {
+            Self::Fixed(header) => header.clone(),
+            Self::File(file, last) => {
+                let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+                if last.1.elapsed() >= TOKEN_CACHE_TIME {
+                    // The file may be missing or empty while it is replaced.
+                    *last = (read_token(file).unwrap_or_else(|_| last.0.clone()), Instant::now());
+                }
+                Some(last.0.clone())
+            }
+        }
+    }
+}
+
+fn read_token(file: &Path) -> Result<HeaderValue, Error> {
+    let unusable =
+        |why: String| Error::Profile(format!("cannot use the token file {}: {why}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| unusable(error.to_string()))?;
+    let token = Some(text.trim()).filter(|token| !token.is_empty());
+    token.and_then(bearer).ok_or_else(|| unusable("it must hold a token, on one line".into()))
+}
+
+fn bearer(token: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}

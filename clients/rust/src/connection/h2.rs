@@ -1,0 +1,226 @@
+//! One HTTP/2 connection (RFC 9113), on the `h2` crate.
+//!
+//! Invariants:
+//! - Dropping a call's future or its response body resets the stream immediately.
+//! - The connection stays open while it has calls, even after the channel has stopped using it.
+
+use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bbq_http3::gather::gather_writes;
+use bytes::Bytes;
+use futures_util::{FutureExt as _, stream};
+use h2::client::{Builder, SendRequest};
+use h2::{Ping, PingPong, Reason, RecvStream};
+use http::{Request, Response, Uri};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{sleep_until, timeout};
+use tonic::body::Body;
+
+use super::socket::Socket;
+use super::target::Target;
+use crate::Error;
+use crate::error::{CallError, SendError, client_certificate_rejected, root_cause};
+
+/// The receive window of a stream, in bytes.
+const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
+/// The receive window of the connection, in bytes.
+const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
+/// The server writes each frame separately, so large frames save system calls. The default is 16 KiB.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
+/// The largest headers and trailers of a response.
+const HEADER_BYTES_MAX: u32 = 64 * 1024;
+/// The stream limit assumed until the server's SETTINGS arrive (RFC 9113 §6.5.2 recommends at least 100).
+const INITIAL_STREAMS_MAX: usize = 100;
+/// How many reset streams are remembered, so that late frames on them are ignored (RFC 9113 §5.1).
+const RESET_STREAMS: usize = 1024;
+
+/// An established HTTP/2 connection.
+pub(crate) struct Connection {
+    /// Calls queue on this lock while the stream limit is reached. One that is dropped meanwhile is never sent.
+    sender: Arc<Mutex<SendRequest<Bytes>>>,
+    origin: Uri,
+    close_state: Arc<CloseState>,
+}
+
+/// Whether the connection has stopped accepting calls, and why.
+#[derive(Default)]
+struct CloseState {
+    is_closed: AtomicBool,
+    /// The real cause. When the connection is dropped, h2 reports only "broken pipe" to its streams.
+    cause: OnceLock<String>,
+}
+
+impl Connection {
+    /// Connects. The caller applies the timeout.
+    pub(crate) async fn connect(target: &Target) -> Result<Self, Error> {
+        let failed = |reason| Error::Connect { url: target.url.clone(), reason };
+        let origin = Uri::try_from(target.address.origin()).map_err(|error| failed(root_cause(&error)))?;
+        let socket = Socket::connect(&target.address).await.map_err(|error| failed(root_cause(&error)))?;
+        let (sender, connection) =
+            settings().handshake(socket.clone()).await.map_err(|error| failed(root_cause(&error)))?;
+        let close_state = Arc::<CloseState>::default();
+        tokio::spawn(run(connection, socket, Arc::clone(&close_state), target.idle_timeout));
+        Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state })
+    }
+
+    /// Whether the connection accepts new calls.
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.close_state.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Makes one call. Every request is a single message, so its body is collected and sent at once.
+    ///
+    /// Cancel safe: dropping the future cancels the call on the wire.
+    pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, SendError> {
+        let (mut head, body) = request.into_parts();
+        let message = body.collect().await.map_err(|status| SendError::Failed(status.into()))?.to_bytes();
+        let mut uri = self.origin.clone().into_parts();
+        uri.path_and_query = head.uri.path_and_query().cloned();
+        let uri =
+            Uri::from_parts(uri).map_err(|error| SendError::Failed(Error::internal(root_cause(&error))))?;
+
+        let mut sender = Arc::clone(&self.sender).lock_owned().await;
+        if let Err(error) = poll_fn(|cx| sender.poll_ready(cx)).await {
+            let failed = self.failed(&error);
+            let unsent = Request::from_parts(head, Body::new(Full::new(message)));
+            // If the server rejected our certificate, a new connection would fail too.
+            let is_refused = client_certificate_rejected(&self.close_state.describe(&error)).is_some();
+            return Err(if is_refused { failed } else { SendError::Closing(unsent) });
+        }
+        head.uri = uri;
+        let (response, mut upload) =
+            sender.send_request(Request::from_parts(head, ()), false).map_err(|error| self.failed(&error))?;
+        // If sending fails, the response future reports why.
+        _ = upload.send_data(message, true);
+        drop(upload);
+        release_when_open(sender);
+
+        let (head, mut frames) = response.await.map_err(|error| self.failed(&error))?.into_parts();
+        let close_state = Arc::clone(&self.close_state);
+        let body = stream::poll_fn(move |cx| match ready!(poll_frame(&mut frames, cx)) {
+            // The server completed its response before it had read the whole request (RFC 9113 §8.1).
+            Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => Poll::Ready(None),
+            // Once the response has begun, the call counts as processed, even after REFUSED_STREAM.
+            frame => Poll::Ready(
+                frame.map_err(|error| close_state.error(&error).maybe_processed().into_status()).transpose(),
+            ),
+        });
+        Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
+    }
+
+    /// Also stops using the connection, because a healthy server responds to every call, if only with a status.
+    fn failed(&self, error: &h2::Error) -> SendError {
+        self.close_state.is_closed.store(true, Ordering::Relaxed);
+        SendError::Failed(self.close_state.error(error))
+    }
+}
+
+impl CloseState {
+    fn describe(&self, error: &h2::Error) -> String {
+        if error.reason() == Some(Reason::NO_ERROR) {
+            return "the server closed it".to_owned();
+        }
+        self.cause.get().filter(|_| error.is_io()).cloned().unwrap_or_else(|| root_cause(error))
+    }
+
+    /// Converts a stream's failure into the caller's error.
+    fn error(&self, error: &h2::Error) -> Error {
+        if error.is_io() || error.is_go_away() {
+            return Error::unavailable(format!("the connection was lost: {}", self.describe(error)));
+        }
+        match error.reason().filter(|_| error.is_remote()) {
+            Some(Reason::REFUSED_STREAM) => {
+                Error::unprocessed("the server did not process the call (REFUSED_STREAM)")
+            }
+            Some(Reason::CANCEL) => Error::Cancelled(CallError::local("the server cancelled the call")),
+            Some(Reason::ENHANCE_YOUR_CALM) => Error::ResourceExhausted(CallError::local(
+                "the server is overloaded and ended the call (ENHANCE_YOUR_CALM); slow down",
+            )),
+            Some(Reason::INTERNAL_ERROR) => Error::unavailable("the server or a proxy reset the call"),
+            _ => Error::internal(format!("the call was reset: {}", self.describe(error))),
+        }
+    }
+}
+
+/// Releases the lock once the stream is open. `SendRequest` keeps a reference to a queued stream until it is
+/// polled again, and until then dropping the call would not reset the stream.
+fn release_when_open(mut sender: OwnedMutexGuard<SendRequest<Bytes>>) {
+    if sender.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending() {
+        tokio::spawn(poll_fn(move |cx| sender.poll_ready(cx)));
+    }
+}
+
+fn settings() -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .enable_push(false)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_max_send_streams(INITIAL_STREAMS_MAX)
+        // Frames may still arrive on a stream that we have reset. By default h2 counts them as errors, and closes
+        // the connection, with all its subscriptions, at the 1024th.
+        .max_concurrent_reset_streams(RESET_STREAMS)
+        .max_local_error_reset_streams(None);
+    builder
+}
+
+fn poll_frame(
+    frames: &mut RecvStream,
+    cx: &mut Context<'_>,
+) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
+    if let Some(data) = ready!(frames.poll_data(cx)).transpose()? {
+        // Fails only if the stream has ended.
+        _ = frames.flow_control().release_capacity(data.len());
+        return Poll::Ready(Ok(Some(Frame::data(data))));
+    }
+    frames.poll_trailers(cx).map_ok(|trailers| trailers.map(Frame::trailers))
+}
+
+/// Drives the connection until it fails, or until its handle and its last call have been dropped.
+async fn run(
+    mut connection: h2::client::Connection<Socket>,
+    socket: Socket,
+    close_state: Arc<CloseState>,
+    idle_timeout: Duration,
+) {
+    let pings = connection.ping_pong();
+    let exchange = poll_fn(|cx| match connection.poll_unpin(cx) {
+        Poll::Ready(ended) => Poll::Ready(ended.err().map(|error| root_cause(&error))),
+        Poll::Pending => match socket.poll_send(cx) {
+            Poll::Ready(Err(error)) => Poll::Ready(Some(root_cause(&error))),
+            Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+        },
+    });
+    let cause = tokio::select! {
+        biased;
+        cause = gather_writes(exchange) => cause,
+        () = keep_alive(pings, &socket, idle_timeout) => Some("the server stopped responding".to_owned()),
+    };
+    // Record the cause before `connection` is dropped, which fails its calls.
+    if let Some(cause) = socket.read_error().or(cause) {
+        _ = close_state.cause.set(cause);
+    }
+    close_state.is_closed.store(true, Ordering::Relaxed);
+}
+
+/// Pings the server when it has been idle, and returns if a ping times out.
+async fn keep_alive(pings: Option<PingPong>, socket: &Socket, idle_timeout: Duration) {
+    let Some(mut pings) = pings else { return pending().await };
+    let (ping_interval, ping_timeout) = (idle_timeout.mul_f32(0.3), idle_timeout.mul_f32(0.7));
+    loop {
+        let last_read_at = socket.last_read_at();
+        sleep_until(last_read_at + ping_interval).await;
+        let is_idle = socket.last_read_at() == last_read_at;
+        if is_idle && !matches!(timeout(ping_timeout, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! One HTTP/3 connection (RFC 9114). h3 and h3-quinn run its control streams, and `bbq_http3` its requests.
+//!
+//! Invariants:
+//! - Dropping a call's future or its response body cancels the stream immediately.
+//! - The connection stays open while it has calls, even after the channel has stopped using it.
+
+use std::future::poll_fn;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::Duration;
+
+use bbq_http3 as http3;
+use bbq_http3::{ControlStreams, FieldLimit, FrameHeader, FrameReader, FrameWriter, ReadError, fields, udp};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
+use h3::ConnectionState as _;
+use h3::client::SendRequest;
+use h3::error::Code;
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use quinn::{ConnectionError, VarInt};
+use tonic::body::Body;
+
+use super::target::{Target, bracketed};
+use crate::Error;
+use crate::error::{CallError, SendError, root_cause};
+
+/// The receive window of a stream, in bytes: enough for a full `SubscribeResponse`.
+const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
+/// The receive window of the connection, in bytes.
+const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
+/// The kernel's buffer size in each direction. With less, a client that is busy for a moment loses packets.
+const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
+
+/// The largest headers and trailers of a response.
+const HEADER_BYTES_MAX: u64 = 64 * 1024;
+
+/// An established HTTP/3 connection.
+pub(crate) struct Connection {
+    /// Tracks GOAWAY, and closes the connection when dropped.
+    h3: SendRequest<ControlStreams, Bytes>,
+    connection: quinn::Connection,
+    endpoint: quinn::Endpoint,
+    field_limit: FieldLimit,
+    authority: String,
+    url: String,
+}
+
+impl Connection {
+    /// Connects to the first address of `host` that accepts. The caller applies the timeout.
+    pub(crate) async fn connect(
+        target: &Target,
+        host: &str,
+        port: u16,
+        tls: Arc<quinn::crypto::rustls::QuicClientConfig>,
+    ) -> Result<Self, Error> {
+        let failed = |reason: String| Error::Connect { url: target.url.clone(), reason };
+        let addresses =
+            tokio::net::lookup_host((host, port)).await.map_err(|error| failed(error.to_string()))?;
+        let mut config = quinn::ClientConfig::new(tls);
+        config.transport_config(Arc::new(transport_config(target.idle_timeout)));
+        let mut last = failed(format!("{host} has no address"));
+        for address in addresses {
+            match handshake(address, host, config.clone()).await {
+                Ok((endpoint, connection)) => {
+                    return Self::start(target, host, port, endpoint, connection).await;
+                }
+                Err(reason) => last = failed(reason),
+            }
+        }
+        Err(last)
+    }
+
+    async fn start(
+        target: &Target,
+        host: &str,
+        port: u16,
+        endpoint: quinn::Endpoint,
+        connection: quinn::Connection,
+    ) -> Result<Self, Error> {
+        let field_limit = FieldLimit::default();
+        let (mut driver, h3) = h3::client::builder()
+            .send_grease(false)
+            .max_field_section_size(HEADER_BYTES_MAX)
+            .build(ControlStreams::new(&connection, &field_limit))
+            .await
+            .map_err(|error| Error::Connect { url: target.url.clone(), reason: error.to_string() })?;
+        // The task ends with the connection, so it does not need to be tracked.
+        tokio::spawn(async move {
+            let end = driver.wait_idle().await;
+            tracing::debug!(%end, "HTTP/3 connection ended");
+        });
+        Ok(Self {
+            h3,
+            field_limit,
+            connection,
+            endpoint,
+            authority: format!("{}:{port}", bracketed(host)),
+            url: target.url.clone(),
+        })
+    }
+
+    /// Whether the connection accepts new calls.
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.h3.is_closing() && self.connection.close_reason().is_none()
+    }
+
+    /// Closes the connection, and waits up to a second for the close to reach the server.
+    ///
+    /// Cancel safe: the connection is closed at the first poll.
+    pub(crate) async fn close(&self) {
+        http3::close(&self.connection, Code::H3_NO_ERROR, b"");
+        let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
+    }
+
+    /// Makes one call.
+    ///
+    /// Cancel safe: dropping the future cancels the call on the wire.
+    pub(crate) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, SendError> {
+        let head = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
+        let head = head.map_err(|error| SendError::Failed(Error::internal(error.to_string())))?;
+        // If no stream can be opened, nothing was sent.
+        let Ok((send, recv)) = self.connection.open_bi().await else {
+            return Err(SendError::Closing(request));
+        };
+        let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
+        writer.push_headers(&head);
+        let mut upload = Some(upload(writer, request.into_body()).boxed());
+        let section = {
+            let mut section = pin!(frames.first_section(HEADER_BYTES_MAX));
+            poll_fn(|cx| {
+                poll_upload(&mut upload, cx);
+                section.as_mut().poll(cx)
+            })
+            .await
+        };
+        let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
+        let response = response.map_err(|failure| SendError::Failed(self.error(failure)))?;
+        let (connection, mut rest) =
+            (Arc::clone(self), Box::pin(stream::try_unfold((frames, 0), next_frame)));
+        let body = stream::poll_fn(move |cx| {
+            poll_upload(&mut upload, cx);
+            rest.poll_next_unpin(cx).map_err(|failure| connection.error(failure).into_status())
+        });
+        Ok(response.map(|()| Body::new(StreamBody::new(body))))
+    }
+
+    /// Converts a stream's failure into the caller's error.
+    fn error(&self, failure: ReadError) -> Error {
+        if let ReadError::Reset(code) = failure {
+            return reset_error(code);
+        }
+        if failure == ReadError::ConnectionLost {
+            let why = self.connection.close_reason().map(|error| lost(&error)).unwrap_or_default();
+            return Error::unavailable(format!("the connection to {} was lost: {why}", self.url));
+        }
+        failure.close_if_fatal(&self.connection);
+        Error::internal(format!("cannot read the response from {}: {failure}", self.url))
+    }
+}
+
+/// Maps a RESET_STREAM code to an error, as gRPC proposal G2 describes.
+fn reset_error(code: Code) -> Error {
+    match code {
+        Code::H3_REQUEST_REJECTED => {
+            Error::unprocessed("the server did not process the call (H3_REQUEST_REJECTED)")
+        }
+        Code::H3_REQUEST_CANCELLED => Error::Cancelled(CallError::local("the server cancelled the call")),
+        Code::H3_EXCESSIVE_LOAD => Error::ResourceExhausted(CallError::local(
+            "the server is overloaded and ended the call (H3_EXCESSIVE_LOAD); slow down",
+        )),
+        Code::H3_INTERNAL_ERROR => Error::unavailable("the server or a proxy reset the call"),
+        code => Error::internal(format!("the server reset the call: {code}")),
+    }
+}
+
+fn lost(error: &ConnectionError) -> String {
+    match error {
+        ConnectionError::TimedOut => "the server stopped responding".into(),
+        ConnectionError::ApplicationClosed(close)
+            if close.error_code == http3::quic_code(Code::H3_NO_ERROR) =>
+        {
+            "the server closed it".into()
+        }
+        error => error.to_string(),
+    }
+}
+
+fn transport_config(idle_timeout: Duration) -> quinn::TransportConfig {
+    let mut config = quinn::TransportConfig::default();
+    config
+        .keep_alive_interval(Some(idle_timeout.mul_f32(0.3)))
+        .max_idle_timeout(idle_timeout.try_into().ok())
+        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
+        .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(8))
+        .datagram_receive_buffer_size(None)
+        .mtu_discovery_config(Some(udp::mtu_discovery()))
+        .congestion_controller_factory(Arc::new(http3::ClosableCubic))
+        // Round-robin between streams. Otherwise a large upload starves the connection's other calls.
+        .send_fairness(true);
+    config
+}
+
+async fn handshake(
+    address: SocketAddr,
+    host: &str,
+    config: quinn::ClientConfig,
+) -> Result<(quinn::Endpoint, quinn::Connection), String> {
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let endpoint = UdpSocket::bind(SocketAddr::new(any, 0))
+        .and_then(|socket| udp::endpoint(socket, SOCKET_BUFFER, None))
+        .map_err(|error| error.to_string())?;
+    let connecting = endpoint.connect_with(config, address, host).map_err(|error| error.to_string())?;
+    let connection = connecting.await.map_err(|error| root_cause(&error))?;
+    Ok((endpoint, connection))
+}
+
+/// Writes the request body, flushing only when the body would block. Errors are left to the response to report.
+async fn upload(mut writer: FrameWriter, mut body: Body) {
+    loop {
+        let frame = match body.frame().now_or_never() {
+            Some(frame) => frame,
+            None if writer.flush().await.is_ok() => body.frame().await,
+            None => return,
+        };
+        match frame {
+            Some(Ok(frame)) => writer.push_data(frame.into_data().unwrap_or_default()),
+            // Dropping the writer resets the stream, so the server cannot mistake the body for a complete one.
+            Some(Err(_)) => return,
+            None => return drop(writer.finish().await),
+        }
+    }
+}
+
+fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
+    if let Some(sending) = upload
+        && sending.poll_unpin(cx).is_ready()
+    {
+        *upload = None;
+    }
+}
+
+/// The reader of a response body, and the bytes remaining in its current DATA frame.
+type BodyState = (FrameReader, u64);
+
+async fn next_frame(
+    (mut frames, mut left): BodyState,
+) -> Result<Option<(Frame<Bytes>, BodyState)>, ReadError> {
+    let mut trailers = None;
+    while left == 0 {
+        match poll_fn(|cx| frames.poll_header(cx)).await? {
+            FrameHeader::Data(_) | FrameHeader::Headers(_) if trailers.is_some() => {
+                return Err(ReadError::UnexpectedFrame);
+            }
+            FrameHeader::Data(length) => left = length,
+            FrameHeader::Headers(length) => {
+                let section = frames.payload(length, HEADER_BYTES_MAX).await?;
+                trailers = Some(fields::decode_trailers(section, HEADER_BYTES_MAX)?);
+            }
+            FrameHeader::Unknown(length) => _ = frames.payload(length, HEADER_BYTES_MAX).await?,
+            // Trailers are yielded only at FIN. Dropping the stream before FIN would cancel the call.
+            FrameHeader::End => return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frames, 0)))),
+        }
+    }
+    let data = poll_fn(|cx| frames.poll_payload(cx, &mut left)).await?;
+    Ok(Some((Frame::data(data), (frames, left))))
+}

@@ -1,0 +1,147 @@
+//! The list of known nodes, and the order in which to try them.
+//!
+//! The profile's addresses are always kept. Addresses learned from a node's response headers follow them, and
+//! are replaced whenever a node advertises a different list.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use http::{HeaderMap, HeaderValue};
+
+use super::target::Target;
+use crate::{Error, Profile};
+
+/// The response header that names the leader. It is empty if the node cannot reach one.
+const LEADER: &str = "bbq-leader";
+/// The response header that lists all nodes, as comma-separated `host:port`.
+const NODES: &str = "bbq-nodes";
+/// The most addresses taken from that header.
+const LEARNED_MAX: usize = 16;
+
+pub(crate) struct Nodes(Mutex<NodeList>);
+
+struct NodeList {
+    configured: Vec<Arc<Target>>,
+    learned: Vec<Arc<Target>>,
+    /// The header value that `learned` was parsed from.
+    advertised: Option<HeaderValue>,
+    /// The index in `all()` of the node to try first.
+    first: usize,
+}
+
+impl Nodes {
+    pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
+        let configured = Target::all(profile)?.into_iter().map(Arc::new).collect();
+        Ok(Self(Mutex::new(NodeList { configured, learned: Vec::new(), advertised: None, first: 0 })))
+    }
+
+    /// All nodes, in the order in which to try them.
+    pub(crate) fn in_order(&self) -> Vec<Arc<Target>> {
+        let list = self.list();
+        let mut all: Vec<_> = list.all().cloned().collect();
+        all.rotate_left(list.first);
+        all
+    }
+
+    /// Tries `target` first from now on.
+    pub(crate) fn prefer(&self, target: &Target) {
+        let mut list = self.list();
+        list.first = list.index_of(&target.url).unwrap_or(0);
+    }
+
+    /// Tries the node after `lost` first from now on.
+    pub(crate) fn skip(&self, lost: &Target) {
+        let mut list = self.list();
+        let next = list.index_of(&lost.url).map_or(0, |index| index + 1);
+        list.first = next % list.all().count();
+    }
+
+    /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new connection.
+    pub(crate) fn observe(&self, node: &Target, headers: &HeaderMap) -> bool {
+        // With other nodes to fail over to, the idle timeout is shorter. Applying it needs a new connection.
+        let found_cluster = headers.get(NODES).is_some_and(|advertised| self.learn(advertised));
+        let is_leaderless =
+            headers.get(LEADER).is_some_and(HeaderValue::is_empty) && self.in_order().len() > 1;
+        if is_leaderless {
+            self.skip(node);
+        }
+        found_cluster || is_leaderless
+    }
+
+    /// Replaces the learned addresses. Returns whether the client knew only one node until now.
+    fn learn(&self, advertised: &HeaderValue) -> bool {
+        let mut list = self.list();
+        if list.advertised.as_ref() == Some(advertised) {
+            return false;
+        }
+        let knew_one_node = list.all().count() == 1;
+        list.learn(advertised);
+        knew_one_node && !list.learned.is_empty()
+    }
+
+    fn list(&self) -> MutexGuard<'_, NodeList> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl NodeList {
+    fn all(&self) -> impl Iterator<Item = &Arc<Target>> {
+        self.configured.iter().chain(&self.learned)
+    }
+
+    fn index_of(&self, url: &str) -> Option<usize> {
+        self.all().position(|target| target.url == url)
+    }
+
+    fn learn(&mut self, advertised: &HeaderValue) {
+        let first = self.all().nth(self.first).map(|target| target.url.clone());
+        let addresses = advertised.to_str().unwrap_or_default().split(',').take(LEARNED_MAX).map(str::trim);
+        let configured = &self.configured;
+        self.learned = addresses
+            .filter_map(|address| configured.first()?.with_address(address))
+            .filter(|learned| !configured.iter().any(|target| target.has_same_address(learned)))
+            .map(Arc::new)
+            .collect();
+        self.advertised = Some(advertised.clone());
+        if !self.learned.is_empty() {
+            self.configured.iter_mut().for_each(|target| Arc::make_mut(target).use_cluster_timeout());
+        }
+        self.first = first.and_then(|url| self.index_of(&url)).unwrap_or(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Pem;
+
+    fn nodes(url: &str) -> Nodes {
+        let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        Nodes::new(&Profile { ca: Some(Pem::Inline(signed.cert.pem())), ..Profile::new(url) }).unwrap()
+    }
+
+    fn urls(nodes: &Nodes) -> Vec<String> {
+        nodes.in_order().iter().map(|target| target.url.clone()).collect()
+    }
+
+    #[test]
+    fn learned_addresses_follow_the_configured_ones_and_the_newest_list_wins() {
+        let nodes = nodes("https://a,https://b:7");
+        nodes.learn(&HeaderValue::from_static("a:6789,b:7,c:1,d:1"));
+        assert_eq!(urls(&nodes), ["https://a", "https://b:7", "https://c:1", "https://d:1"]);
+        nodes.skip(&nodes.in_order()[2]);
+        nodes.learn(&HeaderValue::from_static("[::1]:1, d:1,no address,"));
+        assert_eq!(urls(&nodes), ["https://d:1", "https://a", "https://b:7", "https://[::1]:1"]);
+        nodes.learn(&HeaderValue::from_static(""));
+        assert_eq!(urls(&nodes), ["https://a", "https://b:7"]);
+        let many: Vec<_> = (1..100).map(|port| format!("c:{port}")).collect();
+        nodes.learn(&HeaderValue::try_from(many.join(",")).unwrap());
+        assert_eq!(nodes.in_order().len(), 2 + LEARNED_MAX);
+    }
+
+    #[test]
+    fn a_client_without_tls_learns_no_addresses() {
+        let nodes = nodes("http://127.0.0.1:1");
+        nodes.learn(&HeaderValue::from_static("c:1"));
+        assert_eq!(urls(&nodes), ["http://127.0.0.1:1"]);
+    }
+}

@@ -1,0 +1,158 @@
+//! [`Target`]: one URL of a profile, parsed and validated, with its TLS settings and idle timeout.
+//!
+//! Plaintext is allowed only on loopback and Unix sockets, because every call carries the bearer token.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::uri::Authority;
+
+use super::credentials::Certificates;
+use crate::{Error, Profile, Transport};
+
+/// The default port.
+const DEFAULT_PORT: u16 = 6789;
+
+/// How long a standalone server may be silent before its connection counts as lost.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The idle timeout for a node of a cluster. It is short, because the client can fail over.
+const CLUSTER_IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Where to connect and how.
+#[derive(Clone)]
+pub(crate) struct Target {
+    /// The URL as given, for error messages.
+    pub(crate) url: String,
+    pub(crate) address: Address,
+    pub(crate) transport: Transport,
+    /// How long the server may be silent before the connection counts as lost.
+    pub(crate) idle_timeout: Duration,
+}
+
+/// A parsed URL.
+#[derive(Clone)]
+pub(crate) enum Address {
+    /// TLS over UDP and TCP.
+    Tls {
+        /// Name or address, without brackets.
+        host: String,
+        /// The same for both protocols.
+        port: u16,
+        /// Shared by all nodes.
+        certificates: Arc<Certificates>,
+    },
+    /// HTTP/2 without TLS.
+    Loopback { host: String, port: u16 },
+    /// HTTP/2 without TLS.
+    Unix { path: PathBuf },
+}
+
+impl Address {
+    /// The `:scheme` and `:authority` of requests, as a URL.
+    pub(crate) fn origin(&self) -> String {
+        match self {
+            Self::Tls { host, port, .. } => format!("https://{}:{port}", bracketed(host)),
+            Self::Loopback { host, port } => format!("http://{}:{port}", bracketed(host)),
+            Self::Unix { .. } => "http://localhost".to_owned(),
+        }
+    }
+}
+
+impl Target {
+    /// One target for each URL in the profile.
+    pub(crate) fn all(profile: &Profile) -> Result<Vec<Self>, Error> {
+        let idle_timeout = if profile.url.contains(',') { CLUSTER_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let one = |url: &str| {
+            let target = Self::new(&Profile { url: url.trim().to_owned(), ..profile.clone() })?;
+            Ok(Self { idle_timeout, ..target })
+        };
+        profile.url.split(',').map(one).collect()
+    }
+
+    /// Parses and validates a profile that has a single URL.
+    pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
+        let address = if let Some(path) = profile.url.strip_prefix("unix:") {
+            plain(profile, Address::Unix { path: path.strip_prefix("//").unwrap_or(path).into() })?
+        } else {
+            parse_network_url(profile)?
+        };
+        let (url, transport) = (profile.url.clone(), profile.transport);
+        Ok(Self { url, address, transport, idle_timeout: IDLE_TIMEOUT })
+    }
+    /// A target for another node at `host_port` (`host:port`), with the same certificates. `None` if this target
+    /// has no TLS or the address is invalid.
+    pub(crate) fn with_address(&self, host_port: &str) -> Option<Self> {
+        let Address::Tls { certificates, .. } = &self.address else { return None };
+        let authority = Authority::from_str(host_port).ok()?;
+        let (host, port) = (unbracketed(authority.host()), authority.port_u16()?);
+        let address = Address::Tls { host, port, certificates: Arc::clone(certificates) };
+        Some(Self {
+            url: format!("https://{host_port}"),
+            address,
+            idle_timeout: CLUSTER_IDLE_TIMEOUT,
+            ..self.clone()
+        })
+    }
+
+    /// Whether both are the same host and port.
+    pub(crate) fn has_same_address(&self, other: &Self) -> bool {
+        match (&self.address, &other.address) {
+            (Address::Tls { host, port, .. }, Address::Tls { host: other_host, port: other_port, .. }) => {
+                (host, port) == (other_host, other_port)
+            }
+            (Address::Tls { .. } | Address::Loopback { .. } | Address::Unix { .. }, _) => false,
+        }
+    }
+
+    /// Switches to the idle timeout for a cluster.
+    pub(crate) fn use_cluster_timeout(&mut self) {
+        self.idle_timeout = CLUSTER_IDLE_TIMEOUT;
+    }
+}
+
+fn plain(profile: &Profile, address: Address) -> Result<Address, Error> {
+    match profile.transport {
+        Transport::Auto | Transport::Http2 => Ok(address),
+        Transport::Http3 => Err(Error::Profile(format!(
+            "{} cannot speak HTTP/3, which needs TLS: use an https URL, or transport = \"auto\"",
+            profile.url
+        ))),
+    }
+}
+
+fn parse_network_url(profile: &Profile) -> Result<Address, Error> {
+    let url = &profile.url;
+    let wrong = || {
+        Error::Profile(format!(
+            "`url` is {url:?}; it must be https://host:port, http://127.0.0.1:port or unix:/path"
+        ))
+    };
+    let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
+    let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| wrong())?;
+    let host = unbracketed(authority.host());
+    let port = authority.port_u16().unwrap_or(DEFAULT_PORT);
+    match scheme {
+        "https" => Ok(Address::Tls { host, port, certificates: Arc::new(Certificates::new(profile)?) }),
+        "http" if is_loopback(&host) => plain(profile, Address::Loopback { host, port }),
+        "http" => Err(Error::Profile(format!(
+            "{url} would send everything in the clear; use https, because http is allowed only on loopback"
+        ))),
+        _ => Err(wrong()),
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+fn unbracketed(host: &str) -> String {
+    host.trim_start_matches('[').trim_end_matches(']').to_owned()
+}
+
+/// Puts an IPv6 address in brackets, as URLs require.
+pub(crate) fn bracketed(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}

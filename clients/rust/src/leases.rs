@@ -1,0 +1,347 @@
+//! Tracks the leases of one subscription, and extends each when half its time has passed.
+//!
+//! Only the monotonic clock is used, because the server's wall clock may differ from ours.
+//!
+//! Invariants:
+//! - A lease is tracked from delivery until its message is settled or dropped, or the stream reports it lost.
+//! - Only the server declares a lease lost. A failed Extend call is retried.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::receipts::RECEIPTS_MAX;
+use crate::rpc::Rpc;
+
+/// The shortest lease that the server grants.
+const LEASE_MIN: Duration = Duration::from_secs(1);
+
+/// The leases of one subscription.
+#[derive(Clone)]
+pub(crate) struct LeaseTracker {
+    table: Arc<Mutex<LeaseTable>>,
+    /// Notified when a new lease is due earlier than the planned wake-up.
+    rescheduled: Arc<Notify>,
+    /// Notified when the last lease is removed.
+    emptied: Arc<Notify>,
+}
+
+#[derive(Default)]
+struct LeaseTable {
+    /// The duration requested in extensions: the configured one, or the longest seen in a delivery.
+    length: Duration,
+    /// When the extension task wakes next. Most leases are settled before then, so they are not indexed by time.
+    next_check: Option<Instant>,
+    held: BTreeMap<u64, Lease>,
+    last_id: u64,
+}
+
+struct Lease {
+    receipt: Arc<str>,
+    /// When to extend it next; `None` after the server has rejected an extension.
+    due: Option<Instant>,
+    /// When it expires unless it is extended.
+    expires_at: Instant,
+    lost: CancellationToken,
+}
+
+/// Keeps a lease tracked until dropped.
+pub(crate) struct LeaseGuard {
+    id: u64,
+    leases: LeaseTracker,
+    /// The original deadline. Before it, `is_expired` needs no lock.
+    expires_at: Instant,
+    /// Cancelled when the server reports the lease as lost.
+    pub(crate) lost: CancellationToken,
+}
+
+impl LeaseTracker {
+    /// `length` is the lease duration that the subscription requested, if any.
+    pub(crate) fn new(length: Option<Duration>) -> Self {
+        let table = LeaseTable { length: length.unwrap_or(LEASE_MIN), ..LeaseTable::default() };
+        Self { table: Arc::new(Mutex::new(table)), rescheduled: Arc::default(), emptied: Arc::default() }
+    }
+
+    /// Tracks a lease with `remaining` time left; `None` assumes the usual duration.
+    pub(crate) fn hold(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
+        let mut table = self.table();
+        let remaining = remaining.unwrap_or(table.length);
+        table.length = table.length.max(remaining);
+        table.last_id += 1;
+        let (id, lost) = (table.last_id, CancellationToken::new());
+        let now = Instant::now();
+        let (due, expires_at) = (now + remaining / 2, now + remaining);
+        table.held.insert(id, Lease { receipt, due: Some(due), expires_at, lost: lost.clone() });
+        if table.next_check.is_none_or(|next| due < next) {
+            table.next_check = Some(due);
+            self.rescheduled.notify_one();
+        }
+        LeaseGuard { id, leases: self.clone(), expires_at, lost }
+    }
+
+    /// Whether no lease was ever tracked, because the queue is at-most-once or nothing was delivered.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.table().last_id == 0
+    }
+
+    /// The receipts of the tracked leases, oldest first, up to the limit of a Subscribe request.
+    pub(crate) fn receipts(&self) -> Vec<String> {
+        self.table().held.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
+    }
+
+    /// Records that the server has restarted every lease, as it does when a stream resumes them.
+    pub(crate) fn renew(&self) {
+        let mut table = self.table();
+        let (now, length) = (Instant::now(), table.length);
+        for id in table.ids() {
+            table.extend(id, now, length);
+        }
+    }
+
+    /// Removes the leases that the server has reported as lost.
+    pub(crate) fn lose(&self, receipts: &HashSet<&str>) {
+        if receipts.is_empty() {
+            return;
+        }
+        let mut table = self.table();
+        // Newest first, so that a consumer that skips a lost message cannot get a later one that is also lost.
+        for id in table.ids().into_iter().rev() {
+            if table.held.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
+                table.lose(id);
+            }
+        }
+        self.notify_if_empty(&table);
+    }
+
+    /// Marks every lease as lost, because the subscription has ended.
+    pub(crate) fn lose_all(&self) {
+        let mut table = self.table();
+        for id in table.ids().into_iter().rev() {
+            table.lose(id);
+        }
+        self.notify_if_empty(&table);
+    }
+
+    /// Waits until no lease is tracked. Supports only one waiter.
+    pub(crate) async fn wait_until_empty(&self) {
+        while !self.table().held.is_empty() {
+            self.emptied.notified().await;
+        }
+    }
+
+    /// Extends leases as they become due. Never returns.
+    pub(crate) async fn run_extensions(self, rpc: Rpc, queue: String) {
+        loop {
+            let first = self.table().plan_check();
+            match first {
+                None => self.rescheduled.notified().await,
+                Some(due) => tokio::select! {
+                    () = tokio::time::sleep_until(due) => self.extend(&rpc, &queue).await,
+                    () = self.rescheduled.notified() => {}
+                },
+            }
+        }
+    }
+
+    /// Extends, in one call, the leases that are due within an eighth of the lease duration.
+    async fn extend(&self, rpc: &Rpc, queue: &str) {
+        let started = Instant::now();
+        let (length, due): (Duration, Vec<(u64, Arc<str>)>) = {
+            let table = self.table();
+            (table.length, table.due_by(started + table.length / 8))
+        };
+        if due.is_empty() {
+            return;
+        }
+        let receipts: Vec<&str> = due.iter().map(|(_, receipt)| receipt.as_ref()).collect();
+        // Half the duration remains, so a later response would be useless.
+        let result = rpc.with_deadline(length / 2).extend(queue, &receipts, Some(length)).await;
+        let mut table = self.table();
+        match result {
+            Ok(failed) => {
+                let failed: HashSet<&str> = failed.iter().map(|failed| failed.receipt.as_str()).collect();
+                for (id, receipt) in due {
+                    if failed.contains(receipt.as_ref()) {
+                        table.reject(id);
+                    } else {
+                        // The server counts from a slightly later moment, so this deadline is conservative.
+                        table.extend(id, started, length);
+                    }
+                }
+            }
+            Err(error) => {
+                tracing::warn!(queue, %error, count = due.len(), "cannot extend leases; retrying");
+                for (id, _) in due {
+                    table.delay(id, Instant::now() + length / 8);
+                }
+            }
+        }
+    }
+
+    fn notify_if_empty(&self, table: &LeaseTable) {
+        if table.held.is_empty() {
+            self.emptied.notify_one();
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, LeaseTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LeaseTable {
+    fn plan_check(&mut self) -> Option<Instant> {
+        self.next_check = self.held.values().filter_map(|lease| lease.due).min();
+        self.next_check
+    }
+
+    /// The leases due by `time`, the most urgent first.
+    fn due_by(&self, time: Instant) -> Vec<(u64, Arc<str>)> {
+        let mut due: Vec<_> =
+            self.held.iter().filter(|(_, lease)| lease.due.is_some_and(|due| due <= time)).collect();
+        due.sort_by_key(|(_, lease)| lease.due);
+        due.into_iter().take(RECEIPTS_MAX).map(|(id, lease)| (*id, Arc::clone(&lease.receipt))).collect()
+    }
+
+    fn ids(&self) -> Vec<u64> {
+        self.held.keys().copied().collect()
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Lease> {
+        self.held.remove(&id)
+    }
+
+    fn lose(&mut self, id: u64) {
+        if let Some(lease) = self.remove(id) {
+            lease.lost.cancel();
+        }
+    }
+
+    /// Records a rejected extension. The lease stays in the table until the stream reports it lost, together with
+    /// the later messages of its ordering key.
+    fn reject(&mut self, id: u64) {
+        if let Some(lease) = self.held.get_mut(&id) {
+            lease.due = None;
+            lease.lost.cancel();
+        }
+    }
+
+    /// Records that the lease now lasts for `length` from `from`.
+    fn extend(&mut self, id: u64, from: Instant, length: Duration) {
+        if let Some(lease) = self.held.get_mut(&id) {
+            lease.expires_at = from + length;
+        }
+        self.delay(id, from + length / 2);
+    }
+
+    fn delay(&mut self, id: u64, until: Instant) {
+        if let Some(lease) = self.held.get_mut(&id) {
+            lease.due = lease.due.and(Some(until));
+        }
+    }
+}
+
+impl LeaseGuard {
+    /// Whether the lease is lost or has expired.
+    pub(crate) fn is_expired(&self) -> bool {
+        let now = Instant::now();
+        let has_expired =
+            |table: &LeaseTable| table.held.get(&self.id).is_none_or(|lease| lease.expires_at <= now);
+        self.lost.is_cancelled() || (self.expires_at <= now && has_expired(&self.leases.table()))
+    }
+
+    /// Whether the stream has reported the lease as lost, or the subscription has ended.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.lost.is_cancelled() && !self.leases.table().held.contains_key(&self.id)
+    }
+
+    /// Stops tracking the lease.
+    pub(crate) fn release(&self) {
+        let mut table = self.leases.table();
+        if table.remove(self.id).is_some() {
+            self.leases.notify_if_empty(&table);
+        }
+    }
+}
+
+impl Drop for LeaseGuard {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl std::fmt::Debug for LeaseGuard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Held").field(&self.id).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn due(leases: &LeaseTracker) -> Vec<String> {
+        let table = leases.table();
+        table
+            .due_by(Instant::now() + Duration::from_secs(600))
+            .iter()
+            .map(|(_, receipt)| receipt.to_string())
+            .collect()
+    }
+
+    #[test]
+    fn a_lease_is_due_at_half_its_time_and_removed_with_its_guard() {
+        let leases = LeaseTracker::new(None);
+        let start = Instant::now();
+        let long = leases.hold("long".into(), Some(Duration::from_secs(60)));
+        let short = leases.hold("short".into(), Some(Duration::from_secs(10)));
+        assert_eq!(due(&leases), ["short", "long"]);
+        assert_eq!(leases.receipts(), ["long", "short"]);
+        let halves = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
+        assert!(halves.contains(&leases.table().next_check.unwrap()));
+        drop(short);
+        assert_eq!(due(&leases), ["long"]);
+        drop(long);
+        assert!(leases.table().held.is_empty());
+    }
+
+    #[test]
+    fn a_lost_lease_is_cancelled_and_a_late_extension_does_not_restore_it() {
+        let leases = LeaseTracker::new(None);
+        let a = leases.hold("a".into(), Some(Duration::from_secs(10)));
+        let b = leases.hold("b".into(), Some(Duration::from_secs(10)));
+        leases.table().delay(a.id, Instant::now() + Duration::from_secs(60));
+        assert_eq!(due(&leases), ["b", "a"]);
+        leases.lose(&["a"].into());
+        assert!(a.is_expired() && a.lost.is_cancelled());
+        leases.table().extend(a.id, Instant::now(), Duration::from_secs(60));
+        assert_eq!(due(&leases), ["b"]);
+        assert!(!b.is_expired());
+        b.release();
+        assert!(due(&leases).is_empty() && !b.lost.is_cancelled(), "a settled lease is not lost");
+    }
+
+    #[test]
+    fn a_lease_that_was_not_extended_in_time_is_expired() {
+        let leases = LeaseTracker::new(None);
+        let late = leases.hold("late".into(), Some(Duration::ZERO));
+        assert!(late.is_expired());
+        leases.renew();
+        assert!(!late.is_expired(), "the server kept it");
+    }
+
+    #[test]
+    fn extensions_use_the_requested_or_the_longest_seen_duration() {
+        let leases = LeaseTracker::new(None);
+        let _old = leases.hold("old".into(), Some(Duration::from_millis(10)));
+        assert_eq!(leases.table().length, LEASE_MIN);
+        let _new = leases.hold("new".into(), Some(Duration::from_secs(5)));
+        let _old = leases.hold("old".into(), Some(Duration::from_secs(3)));
+        assert_eq!(leases.table().length, Duration::from_secs(5));
+        assert_eq!(LeaseTracker::new(Some(Duration::from_secs(9))).table().length, Duration::from_secs(9));
+    }
+}

@@ -1,0 +1,131 @@
+//! The Ack, Nack and Extend calls, which all take a list of receipts.
+//!
+//! A list above the server's limit is split into several calls. A rejected receipt does not fail its call; it is
+//! returned as a [`FailedReceipt`].
+
+use std::time::Duration;
+
+use crate::message::proto_duration;
+use crate::rpc::{Rpc, call};
+use crate::{Error, ReceiptFailure, proto};
+
+/// The most receipts in one call.
+pub(crate) const RECEIPTS_MAX: usize = 10_000;
+/// The longest reason of a nack, in bytes.
+const REASON_MAX: usize = 1024;
+
+/// A receipt that the server rejected in an ack, nack or extension.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedReceipt {
+    /// The receipt as it was sent.
+    pub receipt: String,
+    /// Why it was rejected.
+    pub reason: ReceiptFailure,
+}
+
+/// Options for a nack. The default requeues the message with the queue's retry backoff.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Nack {
+    /// The delay before the next attempt; `None` for the queue's retry backoff.
+    pub delay: Option<Duration>,
+    /// Dead-letter the message now instead of retrying it.
+    pub dead_letter: bool,
+    /// Stored with a dead-lettered message. Truncated to 1 KiB.
+    pub reason: String,
+    /// Work on the message never started: it is ready again immediately, and the attempt does not count. Cannot
+    /// be combined with the other options.
+    pub unstarted: bool,
+}
+
+impl Nack {
+    /// Requeues with the queue's retry backoff.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Requeues after `delay`.
+    #[must_use]
+    pub fn after(delay: Duration) -> Self {
+        Self { delay: Some(delay), ..Self::default() }
+    }
+
+    /// Dead-letters the message with `reason`.
+    #[must_use]
+    pub fn dead_letter(reason: impl Into<String>) -> Self {
+        Self { dead_letter: true, reason: reason.into(), ..Self::default() }
+    }
+
+    /// Requeues immediately, without counting the attempt.
+    #[must_use]
+    pub fn unstarted() -> Self {
+        Self { unstarted: true, ..Self::default() }
+    }
+}
+
+impl Rpc {
+    pub(crate) async fn ack<S: AsRef<str>>(
+        &self,
+        queue: &str,
+        receipts: &[S],
+    ) -> Result<Vec<FailedReceipt>, Error> {
+        let mut failed = Vec::new();
+        for receipts in receipts.chunks(RECEIPTS_MAX) {
+            let request = proto::AckRequest { queue: queue.to_owned(), receipts: owned(receipts) };
+            let response = call!(self, queue_service, ack, request).await?;
+            failed.extend(response.failures.into_iter().map(FailedReceipt::from));
+        }
+        Ok(failed)
+    }
+
+    pub(crate) async fn nack<S: AsRef<str>>(
+        &self,
+        queue: &str,
+        receipts: &[S],
+        options: &Nack,
+    ) -> Result<Vec<FailedReceipt>, Error> {
+        let mut failed = Vec::new();
+        for receipts in receipts.chunks(RECEIPTS_MAX) {
+            let request = proto::NackRequest {
+                queue: queue.to_owned(),
+                receipts: owned(receipts),
+                delay: options.delay.map(proto_duration),
+                dead_letter: options.dead_letter,
+                reason: options.reason[..options.reason.floor_char_boundary(REASON_MAX)].to_owned(),
+                unstarted: options.unstarted,
+            };
+            let response = call!(self, queue_service, nack, request).await?;
+            failed.extend(response.failures.into_iter().map(FailedReceipt::from));
+        }
+        Ok(failed)
+    }
+
+    pub(crate) async fn extend<S: AsRef<str>>(
+        &self,
+        queue: &str,
+        receipts: &[S],
+        lease: Option<Duration>,
+    ) -> Result<Vec<FailedReceipt>, Error> {
+        let mut failed = Vec::new();
+        for receipts in receipts.chunks(RECEIPTS_MAX) {
+            let request = proto::ExtendRequest {
+                queue: queue.to_owned(),
+                receipts: owned(receipts),
+                lease_duration: lease.map(proto_duration),
+            };
+            let response = call!(self, queue_service, extend, request).await?;
+            failed.extend(response.failures.into_iter().map(FailedReceipt::from));
+        }
+        Ok(failed)
+    }
+}
+
+impl From<proto::ReceiptFailure> for FailedReceipt {
+    fn from(failure: proto::ReceiptFailure) -> Self {
+        Self { reason: failure.reason().into(), receipt: failure.receipt }
+    }
+}
+
+fn owned<S: AsRef<str>>(receipts: &[S]) -> Vec<String> {
+    receipts.iter().map(|receipt| receipt.as_ref().to_owned()).collect()
+}

@@ -1,0 +1,109 @@
+//! QUIC endpoints that use packets as large as the path allows.
+//!
+//! Loopback and jumbo frames carry more than Ethernet's 1,500 bytes, and larger packets cost less CPU per byte.
+//! quinn discovers the path MTU (RFC 9000 §14.3) and falls back to small packets when large ones are lost.
+
+use std::io::{self, IoSliceMut};
+use std::net::{SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncTimer, TokioRuntime, UdpPoller};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig};
+use socket2::SockRef;
+
+/// The UDP payload of a 9,000-byte jumbo frame over IPv6.
+const PACKET_MAX: u16 = 8_952;
+/// The most bytes in one `sendmsg`. The kernel rejects more, and quinn ignores that error.
+const SEND_MAX: usize = 65_507;
+/// The kernel coalesces at most 64 KiB per read (GRO). With quinn's default of 64 segments, each of its 32
+/// receive buffers would be sized for 64 jumbo packets.
+const RECEIVE_SEGMENTS_MAX: usize = 8;
+
+/// Path MTU discovery that probes up to jumbo frames.
+pub fn mtu_discovery() -> MtuDiscoveryConfig {
+    let mut mtu_discovery = MtuDiscoveryConfig::default();
+    mtu_discovery.upper_bound(PACKET_MAX);
+    mtu_discovery
+}
+
+/// Creates an endpoint whose socket buffers hold `buffer` bytes each. Must be called within a tokio runtime.
+pub fn endpoint(socket: UdpSocket, buffer: usize, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+    let kernel = SockRef::from(&socket);
+    // The kernel may grant less, which only costs throughput.
+    let _ = kernel.set_recv_buffer_size(buffer);
+    let _ = kernel.set_send_buffer_size(buffer);
+    let mut config = EndpointConfig::default();
+    config.max_udp_payload_size(PACKET_MAX).map_err(io::Error::other)?;
+    let socket = Arc::new(Socket(TokioRuntime.wrap_udp_socket(socket)?));
+    Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(GatheringRuntime))
+}
+
+/// quinn's tokio runtime, with every driver task wrapped in [`gather_writes`](crate::gather::gather_writes).
+#[derive(Debug)]
+struct GatheringRuntime;
+
+impl Runtime for GatheringRuntime {
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        tokio::spawn(crate::gather::gather_writes(task));
+    }
+
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        TokioRuntime.new_timer(at)
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
+    }
+}
+
+/// quinn's socket, limited to `SEND_MAX` and `RECEIVE_SEGMENTS_MAX`.
+#[derive(Debug)]
+struct Socket(Arc<dyn AsyncUdpSocket>);
+
+impl AsyncUdpSocket for Socket {
+    /// If the socket would block after the first chunk, quinn resends everything. The peer drops the duplicates.
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let packet = transmit.segment_size.unwrap_or(SEND_MAX);
+        for contents in transmit.contents.chunks(SEND_MAX / packet * packet) {
+            self.0.try_send(&Transmit { contents, ..transmit.clone() })?;
+        }
+        Ok(())
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.0.max_receive_segments().min(RECEIVE_SEGMENTS_MAX)
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Arc::clone(&self.0).create_io_poller()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.0.max_transmit_segments()
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.0.poll_recv(cx, buffers, meta)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.0.may_fragment()
+    }
+}

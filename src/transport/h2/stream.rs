@@ -1,0 +1,166 @@
+//! Wrappers for the byte stream under an HTTP/2 connection.
+//!
+//! hyper waits for the client's connection preface (RFC 9113 §3.4) without a timeout, and starts its keepalive
+//! pings only afterwards. So [`read_preface`] reads it under the handshake timeout, and [`WithPreface`] replays
+//! it to hyper. [`WatchedSocket`] detects that a forwarding node has disconnected.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use pin_project_lite::pin_project;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+
+use crate::transport::peer::DisconnectFlag;
+
+const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A stream whose preface has been consumed, and is replayed to the reader.
+pub(super) struct WithPreface<IO> {
+    io: IO,
+    /// How many bytes of the preface have been replayed.
+    replayed: usize,
+}
+
+/// Whether a connection that begins with this byte may be HTTP/2 without TLS.
+pub(super) fn is_preface_start(first: [u8; 1]) -> bool {
+    PREFACE.starts_with(&first)
+}
+
+/// Reads the preface, failing at the first byte that does not match.
+pub(super) async fn read_preface<IO: AsyncRead + Unpin>(mut io: IO) -> io::Result<WithPreface<IO>> {
+    let mut seen = [0; PREFACE.len()];
+    let mut length = 0;
+    while length < seen.len() {
+        match io.read(&mut seen[length..]).await? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            more => length += more,
+        }
+        if seen[..length] != PREFACE[..length] {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP/2 connection preface"));
+        }
+    }
+    Ok(WithPreface { io, replayed: 0 })
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for WithPreface<IO> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let remaining = &PREFACE[self.replayed..];
+        if remaining.is_empty() {
+            return Pin::new(&mut self.io).poll_read(cx, into);
+        }
+        let length = remaining.len().min(into.remaining());
+        into.put_slice(&remaining[..length]);
+        self.replayed += length;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for WithPreface<IO> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, bytes)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+}
+
+pin_project! {
+    /// Sets `disconnected` at EOF or on an I/O error, before hyper drops the calls of the connection.
+    pub(super) struct WatchedSocket<IO> {
+        #[pin]
+        io: IO,
+        disconnected: DisconnectFlag,
+    }
+}
+
+impl<IO> WatchedSocket<IO> {
+    pub(super) fn new(io: IO, disconnected: DisconnectFlag) -> Self {
+        Self { io, disconnected }
+    }
+}
+
+impl<IO: AsyncRead> AsyncRead for WatchedSocket<IO> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.project();
+        let before = buffer.filled().len();
+        let read = ready!(this.io.poll_read(cx, buffer));
+        if read.is_err() || buffer.filled().len() == before && buffer.remaining() > 0 {
+            this.disconnected.set();
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl<IO: AsyncWrite> AsyncWrite for WatchedSocket<IO> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.project();
+        let written = ready!(this.io.poll_write(cx, bytes));
+        if written.is_err() {
+            this.disconnected.set();
+        }
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.project();
+        let flushed = ready!(this.io.poll_flush(cx));
+        if flushed.is_err() {
+            this.disconnected.set();
+        }
+        Poll::Ready(flushed)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.project().io.poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_preface_is_replayed_before_the_rest() {
+        let (mut client, server) = tokio::io::duplex(64);
+        client.write_all(&[&PREFACE[..], b"and more"].concat()).await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut all = Vec::new();
+        read_preface(server).await.unwrap().read_to_end(&mut all).await.unwrap();
+        assert_eq!(all, [&PREFACE[..], b"and more"].concat());
+    }
+
+    #[tokio::test]
+    async fn an_invalid_preface_is_rejected_at_its_first_wrong_byte() {
+        let (mut client, server) = tokio::io::duplex(64);
+        client.write_all(b"PRI * HTTQ").await.unwrap();
+        assert!(read_preface(server).await.is_err());
+    }
+}

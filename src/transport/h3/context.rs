@@ -1,0 +1,99 @@
+//! The state that the request tasks of one HTTP/3 connection share.
+//!
+//! It includes the most recently finished response streams. Closing a QUIC connection discards data that is not
+//! yet acknowledged (RFC 9000 §10.2), so a graceful close waits for them first.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bbq_http3::{FieldLimit, close};
+use h3::error::Code;
+use tokio::time::{Instant, timeout_at};
+
+use super::H3Settings;
+use crate::transport::early_cancels::EarlyCancels;
+use crate::transport::observer::{StreamCount, TransportObserver};
+use crate::transport::peer::{PeerInfo, Transport};
+use crate::transport::slots::ConnectionSlot;
+
+/// How many finished response streams are tracked.
+const UNACKNOWLEDGED_MAX: usize = 256;
+
+pub(super) struct ConnectionContext {
+    pub(super) connection: quinn::Connection,
+    pub(super) peer: PeerInfo,
+    pub(super) slot: Arc<ConnectionSlot>,
+    pub(super) field_limit: FieldLimit,
+    pub(super) header_timeout: Duration,
+    pub(super) early_cancels: EarlyCancels,
+    pub(super) unacknowledged: Unacknowledged,
+    pub(super) observer: Arc<dyn TransportObserver>,
+}
+
+impl ConnectionContext {
+    pub(super) fn new(
+        connection: quinn::Connection,
+        peer: PeerInfo,
+        slot: ConnectionSlot,
+        settings: &H3Settings,
+        observer: Arc<dyn TransportObserver>,
+    ) -> Self {
+        Self {
+            connection,
+            peer,
+            slot: Arc::new(slot),
+            field_limit: FieldLimit::default(),
+            header_timeout: Duration::from_millis(settings.header_timeout_ms),
+            early_cancels: EarlyCancels::new(
+                settings.early_cancels_burst,
+                settings.early_cancels_per_second,
+                Instant::now(),
+            ),
+            unacknowledged: Unacknowledged::new(UNACKNOWLEDGED_MAX),
+            observer,
+        }
+    }
+
+    /// Records an early cancel, and closes the connection if the client has exceeded its rate.
+    pub(super) fn record_cancel(&self, opened: Instant) {
+        if self.early_cancels.count(opened, Instant::now()).is_err() {
+            close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
+        }
+    }
+
+    pub(super) fn count_stream(&self) -> StreamCount {
+        StreamCount::open(&self.observer, Transport::H3)
+    }
+}
+
+/// The most recently finished response streams, which the client may not have acknowledged yet.
+pub(super) struct Unacknowledged {
+    capacity: usize,
+    streams: Mutex<VecDeque<quinn::SendStream>>,
+}
+
+impl Unacknowledged {
+    /// Tracks at most `capacity` streams. Older ones are assumed to be acknowledged, or abandoned by the client.
+    pub(super) const fn new(capacity: usize) -> Self {
+        Self { capacity, streams: Mutex::new(VecDeque::new()) }
+    }
+
+    pub(super) fn push(&self, stream: quinn::SendStream) {
+        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        if streams.len() >= self.capacity {
+            streams.pop_front();
+        }
+        streams.push_back(stream);
+    }
+
+    /// Waits until every stream is acknowledged, stopped or lost, or until `deadline`.
+    pub(super) async fn wait(&self, deadline: Instant) {
+        let streams = std::mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner));
+        for stream in streams {
+            if timeout_at(deadline, stream.stopped()).await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads names and dates from X.509 certificates and revocation lists, and checks signatures.
+//!
+//! Validating the chain of a peer is left to rustls.
+
+use std::net::IpAddr;
+
+use bbq_types::CertificateNames;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::server::ParsedCertificate;
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName, X509Certificate};
+
+/// The certificate's `notAfter`, in seconds since the Unix epoch.
+pub(super) fn expires_at(certificate: &[u8]) -> Option<u64> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    parsed.validity().not_after.timestamp().try_into().ok()
+}
+
+/// The URI and DNS subject alternative names. The common name is ignored, because CAs seldom restrict it.
+pub(super) fn client_names(certificate: &[u8]) -> CertificateNames {
+    let names = alternative_names(certificate).unwrap_or_default();
+    let uris =
+        names.iter().filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None });
+    let dns =
+        names.iter().filter_map(|name| if let GeneralName::DNSName(dns) = name { Some(*dns) } else { None });
+    CertificateNames::new(uris, dns)
+}
+
+/// The DNS and IP subject alternative names.
+pub(super) fn server_names(certificate: &[u8]) -> Vec<String> {
+    let text = |name| match name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
+        _ => None,
+    };
+    alternative_names(certificate).into_iter().flatten().filter_map(text).collect()
+}
+
+/// A revocation list's `thisUpdate`, in seconds since the Unix epoch.
+pub(super) fn crl_issued_at(list: &[u8]) -> Option<i64> {
+    Some(CertificateRevocationList::from_der(list).ok()?.1.last_update().timestamp())
+}
+
+/// The subject of `authority`, if it issued none of `lists`.
+pub(super) fn subject_without_crl(
+    authority: &[u8],
+    lists: &[CertificateRevocationListDer<'_>],
+) -> Option<String> {
+    let (_, authority) = X509Certificate::from_der(authority).ok()?;
+    let mut lists = lists.iter().filter_map(|list| CertificateRevocationList::from_der(list).ok());
+    (!lists.any(|(_, list)| list.issuer() == authority.subject())).then(|| authority.subject().to_string())
+}
+
+fn alternative_names(certificate: &[u8]) -> Option<Vec<GeneralName<'_>>> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some(parsed.subject_alternative_name().ok()??.value.general_names.clone())
+}
+
+/// Checks that `certificate` was signed with the key of `issuer`. Names and dates are not checked.
+pub(super) fn verify_signature(
+    certificate: &CertificateDer<'_>,
+    issuer: &CertificateDer<'_>,
+) -> Result<(), String> {
+    // The signature does not cover the outer DER structure, which x509-parser parses more leniently than clients do.
+    ParsedCertificate::try_from(certificate).map_err(|error| error.to_string())?;
+    let (issued, issuer) = (parse(certificate)?, parse(issuer)?);
+    issued.verify_signature(Some(issuer.public_key())).map_err(|error| error.to_string())
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
+    match X509Certificate::from_der(certificate) {
+        Ok(([], parsed)) => Ok(parsed),
+        Ok(_) => Err("trailing data after the certificate".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
+}
