@@ -1,7 +1,7 @@
-"""A plugin of buf and protoc: writes `bbq_client/proto`, the messages of the API with their types.
+"""A buf and protoc plugin that generates `bbq_client/proto`: descriptors and type stubs.
 
-The package makes its messages of the descriptors when it is imported. Code from protobuf's own generator refuses to run with an older
-protobuf than the one that wrote it; this runs with any that the application has.
+The package builds its message classes from the descriptors at import time, so it works with any supported
+protobuf runtime. Code from protobuf's own generator rejects a runtime that is older than the generator.
 """
 
 from __future__ import annotations
@@ -48,11 +48,13 @@ from .._schema import StreamRequest as _StreamRequest
 
 
 class Stubs:
-    """The types of one file."""
+    """The type stubs of one .proto file."""
 
     def __init__(self, file: FileDescriptorProto, requests: dict[str, str]) -> None:
         self.file, self.requests = file, requests
-        self.comments = {tuple(at.path): at.leading_comments for at in file.source_code_info.location}
+        self.comments = {
+            tuple(location.path): location.leading_comments for location in file.source_code_info.location
+        }
 
     def lines(self) -> Iterator[str]:
         for index, enum in enumerate(self.file.enum_type):
@@ -77,32 +79,32 @@ class Stubs:
         yield from self.doc(path)
         arguments = []
         for index, field in enumerate(message.field):
-            read, given = kinds(field, maps)
+            read, argument = field_types(field, maps)
             yield f"    {field.name}: {read}"
             yield from self.doc((*path, 2, index))
-            arguments.append(f"        {field.name}: {given} = ...,")
+            arguments.append(f"        {field.name}: {argument} = ...,")
         if arguments:
             yield from ("    def __init__(", "        self,", "        *,", *arguments, "    ) -> None: ...")
         else:
             yield "    def __init__(self) -> None: ..."
 
 
-def kinds(field: FieldDescriptorProto, maps: dict[str, DescriptorProto]) -> tuple[str, str]:
-    """What a field is when it is read, and what may be given for it."""
+def field_types(field: FieldDescriptorProto, maps: dict[str, DescriptorProto]) -> tuple[str, str]:
+    """A field's type when it is read, and its type as a constructor argument."""
     name = field.type_name.rpartition(".")[2]
     if entry := maps.get(name):
-        key, value = (kinds(part, {})[0] for part in entry.field)
+        key, value = (field_types(part, {})[0] for part in entry.field)
         return f"ScalarMap[{key}, {value}]", f"Mapping[{key}, {value}]"
     is_message = field.type == FieldDescriptorProto.TYPE_MESSAGE
-    one = name if is_message else SCALARS.get(field.type, "int")
+    element = name if is_message else SCALARS.get(field.type, "int")
     if field.label == FieldDescriptorProto.LABEL_REPEATED:
         container = "RepeatedCompositeFieldContainer" if is_message else "RepeatedScalarFieldContainer"
-        return f"{container}[{one}]", f"Iterable[{one}]"
-    return one, f"{one} | None" if is_message else one
+        return f"{container}[{element}]", f"Iterable[{element}]"
+    return element, f"{element} | None" if is_message else element
 
 
 def values(enum: EnumDescriptorProto) -> Iterator[tuple[str, int]]:
-    """The values without the prefix that they have in proto."""
+    """The enum's values, without their common prefix."""
     prefix = len(enum.value[0].name) - len("UNSPECIFIED")
     for value in enum.value:
         yield value.name[prefix:], value.number
@@ -113,9 +115,11 @@ def generate(request: CodeGeneratorRequest) -> CodeGeneratorResponse:
     requests = {}
     for method in (method for file in files for service in file.service for method in service.method):
         kind = "_StreamRequest" if method.server_streaming else "_Request"
-        answer = method.output_type.rpartition(".")[2]
-        requests[method.input_type.rpartition(".")[2]] = f"{kind}[{answer}]"
-    stubs = HEADER + IMPORTS + "".join(f"{line}\n" for file in files for line in Stubs(file, requests).lines())
+        output = method.output_type.rpartition(".")[2]
+        requests[method.input_type.rpartition(".")[2]] = f"{kind}[{output}]"
+    stubs = (
+        HEADER + IMPORTS + "".join(f"{line}\n" for file in files for line in Stubs(file, requests).lines())
+    )
     for file in files:
         file.ClearField("source_code_info")
     descriptors = FileDescriptorSet(file=files).SerializeToString(deterministic=True)

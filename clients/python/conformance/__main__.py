@@ -1,4 +1,4 @@
-"""The runner of clients/conformance/scenarios.md for this client; the page says what each scenario does and expects."""
+"""Runs one scenario of clients/conformance/scenarios.md and reports the result to the test host."""
 
 from __future__ import annotations
 
@@ -7,37 +7,11 @@ import asyncio
 import json
 from dataclasses import replace
 
-import bodies
-import choosing
-import consuming
-import leases
-import refusing
-import working
+import scenarios
 from bbq_client import AsyncClient, Profile
-from world import World
+from harness import Harness
 
-SCENARIOS = [
-    consuming.publish_consume,
-    consuming.cancel,
-    consuming.restart,
-    consuming.kill,
-    consuming.idle,
-    leases.lease_expiry,
-    leases.lease_extension,
-    leases.stale_receipt,
-    leases.handler,
-    leases.no_room,
-    refusing.refusals,
-    refusing.errors,
-    refusing.deadline,
-    refusing.outage,
-    bodies.large_body,
-    bodies.binary_bodies,
-    bodies.unicode,
-    choosing.auto,
-    choosing.node_lost,
-    working.work,
-]
+SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in scenarios.ALL}
 
 
 async def main() -> str:
@@ -47,15 +21,14 @@ async def main() -> str:
     for name in ("--messages", "--subscriptions"):
         parser.add_argument(name, required=True, type=int)
     args = parser.parse_args()
-    scenarios = {scenario.__name__.replace("_", "-"): scenario for scenario in SCENARIOS}
     profile = replace(Profile.find(), transport={"h3": "http3", "h2": "http2"}[args.transport])
     async with AsyncClient.connect(profile) as client:
-        await scenarios[args.scenario](World(client, profile, args))
+        await SCENARIOS[args.scenario](Harness(client, profile, args))
     return str(args.scenario)
 
 
 try:
-    # The host stops workers by a signal, and looks at their exit code.
+    # A worker prints no result: the host stops it with a signal and checks its exit code.
     if asyncio.run(main()) != "work":
         print(json.dumps({"result": "passed"}), flush=True)
 except Exception as error:

@@ -1,4 +1,4 @@
-"""Drains a queue of 1 KiB messages in each way to consume, with default options. Prints the rate and this process's CPU time."""
+"""Drains a queue of 1 KiB messages in each consumption mode. Prints the rate and the client's CPU time."""
 
 import argparse
 import asyncio
@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from bbq_client import AsyncClient, AsyncDelivery, Client, Delivery, Profile, proto
 
-WAYS = ["receive", "receive-later", "subscribe", "subscribe-later", "work-publish", "work"]
+MODES = ["receive", "receive-later", "subscribe", "subscribe-later", "work-publish", "work"]
 
 
 def stop_after(count: int) -> Callable[[], None]:
@@ -23,27 +23,27 @@ def stop_after(count: int) -> Callable[[], None]:
 
 @contextmanager
 def measured(name: str, count: int) -> Iterator[None]:
-    began, cpu = time.perf_counter(), time.process_time()
+    started, cpu = time.perf_counter(), time.process_time()
     yield
-    rate, cost = count / (time.perf_counter() - began), (time.process_time() - cpu) / count * 1e6
+    rate, cost = count / (time.perf_counter() - started), (time.process_time() - cpu) / count * 1e6
     print(f"{name:32} {rate:7.0f} messages/s {cost:6.0f} µs CPU/message", flush=True)
 
 
-def drain_blocking(profile: Profile, way: str, queue: str, count: int) -> None:
+def drain_blocking(profile: Profile, mode: str, queue: str, count: int) -> None:
     handled = stop_after(count)
 
     def handle(job: Delivery) -> None:
-        if way == "work-publish":
+        if mode == "work-publish":
             job.ack_and_publish(f"{queue}-results", "done")
         handled()
 
-    ack = Delivery.ack_later if way.endswith("later") else Delivery.ack
-    with Client.connect(profile) as client, measured(f"{profile.transport}/blocking/{way}", count):
-        if way.startswith("receive"):
+    ack = Delivery.ack_later if mode.endswith("later") else Delivery.ack
+    with Client.connect(profile) as client, measured(f"{profile.transport}/blocking/{mode}", count):
+        if mode.startswith("receive"):
             for _ in range(count):
                 (job,) = client.receive(queue, wait=10)
                 ack(job)
-        elif way.startswith("subscribe"):
+        elif mode.startswith("subscribe"):
             with client.subscribe(queue) as jobs:
                 for job in itertools.islice(jobs, count):
                     ack(job)
@@ -51,27 +51,27 @@ def drain_blocking(profile: Profile, way: str, queue: str, count: int) -> None:
             client.work(queue, handle)
 
 
-async def drain_async(profile: Profile, way: str, queue: str, count: int) -> None:
+async def drain_async(profile: Profile, mode: str, queue: str, count: int) -> None:
     handled = stop_after(count)
 
     async def handle(job: AsyncDelivery) -> None:
-        if way == "work-publish":
+        if mode == "work-publish":
             await job.ack_and_publish(f"{queue}-results", "done")
         handled()
 
     async def ack(job: AsyncDelivery) -> None:
-        if way.endswith("later"):
+        if mode.endswith("later"):
             job.ack_later()
         else:
             await job.ack()
 
     async with AsyncClient.connect(profile) as client:
-        with measured(f"{profile.transport}/async/{way}", count):
-            if way.startswith("receive"):
+        with measured(f"{profile.transport}/async/{mode}", count):
+            if mode.startswith("receive"):
                 for _ in range(count):
                     (job,) = await client.receive(queue, wait=10)
                     await ack(job)
-            elif way.startswith("subscribe"):
+            elif mode.startswith("subscribe"):
                 async with client.subscribe(queue) as jobs:
                     for _ in range(count):
                         await ack(await anext(jobs))
@@ -100,16 +100,16 @@ def filled_queue(profile: Profile, count: int) -> Iterator[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=1000)
-    parser.add_argument("--only", default="", help="a part of the names to measure, such as http3/blocking")
+    parser.add_argument("--only", default="", help="a substring of the cases to run, such as http3/blocking")
     options, profile = parser.parse_args(), Profile.find()
     http3, http2 = replace(profile, transport="http3"), replace(profile, transport="http2")
-    for over, style, way in itertools.product([http3, http2], ["blocking", "async"], WAYS):
-        if options.only in f"{over.transport}/{style}/{way}":
+    for variant, style, mode in itertools.product([http3, http2], ["blocking", "async"], MODES):
+        if options.only in f"{variant.transport}/{style}/{mode}":
             with filled_queue(http2, options.messages) as queue:
                 if style == "blocking":
-                    drain_blocking(over, way, queue, options.messages)
+                    drain_blocking(variant, mode, queue, options.messages)
                 else:
-                    asyncio.run(drain_async(over, way, queue, options.messages))
+                    asyncio.run(drain_async(variant, mode, queue, options.messages))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Publishes a message within a span, and sends its spans to a collector, as an application does."""
+"""Publishes a message inside a span and exports the spans to a collector, as an application would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client without an event loop: the same one, from threads."""
+"""The blocking client: thread safety, shutdown and interrupts."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from unittest import TestCase, mock
 
 from bbq_client import Client, Closed, Delivery, InvalidArgument, Published, proto
 from bbq_client._threads import run_in
-from world import BOUND, Code, Refusal, Server, serving
+from fake_server import TIMEOUT, Code, StatusError, FakeServer, start_server
 
 
 class Blocking(TestCase):
     def setUp(self) -> None:
-        self.server = Server()
+        self.server = FakeServer()
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
-        listening, profile = run_in(self.loop, serving(self.server))
+        listening, profile = run_in(self.loop, start_server(self.server))
         self.client = Client.connect(profile)
 
         def stop() -> None:
@@ -30,17 +30,17 @@ class Blocking(TestCase):
         self.loop.call_soon_threadsafe(self.server.deliver, *bodies)
 
     def test_a_publisher_confirms_each_message(self) -> None:
-        async def refuse(request: proto.PublishRequest) -> None:
+        async def reject(request: proto.PublishRequest) -> None:
             if any(message.body == b"bad" for message in request.messages):
-                raise Refusal(Code.INVALID_ARGUMENT, "INVALID_FIELD")
+                raise StatusError(Code.INVALID_ARGUMENT, "INVALID_FIELD")
 
-        self.server.on_publish = refuse
+        self.server.on_publish = reject
         with self.client.publisher("q", call_messages_max=10, unconfirmed_max=100) as publisher:
-            futures = [publisher.publish(str(at)) for at in range(1000)]
-            self.assertEqual([future.result(BOUND) for future in futures], [Published(1, False)] * 1000)
+            futures = [publisher.publish(str(index)) for index in range(1000)]
+            self.assertEqual([future.result(TIMEOUT) for future in futures], [Published(1, False)] * 1000)
             bad = publisher.publish("bad")
             with self.assertRaises(InvalidArgument):
-                bad.result(BOUND)
+                bad.result(TIMEOUT)
             with self.assertRaises(InvalidArgument):
                 publisher.flush()
         with self.assertRaises(Closed):
@@ -53,36 +53,36 @@ class Blocking(TestCase):
 
         def publish() -> None:
             for future in [publisher.publish("x") for _ in range(40)]:
-                future.result(BOUND)
+                future.result(TIMEOUT)
 
         threads = [threading.Thread(target=publish) for _ in range(8)]
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(BOUND)
+            thread.join(TIMEOUT)
         self.assertEqual(sum(len(call.messages) for call in self.server.published), 320)
         publisher.close()
 
-    def test_an_ack_that_nobody_waits_for_counts_before_what_follows(self) -> None:
+    def test_ack_later_takes_effect_before_a_later_nack(self) -> None:
         self.deliver("a")
         with self.client.subscribe("q") as subscription:
             delivery = next(subscription)
-            go_on = threading.Event()
-            self.client._loop.call_soon_threadsafe(go_on.wait, BOUND)
+            proceed = threading.Event()
+            self.client._loop.call_soon_threadsafe(proceed.wait, TIMEOUT)
             delivery.ack_later()
             is_settled = delivery.is_settled
-            go_on.set()
+            proceed.set()
             self.assertTrue(is_settled)
             delivery.nack()
         self.assertEqual(self.server.settled, [("ack", "a")])
 
-    def test_an_ack_that_nobody_waits_for_is_logged_if_the_client_is_closed(self) -> None:
+    def test_ack_later_on_a_closed_client_is_logged(self) -> None:
         self.deliver("a")
         delivery = next(self.client.subscribe("q"))
         self.client.close()
         with self.assertLogs("bbq_client", "WARNING") as logs:
             delivery.ack_later()
-        self.assertIn("may come again: the client is closed", logs.output[0])
+        self.assertIn("may be redelivered: the client is closed", logs.output[0])
 
     def test_messages_are_consumed_and_settled(self) -> None:
         self.deliver("a", "b", "c")
@@ -95,46 +95,46 @@ class Blocking(TestCase):
         self.assertEqual(self.server.settled, [("ack", "a"), ("nack", "b"), ("transact", "c")])
 
     def test_a_worker_ends_when_the_client_is_closed(self) -> None:
-        begun, done = threading.Event(), []
+        started, done = threading.Event(), []
 
         def handler(job: Delivery) -> None:
-            begun.set()
+            started.set()
             done.append(job.body)
 
         working = threading.Thread(target=lambda: self.client.work("q", handler))
         working.start()
         self.deliver("a")
-        self.assertTrue(begun.wait(BOUND))
+        self.assertTrue(started.wait(TIMEOUT))
         self.client.close()
-        working.join(BOUND)
+        working.join(TIMEOUT)
         self.assertEqual((working.is_alive(), done, self.server.settled), (False, [b"a"], [("ack", "a")]))
 
-    def test_a_closed_client_refuses(self) -> None:
+    def test_a_closed_client_rejects_calls(self) -> None:
         self.client.close()
         with self.assertRaises(Closed):
             self.client.publish("q", "x")
         self.client.close()
 
     def test_an_interrupted_call_is_cancelled(self) -> None:
-        begun, cancelled, never = threading.Event(), threading.Event(), asyncio.Event()
+        started, cancelled, never = threading.Event(), threading.Event(), asyncio.Event()
 
         async def forever() -> None:
             try:
-                begun.set()
+                started.set()
                 await never.wait()
             finally:
                 cancelled.set()
 
         def interrupt() -> None:
-            self.assertTrue(begun.wait(BOUND))
+            self.assertTrue(started.wait(TIMEOUT))
             raise KeyboardInterrupt
 
         with mock.patch("bbq_client._threads.SimpleQueue") as queue, self.assertRaises(KeyboardInterrupt):
             queue.return_value.get = interrupt
             run_in(self.loop, forever())
-        self.assertTrue(cancelled.wait(BOUND))
+        self.assertTrue(cancelled.wait(TIMEOUT))
 
-    def test_the_loop_cannot_wait_for_itself(self) -> None:
+    def test_a_blocking_call_on_the_clients_loop_raises(self) -> None:
         async def inside() -> None:
             self.client.publish("q", "x")
 

@@ -1,4 +1,4 @@
-"""Tokens and certificates whose files are replaced while a client runs."""
+"""Rotation of tokens and certificates while a client runs."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from bbq_client._credentials import Credentials
 from bbq_client._http2 import Http2
 from bbq_client._http3 import Http3
 from grpc import aio
-from test_wire import certificate
-from world import BOUND
+from test_channel import certificate
+from fake_server import TIMEOUT
 
 
-class Rotating(IsolatedAsyncioTestCase):
+class Rotation(IsolatedAsyncioTestCase):
     def setUp(self) -> None:
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
@@ -35,10 +35,16 @@ class Rotating(IsolatedAsyncioTestCase):
         return str(self.directory / name)
 
     def renew(self, name: str) -> Profile:
-        """Writes a new certificate that is the server's, the client's and their authority."""
+        """Writes a new certificate that serves as the server's, the client's and their CA."""
         chain, key = certificate(name)
         self.tls = grpc.ssl_server_certificate_configuration([(key.encode(), chain.encode())], chain.encode())
-        return Profile("https://127.0.0.1", self.write("ca", chain), None, self.write("chain", chain), self.write("key", key))
+        return Profile(
+            "https://127.0.0.1",
+            self.write("ca", chain),
+            None,
+            self.write("chain", chain),
+            self.write("key", key),
+        )
 
     async def serve(self, *options: tuple[str, int]) -> str:
         async def receive(request: bytes, context: Any) -> bytes:
@@ -51,7 +57,9 @@ class Rotating(IsolatedAsyncioTestCase):
             handlers=[grpc.method_handlers_generic_handler("bbq.v1.QueueService", methods)],
             options=[("grpc.so_reuseport", 0), *options],
         )
-        port = server.add_secure_port("127.0.0.1:0", grpc.dynamic_ssl_server_credentials(self.tls, lambda: self.tls, True))
+        port = server.add_secure_port(
+            "127.0.0.1:0", grpc.dynamic_ssl_server_credentials(self.tls, lambda: self.tls, True)
+        )
         await server.start()
         self.addAsyncCleanup(server.stop, None)
         return f"https://127.0.0.1:{port}"
@@ -65,11 +73,18 @@ class Rotating(IsolatedAsyncioTestCase):
             with self.assertRaisesRegex(ProfileError, f"{file} is empty"):
                 Credentials(profile)
         with mock.patch.dict(os.environ, BBQ_TOKEN_FILE=file):
-            self.assertEqual(Profile.find(self.write("client.toml", 'url = "https://a"\ntoken = "t"')), profile)
+            self.assertEqual(
+                Profile.find(self.write("client.toml", 'url = "https://a"\ntoken = "t"')), profile
+            )
 
     async def test_a_token_file_is_read_again_after_a_second(self) -> None:
         clock = self.enterContext(mock.patch("bbq_client._credentials.monotonic", return_value=0))
-        profile = replace(self.renew("any"), url=await self.serve(), transport="http2", token_file=self.write("token", "old\n"))
+        profile = replace(
+            self.renew("any"),
+            url=await self.serve(),
+            transport="http2",
+            token_file=self.write("token", "old\n"),
+        )
         async with AsyncClient.connect(profile) as client:
             for now, text, sent in ((0.5, "new", "old"), (2, "new", "new"), (4, "", "new")):
                 clock.return_value = now
@@ -78,8 +93,10 @@ class Rotating(IsolatedAsyncioTestCase):
                 self.assertEqual(self.authorization, f"Bearer {sent}")
 
     async def test_a_new_http2_connection_has_the_last_good_certificates(self) -> None:
-        profile = replace(self.renew("old"), url=await self.serve(("grpc.max_connection_age_ms", 200)), transport="http2")
-        async with asyncio.timeout(BOUND), AsyncClient.connect(profile) as client:
+        profile = replace(
+            self.renew("old"), url=await self.serve(("grpc.max_connection_age_ms", 200)), transport="http2"
+        )
+        async with asyncio.timeout(TIMEOUT), AsyncClient.connect(profile) as client:
             await client.receive("q")
             self.write("key", certificate("half")[1])
             first = self.peer
@@ -95,7 +112,9 @@ class Rotating(IsolatedAsyncioTestCase):
         server = await serve("127.0.0.1", 0, configuration=configuration)
         self.addCleanup(server.close)
         assert server._transport is not None
-        profile = replace(self.renew("old"), url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}")
+        profile = replace(
+            self.renew("old"), url=f"https://127.0.0.1:{server._transport.get_extra_info('sockname')[1]}"
+        )
         http3 = Http3(profile, Credentials(profile))
         self.addAsyncCleanup(http3.close)
         self.renew("new")
@@ -109,25 +128,31 @@ class Rotating(IsolatedAsyncioTestCase):
         tls.verify_mode = ssl.CERT_REQUIRED
         tls.set_alpn_protocols(["h2"])
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
-        listener.settimeout(BOUND)
+        listener.settimeout(TIMEOUT)
 
         # The servers of grpcio and asyncio close without an alert.
-        def refuse() -> None:
-            connection = self.enterContext(tls.wrap_socket(listener.accept()[0], server_side=True, do_handshake_on_connect=False))
+        def reject() -> None:
+            connection = self.enterContext(
+                tls.wrap_socket(listener.accept()[0], server_side=True, do_handshake_on_connect=False)
+            )
             self.assertRaises(ssl.SSLError, connection.do_handshake)
 
         profile = replace(profile, url=f"https://127.0.0.1:{listener.getsockname()[1]}")
         http2 = Http2(profile, Credentials(profile))
         self.addAsyncCleanup(http2.close)
         with self.assertRaisesRegex(ConnectFailed, "`client_certificate`"):
-            await asyncio.gather(asyncio.to_thread(refuse), http2.connect())
+            await asyncio.gather(asyncio.to_thread(reject), http2.connect())
 
     async def test_http3_names_a_refused_client_certificate(self) -> None:
         profile = self.renew("any")
         configuration = QuicConfiguration(is_client=False, alpn_protocols=H3_ALPN)
         configuration.load_cert_chain(self.directory / "chain", self.directory / "key")
         # aioquic's server cannot check a client's certificate.
-        self.enterContext(mock.patch("aioquic.tls.Context._server_handle_finished", side_effect=AlertBadCertificate("unknown")))
+        self.enterContext(
+            mock.patch(
+                "aioquic.tls.Context._server_handle_finished", side_effect=AlertBadCertificate("unknown")
+            )
+        )
         server = await serve("127.0.0.1", 0, configuration=configuration)
         self.addCleanup(server.close)
         assert server._transport is not None
@@ -137,5 +162,5 @@ class Rotating(IsolatedAsyncioTestCase):
         await http3.connect()
         for _ in range(2):
             with self.assertRaisesRegex(ConnectFailed, "`client_certificate`") as raised:
-                await http3.call("/any", b"", BOUND)
+                await http3.call("/any", b"", TIMEOUT)
             self.assertTrue(raised.exception.is_unprocessed)

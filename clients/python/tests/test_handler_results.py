@@ -10,12 +10,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from bbq_client import Client
-from world import BOUND, Case, Code, Refusal
+from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
 Handler = Callable[[Any], Any]
 
 
-class AsyncioClient(Case):
+class AsyncioClient(ClientTest):
     async def work(self, handler: Handler) -> list[tuple[str, str]]:
         """Runs `handler` on one job. Returns the server's log, to which `send` adds its own entry."""
         self.server.settled.clear()
@@ -78,7 +78,9 @@ class AsyncioClient(Case):
             "async, returns a task": returns_task,
             "concurrent future": submit,
             "concurrent future of a coroutine": lambda job: pool.submit(send, job),
-            "task of the test's loop": lambda job: asyncio.run_coroutine_threadsafe(returns_task(job), loop).result(),
+            "task of the test's loop": lambda job: asyncio.run_coroutine_threadsafe(
+                returns_task(job), loop
+            ).result(),
             "list of coroutines": lambda job: [None, send(job)],
         }
         outcomes = {name: list(await self.work(handler)) for name, handler in handlers.items()}
@@ -134,7 +136,7 @@ class AsyncioClient(Case):
             job.ack_and_publish("r", "x")
 
         async def reject(request: Any) -> None:
-            raise Refusal(Code.NOT_FOUND, "QUEUE_NOT_FOUND")
+            raise StatusError(Code.NOT_FOUND, "QUEUE_NOT_FOUND")
 
         for settle in (awaits, forgets_to_await):
             self.server.on_transact = None
@@ -172,6 +174,6 @@ class BlockingClient(AsyncioClient):
         working = asyncio.create_task(asyncio.to_thread(client.work, "q", handler))
         await self.until(lambda: working.done() or self.is_settled())
         await asyncio.to_thread(client.close)
-        await asyncio.wait_for(working, BOUND)
+        await asyncio.wait_for(working, TIMEOUT)
         await self.until(lambda: self.server.streams == 0)
         return self.server.settled

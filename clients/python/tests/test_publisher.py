@@ -1,8 +1,9 @@
-"""Publishers: what one bad message costs, and what closing leaves behind."""
+"""Publishing: batching, isolation of invalid messages, deadlines and shutdown."""
 
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 from unittest import mock
 
 from bbq_client import (
@@ -14,12 +15,12 @@ from bbq_client import (
     Message,
     ResourceExhausted,
 )
-from bbq_client import client, proto
+from bbq_client import _stub, client, proto
 from bbq_client.message import to_wire
-from world import BOUND, Case, Code, Refusal
+from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
 
-class Splitting(Case):
+class Bisection(ClientTest):
     async def test_one_bad_message_fails_alone(self) -> None:
         for code, reason, raised in (
             (Code.INVALID_ARGUMENT, "DELAY_NOT_SUPPORTED", InvalidArgument),
@@ -33,31 +34,33 @@ class Splitting(Case):
         ):
             with self.subTest(reason):
 
-                async def refuse(request: proto.PublishRequest) -> None:
+                async def reject(request: proto.PublishRequest) -> None:
                     if any(message.body == b"bad" for message in request.messages):
-                        raise Refusal(code, reason)
+                        raise StatusError(code, reason)
 
-                self.server.on_publish, self.server.published = refuse, []
+                self.server.on_publish, self.server.published = reject, []
                 publisher = self.client.publisher("q")
-                bodies = ["bad" if at == 37 else str(at) for at in range(100)]
+                bodies = ["bad" if index == 37 else str(index) for index in range(100)]
                 futures = [await publisher.publish(body) for body in bodies]
                 with self.assertRaises(raised):
                     await publisher.close()
                 outcomes = [type(future.exception()) for future in futures]
                 self.assertEqual(outcomes.count(raised), 1)
                 self.assertIs(outcomes[37], raised)
-                stored = [message.body.decode() for call in self.server.published for message in call.messages]
+                stored = [
+                    message.body.decode() for call in self.server.published for message in call.messages
+                ]
                 self.assertEqual(stored, bodies[:37] + bodies[38:])
 
-    async def test_what_is_no_fault_of_one_message_is_not_split(self) -> None:
+    async def test_an_error_about_the_whole_batch_is_not_bisected(self) -> None:
         calls = 0
 
-        async def refuse(request: proto.PublishRequest) -> None:
+        async def reject(request: proto.PublishRequest) -> None:
             nonlocal calls
             calls += 1
-            raise Refusal(Code.RESOURCE_EXHAUSTED, "QUEUE_FULL")
+            raise StatusError(Code.RESOURCE_EXHAUSTED, "QUEUE_FULL")
 
-        self.server.on_publish = refuse
+        self.server.on_publish = reject
         publisher = self.client.publisher("q")
         for _ in range(100):
             await publisher.publish("x")
@@ -65,8 +68,10 @@ class Splitting(Case):
             await publisher.flush()
         self.assertEqual(calls, 1)
 
-    async def test_a_call_counts_all_that_is_encoded(self) -> None:
-        message = Message(b"", attributes={f"{at}ж" * 20: "v" * 1000 for at in range(40)}, ordering_key="k" * 200)
+    async def test_the_byte_limit_counts_the_whole_encoded_message(self) -> None:
+        message = Message(
+            b"", attributes={f"{index}ж" * 20: "v" * 1000 for index in range(40)}, ordering_key="k" * 200
+        )
         encoded = to_wire(message).ByteSize() + 8
         publisher = self.client.publisher("q", call_bytes_max=encoded * 3)
         for _ in range(20):
@@ -74,10 +79,11 @@ class Splitting(Case):
         await publisher.close()
         self.assertLessEqual(max(len(call.messages) for call in self.server.published), 3)
 
-    async def test_what_cannot_be_encoded_is_refused_here_and_harms_nobody(self) -> None:
+    async def test_an_unencodable_message_is_rejected_without_affecting_others(self) -> None:
         publisher = self.client.publisher("q")
         good = await publisher.publish("good")
-        for bad in (Message(b"", priority=-1), Message("text"), Message(b"", attributes={"a": "\ud800"})):  # type: ignore[arg-type]
+        text: Any = "text"
+        for bad in (Message(b"", priority=-1), Message(text), Message(b"", attributes={"a": "\ud800"})):
             with self.assertRaises(InvalidArgument):
                 await (await publisher.publish(bad))
             with self.assertRaises(InvalidArgument):
@@ -85,14 +91,14 @@ class Splitting(Case):
         await good
 
 
-class Several(Case):
+class Pipelining(ClientTest):
     async def test_several_calls_may_be_in_flight(self) -> None:
-        began: list[bytes] = []
-        go_on = {body: asyncio.Event() for body in (b"a", b"b", b"c")}
+        started: list[bytes] = []
+        proceed = {body: asyncio.Event() for body in (b"a", b"b", b"c")}
 
         async def wait(request: proto.PublishRequest) -> None:
-            began.append(request.messages[0].body)
-            await go_on[request.messages[0].body].wait()
+            started.append(request.messages[0].body)
+            await proceed[request.messages[0].body].wait()
 
         self.server.on_publish = wait
         publisher = self.client.publisher("q", call_messages_max=1, calls_in_flight=2)
@@ -100,151 +106,153 @@ class Several(Case):
         flushing = asyncio.create_task(publisher.flush())
         await asyncio.sleep(0)
         b, c = [await publisher.publish(body) for body in ("b", "c")]
-        await self.until(lambda: len(began) == 2)
-        # The later ones are answered first: that is no flush of the first one.
-        go_on[b"b"].set()
-        await self.until(lambda: len(began) == 3)
-        go_on[b"c"].set()
-        await asyncio.wait_for(asyncio.gather(b, c), BOUND)
+        await self.until(lambda: len(started) == 2)
+        # The later calls complete first, which must not end the flush of the first.
+        proceed[b"b"].set()
+        await self.until(lambda: len(started) == 3)
+        proceed[b"c"].set()
+        await asyncio.wait_for(asyncio.gather(b, c), TIMEOUT)
         for _ in range(10):
             await asyncio.sleep(0)
         self.assertFalse(flushing.done())
         self.assertFalse(a.done())
-        go_on[b"a"].set()
-        await asyncio.wait_for(flushing, BOUND)
-        self.assertEqual((began, a.done()), ([b"a", b"b", b"c"], True))
+        proceed[b"a"].set()
+        await asyncio.wait_for(flushing, TIMEOUT)
+        self.assertEqual((started, a.done()), ([b"a", b"b", b"c"], True))
 
 
-class Singles(Case):
-    async def test_single_messages_that_are_published_at_once_share_calls(self) -> None:
-        await asyncio.gather(*(self.client.publish("q", str(at)) for at in range(1000)))
+class Coalescing(ClientTest):
+    async def test_concurrent_publishes_share_calls(self) -> None:
+        await asyncio.gather(*(self.client.publish("q", str(index)) for index in range(1000)))
         self.assertEqual(sum(len(call.messages) for call in self.server.published), 1000)
         self.assertLess(len(self.server.published), 10)
-        self.assertEqual(self.client._singles, {}, "nothing is left of them")
+        self.assertEqual(self.client._coalescers, {}, "an idle coalescer is removed")
 
-    async def test_those_that_fit_are_stored_though_others_do_not(self) -> None:
-        room = 10
+    async def test_messages_that_fit_are_stored_when_others_do_not(self) -> None:
+        capacity = 10
 
-        async def refuse(request: proto.PublishRequest) -> None:
-            nonlocal room
-            if len(request.messages) > room:
-                raise Refusal(Code.RESOURCE_EXHAUSTED, "QUEUE_FULL")
-            room -= len(request.messages)
+        async def reject(request: proto.PublishRequest) -> None:
+            nonlocal capacity
+            if len(request.messages) > capacity:
+                raise StatusError(Code.RESOURCE_EXHAUSTED, "QUEUE_FULL")
+            capacity -= len(request.messages)
 
-        self.server.on_publish = refuse
-        publishing = (self.client.publish("q", str(at)) for at in range(100))
+        self.server.on_publish = reject
+        publishing = (self.client.publish("q", str(index)) for index in range(100))
         outcomes = await asyncio.gather(*publishing, return_exceptions=True)
         self.assertEqual(outcomes.count(1), 10)
         self.assertEqual(sum(isinstance(outcome, ResourceExhausted) for outcome in outcomes), 90)
 
-    async def test_one_whose_caller_has_left_is_not_sent_any_more(self) -> None:
-        go_on = asyncio.Event()
+    async def test_a_cancelled_publish_that_is_still_queued_is_not_sent(self) -> None:
+        proceed = asyncio.Event()
 
         async def wait(request: proto.PublishRequest) -> None:
-            await go_on.wait()
+            await proceed.wait()
 
         self.server.on_publish = wait
         publishing = []
-        # All calls that may be made at once, and one message more.
-        for at in range(client.CALLS_MAX + 1):
-            publishing.append(asyncio.create_task(self.client.publish("q", str(at))))
+        # Occupy every concurrent call, and queue one more message.
+        for index in range(_stub.CALLS_MAX + 1):
+            publishing.append(asyncio.create_task(self.client.publish("q", str(index))))
             await asyncio.sleep(0.01)
         publishing[-1].cancel()
         await asyncio.wait([publishing[-1]])
-        go_on.set()
+        proceed.set()
         await asyncio.gather(*publishing[:-1])
         bodies = {message.body for call in self.server.published for message in call.messages}
-        self.assertEqual(bodies, {str(at).encode() for at in range(client.CALLS_MAX)})
+        self.assertEqual(bodies, {str(index).encode() for index in range(_stub.CALLS_MAX)})
 
 
-class OwnTimes(Case):
-    """Messages that share a call fail one by one."""
+class Deadlines(ClientTest):
+    """Messages that share a call fail at their own deadlines."""
 
-    async def publish_both(self, refusal: Refusal, unprocessed: bool) -> list[proto.PublishRequest]:
-        """Publishes `short` and `long` in one call, which is refused until the time of `short` is over; returns all tries of it."""
-        # A busy machine may need more than the first of these times to get there.
+    async def publish_both(self, error: StatusError, unprocessed: bool) -> list[proto.PublishRequest]:
+        """Publishes `short` and `long` in a call that fails until `short` expires. Returns its attempts."""
+        # A busy machine may need one of the longer deadlines to reach that state.
         for seconds in (0.1, 1, 10):
-            tried: list[proto.PublishRequest] = []
-            back = asyncio.Event()
+            requests: list[proto.PublishRequest] = []
+            recovered = asyncio.Event()
 
-            async def refuse(request: proto.PublishRequest) -> None:
-                tried.append(request)
-                if not back.is_set():
-                    raise refusal
+            async def reject(request: proto.PublishRequest) -> None:
+                requests.append(request)
+                if not recovered.is_set():
+                    raise error
 
-            self.server.on_publish = refuse
+            self.server.on_publish = reject
             with mock.patch("random.uniform", lambda least, most: 2 * seconds):
                 short = asyncio.create_task(self.client.with_deadline(seconds).publish("q", "short"))
-                long = asyncio.create_task(self.client.with_deadline(BOUND).publish("q", "long"))
+                long = asyncio.create_task(self.client.with_deadline(TIMEOUT).publish("q", "long"))
                 with self.assertRaises(BbqError) as raised:
                     await short
                 self.assertFalse(long.done())
-                back.set()
+                recovered.set()
                 await long
-            if len(tried[0].messages) == 2 and raised.exception.is_unprocessed == unprocessed:
+            if len(requests[0].messages) == 2 and raised.exception.is_unprocessed == unprocessed:
                 break
         self.assertIn("nothing was stored" if unprocessed else "not known", str(raised.exception))
-        self.assertEqual([message.body for message in tried[0].messages], [b"short", b"long"])
-        self.assertEqual(len({request.request_sequence for request in tried}), 1)
-        return tried
+        self.assertEqual([message.body for message in requests[0].messages], [b"short", b"long"])
+        self.assertEqual(len({request.request_sequence for request in requests}), 1)
+        return requests
 
-    async def test_what_may_be_stored_goes_again_as_it_was(self) -> None:
-        tried = await self.publish_both(Refusal(Code.UNAVAILABLE, "LEADER_CHANGED", retry=0.001), unprocessed=False)
-        self.assertEqual(tried[-1], tried[0])
+    async def test_a_call_that_may_be_processed_is_retried_unchanged(self) -> None:
+        requests = await self.publish_both(
+            StatusError(Code.UNAVAILABLE, "LEADER_CHANGED", retry=0.001), unprocessed=False
+        )
+        self.assertEqual(requests[-1], requests[0])
 
-    async def test_what_was_not_stored_goes_again_without_the_late_one(self) -> None:
-        refusal = Refusal(Code.RESOURCE_EXHAUSTED, "TOO_MANY_CALLS", retry=0.001)
-        tried = await self.publish_both(refusal, unprocessed=True)
-        self.assertEqual([message.body for message in tried[-1].messages], [b"long"])
+    async def test_an_unprocessed_call_is_retried_without_the_expired_message(self) -> None:
+        error = StatusError(Code.RESOURCE_EXHAUSTED, "TOO_MANY_CALLS", retry=0.001)
+        requests = await self.publish_both(error, unprocessed=True)
+        self.assertEqual([message.body for message in requests[-1].messages], [b"long"])
 
-    async def test_one_that_waits_for_earlier_calls_has_its_own_time_too(self) -> None:
-        go_on = asyncio.Event()
+    async def test_a_message_queued_behind_earlier_calls_expires_on_time(self) -> None:
+        proceed = asyncio.Event()
 
         async def wait(request: proto.PublishRequest) -> None:
-            await go_on.wait()
+            await proceed.wait()
 
         self.server.on_publish = wait
         earlier = []
-        for at in range(client.CALLS_MAX):
-            earlier.append(asyncio.create_task(self.client.publish("q", str(at))))
-            await self.until(lambda: self.client._calls.producer._last == len(earlier))
+        for index in range(_stub.CALLS_MAX):
+            earlier.append(asyncio.create_task(self.client.publish("q", str(index))))
+            await self.until(lambda: self.client._rpc.producer._last == len(earlier))
         with self.assertRaisesRegex(DeadlineExceeded, "nothing was stored"):
             await self.client.with_deadline(0.05).publish("q", "late")
-        go_on.set()
+        proceed.set()
         await asyncio.gather(*earlier)
         bodies = [message.body for call in self.server.published for message in call.messages]
         self.assertNotIn(b"late", bodies)
 
 
-class Closing(Case):
+class Closing(ClientTest):
     def wait_for_publishers(self, seconds: float) -> None:
-        """How long closing a client waits for what publishers took, in this test."""
-        self.addCleanup(setattr, client, "CLOSE_PUBLISHERS", client.CLOSE_PUBLISHERS)
-        client.CLOSE_PUBLISHERS = seconds
+        """Sets how long closing a client waits for publishers, for this test."""
+        self.addCleanup(setattr, client, "PUBLISHER_FLUSH_TIMEOUT", client.PUBLISHER_FLUSH_TIMEOUT)
+        client.PUBLISHER_FLUSH_TIMEOUT = seconds
 
-    async def test_closing_the_client_sends_what_publishers_took(self) -> None:
-        self.wait_for_publishers(BOUND)
+    async def test_closing_the_client_flushes_publishers(self) -> None:
+        self.wait_for_publishers(TIMEOUT)
         publisher = self.client.publisher("q", call_messages_max=10)
-        futures = [await publisher.publish(str(at)) for at in range(1000)]
+        futures = [await publisher.publish(str(index)) for index in range(1000)]
         await self.client.close()
         self.assertEqual(sum(len(call.messages) for call in self.server.published), 1000)
         self.assertTrue(all(future.done() and not future.exception() for future in futures))
         with self.assertRaises(Closed):
             await publisher.publish("late")
 
-    async def test_closing_waits_no_longer_than_its_bound(self) -> None:
+    async def test_closing_waits_no_longer_than_its_timeout(self) -> None:
         async def never(request: proto.PublishRequest) -> None:
             await asyncio.Event().wait()
 
         self.server.on_publish = never
         publisher = self.client.publisher("q", call_messages_max=1)
-        futures = [await publisher.publish(str(at)) for at in range(3)]
+        futures = [await publisher.publish(str(index)) for index in range(3)]
         self.wait_for_publishers(0.1)
         with self.assertRaises(Closed):
-            await asyncio.wait_for(self.client.close(), BOUND)
+            await asyncio.wait_for(self.client.close(), TIMEOUT)
         self.assertEqual([type(future.exception()) for future in futures], [Closed] * 3)
 
-    async def test_a_publisher_that_is_closed_takes_no_more(self) -> None:
+    async def test_a_closed_publisher_rejects_messages(self) -> None:
         async with self.client.publisher("q", unconfirmed_max=1) as publisher:
             await publisher.publish("x")
             waiting = asyncio.create_task(publisher.publish("x"))

@@ -1,4 +1,4 @@
-"""Settlements: the first one of a delivery counts, and leases are kept until then."""
+"""Settlement: only the first one counts, and the lease is extended until then."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ import time
 
 from bbq_client import DeadlineExceeded, FailedPrecondition, proto
 from bbq_client.subscription import BUSY_MAX
-from world import BOUND, Case, Code, Refusal, next_of
+from fake_server import TIMEOUT, ClientTest, Code, StatusError, next_delivery
 
 
-class Settling(Case):
-    async def test_a_delivery_has_all_of_its_message(self) -> None:
-        message = proto.Message(body=b"x", attributes={"a": "b"}, ordering_key="k", priority=3, deduplication_id="d")
+class Settling(ClientTest):
+    async def test_a_delivery_exposes_every_field_of_its_message(self) -> None:
+        message = proto.Message(
+            body=b"x", attributes={"a": "b"}, ordering_key="k", priority=3, deduplication_id="d"
+        )
         wire = proto.Delivery(message=message, attempt=2, last_attempt=True)
         self.server.outgoing.put_nowait(proto.SubscribeResponse(deliveries=[wire]))
         async with self.client.subscribe("q") as subscription:
-            got = await next_of(subscription)
+            got = await next_delivery(subscription)
         self.assertEqual(
             (got.body, got.attributes, got.ordering_key, got.priority, got.deduplication_id),
             (b"x", {"a": "b"}, "k", 3, "d"),
@@ -26,7 +28,7 @@ class Settling(Case):
     async def test_the_first_settlement_of_a_delivery_counts(self) -> None:
         self.server.deliver("a")
         async with self.client.subscribe("q") as subscription:
-            delivery = await next_of(subscription)
+            delivery = await next_delivery(subscription)
             self.assertFalse(delivery.is_settled)
             await delivery.nack()
             await delivery.ack()
@@ -36,14 +38,14 @@ class Settling(Case):
             self.assertTrue(delivery.is_settled)
         self.assertEqual(self.server.settled, [("nack", "a")])
 
-    async def test_a_settlement_without_an_answer_may_be_tried_again_but_not_turned_round(self) -> None:
-        async def refuse() -> None:
-            raise Refusal(Code.INTERNAL, "NOT_NOW")
+    async def test_a_failed_settlement_can_be_retried_but_not_reversed(self) -> None:
+        async def reject() -> None:
+            raise StatusError(Code.INTERNAL, "NOT_NOW")
 
-        self.server.on_settle = refuse
+        self.server.on_settle = reject
         self.server.deliver("a")
         async with self.client.subscribe("q") as subscription:
-            delivery = await next_of(subscription)
+            delivery = await next_delivery(subscription)
             for settling in (delivery.nack, delivery.ack):
                 with self.assertRaisesRegex(Exception, "NOT_NOW"):
                     await settling()
@@ -53,7 +55,7 @@ class Settling(Case):
             await delivery.nack()
         self.assertEqual(self.server.settled, [("nack", "a")])
 
-    async def test_acks_that_nobody_waits_for_share_a_call(self) -> None:
+    async def test_unawaited_acks_share_a_call(self) -> None:
         calls: list[None] = []
 
         async def count() -> None:
@@ -62,105 +64,105 @@ class Settling(Case):
         self.server.on_settle = count
         self.server.deliver("a", "b", "c")
         async with self.client.subscribe("q") as subscription:
-            for delivery in [await next_of(subscription) for _ in range(3)]:
+            for delivery in [await next_delivery(subscription) for _ in range(3)]:
                 delivery.ack_later()
                 self.assertTrue(delivery.is_settled)
             await self.until(lambda: len(self.server.settled) == 3)
         self.assertEqual((self.server.settled, len(calls)), ([("ack", "a"), ("ack", "b"), ("ack", "c")], 1))
 
-    async def test_nothing_is_handed_out_before_the_ack_of_a_redelivered_message_is_answered(self) -> None:
+    async def test_nothing_is_yielded_until_the_ack_of_a_redelivery_completes(self) -> None:
         self.server.deliver("a", "b", attempt=2)
         async with self.client.subscribe("q") as subscription:
-            (await next_of(subscription)).ack_later()
+            (await next_delivery(subscription)).ack_later()
             await anext(subscription)
             self.assertEqual(self.server.settled, [("ack", "a")])
 
-    async def test_acks_leave_while_a_slow_loop_finds_each_message_waiting(self) -> None:
+    async def test_acks_are_sent_while_a_busy_loop_never_suspends(self) -> None:
         self.server.deliver(*map(chr, range(0x100, 0x164)))
         async with self.client.subscribe("q") as subscription:
             for _ in range(100):
                 (await anext(subscription)).ack_later()
                 # The work of a handler that never awaits.
                 time.sleep(2 * BUSY_MAX)
-                if self.client._settlers["q"]._gone:
+                if self.client._stub._settlers["q"]._dequeued:
                     return
-        self.fail("no ack has left")
+        self.fail("no ack was sent")
 
-    async def test_a_failed_ack_that_nobody_waits_for_is_logged_once(self) -> None:
-        async def refuse() -> None:
-            raise Refusal(Code.PERMISSION_DENIED, "NOT_ALLOWED")
+    async def test_a_failed_ack_later_is_logged_once(self) -> None:
+        async def reject() -> None:
+            raise StatusError(Code.PERMISSION_DENIED, "NOT_ALLOWED")
 
-        self.server.on_settle = refuse
+        self.server.on_settle = reject
         self.server.deliver("a")
         async with self.client.subscribe("q") as subscription:
-            delivery = await next_of(subscription)
+            delivery = await next_delivery(subscription)
             with self.assertLogs("bbq_client", "WARNING") as logs:
                 delivery.ack_later()
                 delivery.ack_later()
                 await self.until(lambda: bool(logs.output))
         (line,) = logs.output
-        self.assertRegex(line, "q: message 97 may come again: .*NOT_ALLOWED")
+        self.assertRegex(line, "q: cannot settle message 97, so it may be redelivered: .*NOT_ALLOWED")
 
     async def test_ack_and_publish_is_one_transaction(self) -> None:
         self.server.deliver("a", "b")
         async with self.client.subscribe("q") as subscription:
-            await (await next_of(subscription)).ack_and_publish("results", "x", b"y")
-            await (await next_of(subscription)).ack_and_publish_to_topic("events", "a.b", "z")
+            await (await next_delivery(subscription)).ack_and_publish("results", "x", b"y")
+            await (await next_delivery(subscription)).ack_and_publish_to_topic("events", "a.b", "z")
         first, second = self.server.transacted
         self.assertEqual([(ack.queue, list(ack.receipts)) for ack in first.acks], [("q", ["a"])])
         self.assertEqual([message.body for message in first.publishes[0].messages], [b"x", b"y"])
         self.assertEqual((second.publishes[0].topic, second.publishes[0].routing_key), ("events", "a.b"))
         self.assertNotEqual(first.transaction_id, second.transaction_id)
 
-    async def test_a_short_deadline_is_not_that_of_others(self) -> None:
-        go_on = asyncio.Event()
+    async def test_a_short_deadline_does_not_affect_other_settlements(self) -> None:
+        proceed = asyncio.Event()
 
         async def wait() -> None:
-            await go_on.wait()
+            await proceed.wait()
 
         self.server.on_settle = wait
         self.server.deliver("a", "b")
-        hasty = self.client.with_deadline(0.05)
-        async with hasty.subscribe("q") as subscription:
-            first, second = await next_of(subscription), await next_of(subscription)
+        impatient = self.client.with_deadline(0.05)
+        async with impatient.subscribe("q") as subscription:
+            first, second = await next_delivery(subscription), await next_delivery(subscription)
             with self.assertRaises(DeadlineExceeded):
                 await first.ack()
-            # The call goes on, with the deadline of settlements, which is nobody's own.
-            patient = asyncio.ensure_future(self.client._settle("q", second.receipt, None))
-            go_on.set()
-            await asyncio.wait_for(patient, BOUND)
+            # The call continues, because settlements have their own long deadline.
+            patient = asyncio.ensure_future(self.client._stub.settle("q", second.receipt, None))
+            proceed.set()
+            await asyncio.wait_for(patient, TIMEOUT)
         self.assertEqual(self.server.settled, [("ack", "a"), ("ack", "b")])
 
 
-class Keeping(Case):
+class LeaseExtension(ClientTest):
     async def test_leases_are_extended_until_their_messages_are_settled(self) -> None:
         self.server.deliver("a", "b", lease=1)
         async with self.client.subscribe("q") as subscription:
-            first = await next_of(subscription)
-            # One that is in hand, and one that still waits.
+            first = await next_delivery(subscription)
+            # "a" has been yielded and "b" is still buffered. Both are extended.
             await self.until(lambda: self.server.settled.count(("extend", "b")) >= 3)
             await first.ack()
             before = self.server.settled.count(("extend", "a"))
             await self.until(lambda: self.server.settled.count(("extend", "b")) >= 6)
             self.assertEqual(self.server.settled.count(("extend", "a")), before)
-            self.assertEqual((await next_of(subscription)).receipt, "b")
+            self.assertEqual((await next_delivery(subscription)).receipt, "b")
 
-    async def test_a_delivery_whose_lease_is_over_is_not_handed_out(self) -> None:
+    async def test_an_expired_delivery_is_not_yielded(self) -> None:
         self.server.deliver("a", lease=1e-6)
         self.server.deliver("b")
         async with self.client.subscribe("q", auto_extend=False, concurrency=1) as subscription:
-            self.assertEqual((await next_of(subscription)).receipt, "b")
+            self.assertEqual((await next_delivery(subscription)).receipt, "b")
 
-    async def test_without_a_concurrency_no_delivery_overtakes_one_whose_lease_is_over(self) -> None:
+    async def test_with_concurrency_0_no_delivery_overtakes_an_expired_one(self) -> None:
         self.server.deliver("a", lease=1e-6)
         self.server.deliver("b")
         async with self.client.subscribe("q", auto_extend=False, concurrency=0) as subscription:
-            self.assertEqual((await next_of(subscription)).receipt, "a")
+            self.assertEqual((await next_delivery(subscription)).receipt, "a")
 
-    async def test_a_refused_extension_lets_no_delivery_overtake_another(self) -> None:
+    async def test_a_rejected_extension_lets_no_delivery_overtake_another(self) -> None:
         self.server.expired = {"a", "b"}
         self.server.deliver("a", "b", "c", lease=1)
         async with self.client.subscribe("q", concurrency=0) as subscription:
-            in_hand = await next_of(subscription)
-            await self.until(lambda: in_hand.is_lost)
-            self.assertEqual((await next_of(subscription)).receipt, "b")
+            held = await next_delivery(subscription)
+            await self.until(lambda: held.is_lost)
+            self.assertEqual((await next_delivery(subscription)).receipt, "b")

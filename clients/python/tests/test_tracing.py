@@ -1,4 +1,4 @@
-"""Tracing: which spans there are, what they say, and how they hang together."""
+"""Tracing: spans, their attributes, and their parents and links."""
 
 from __future__ import annotations
 
@@ -13,30 +13,34 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
-from world import Case, next_of
+from fake_server import ClientTest, next_delivery
 
-# A provider is set once in a process.
+# The provider can be set only once per process.
 exporter = InMemorySpanExporter()
 provider = TracerProvider()
 provider.add_span_processor(SimpleSpanProcessor(exporter))
 trace.set_tracer_provider(provider)
 tracer = trace.get_tracer("application")
 
-ELSEWHERE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+REMOTE_PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 def header(span: ReadableSpan) -> str:
-    """The span as the W3C writes it."""
+    """The span as a W3C `traceparent` header."""
     return f"00-{span.context.trace_id:032x}-{span.context.span_id:016x}-{span.context.trace_flags:02x}"
 
 
-def said(span: ReadableSpan) -> dict[str, Any]:
-    """Its attributes, without what all have."""
+def attributes_of(span: ReadableSpan) -> dict[str, Any]:
+    """The span's attributes, without the common prefix and `messaging.system`."""
     assert span.attributes is not None and span.attributes["messaging.system"] == "bbq"
-    return {key.removeprefix("messaging."): value for key, value in span.attributes.items() if key != "messaging.system"}
+    return {
+        key.removeprefix("messaging."): value
+        for key, value in span.attributes.items()
+        if key != "messaging.system"
+    }
 
 
-class Tracing(Case):
+class Tracing(ClientTest):
     async def asyncSetUp(self) -> None:
         await super().asyncSetUp()
         exporter.clear()
@@ -59,46 +63,58 @@ class Tracing(Case):
         order, send = await self.span("order"), await self.span("send q")
         self.assertEqual((send.kind, send.parent), (SpanKind.PRODUCER, order.context))
         self.assertEqual(
-            said(send), {"operation.type": "send", "operation.name": "send", "destination.name": "q", "message.id": "1"}
+            attributes_of(send),
+            {"operation.type": "send", "operation.name": "send", "destination.name": "q", "message.id": "1"},
         )
         (message,) = self.server.published[0].messages
         self.assertEqual(dict(message.attributes), {"color": "red", "traceparent": header(send)})
         self.assertEqual(self.server.traceparents, [("Publish", header(send))])
 
-    async def test_a_context_of_the_application_is_kept_and_linked(self) -> None:
-        await self.client.publish_all("q", [Message(b"x", attributes={"traceparent": ELSEWHERE}), "y"])
+    async def test_a_context_set_by_the_application_is_kept_and_linked(self) -> None:
+        await self.client.publish_all("q", [Message(b"x", attributes={"traceparent": REMOTE_PARENT}), "y"])
         send = await self.span("send q")
-        self.assertEqual([f"{link.context.span_id:x}" for link in send.links], [ELSEWHERE.split("-")[2]])
-        self.assertEqual((send.kind, said(send)["batch.message_count"]), (SpanKind.PRODUCER, 2))
+        self.assertEqual([f"{link.context.span_id:x}" for link in send.links], [REMOTE_PARENT.split("-")[2]])
+        self.assertEqual((send.kind, attributes_of(send)["batch.message_count"]), (SpanKind.PRODUCER, 2))
         carried = [message.attributes["traceparent"] for message in self.server.published[0].messages]
-        self.assertEqual(carried, [ELSEWHERE, header(send)])
+        self.assertEqual(carried, [REMOTE_PARENT, header(send)])
 
-    async def test_a_message_whose_attributes_are_full_goes_without_a_context(self) -> None:
+    async def test_a_message_with_full_attributes_is_sent_without_a_context(self) -> None:
         full = {f"key {number}": "" for number in range(ATTRIBUTES_MAX)}
-        await self.client.publish_all("q", [Message(b"x", attributes=full), Message(b"y", attributes={"long": "x" * 65_500})])
-        self.assertFalse(any("traceparent" in message.attributes for message in self.server.published[0].messages))
+        await self.client.publish_all(
+            "q", [Message(b"x", attributes=full), Message(b"y", attributes={"long": "x" * 65_500})]
+        )
+        self.assertFalse(
+            any("traceparent" in message.attributes for message in self.server.published[0].messages)
+        )
 
-    async def test_a_handler_works_within_the_trace_of_its_message(self) -> None:
+    async def test_a_handler_runs_in_the_trace_of_its_message(self) -> None:
         async def handler(job: AsyncDelivery) -> None:
             await job.ack_and_publish("next", "y")
 
         working = asyncio.create_task(self.client.work("q", handler))
-        self.deliver("a", {"traceparent": ELSEWHERE})
-        process, ack, send = await self.span("process q"), await self.span("ack q"), await self.span("send next")
+        self.deliver("a", {"traceparent": REMOTE_PARENT})
+        process, ack, send = (
+            await self.span("process q"),
+            await self.span("ack q"),
+            await self.span("send next"),
+        )
         assert process.parent and ack.parent and send.parent
-        self.assertEqual(f"{process.parent.span_id:x}", ELSEWHERE.split("-")[2])
+        self.assertEqual(f"{process.parent.span_id:x}", REMOTE_PARENT.split("-")[2])
         self.assertEqual([link.context for link in process.links], [process.parent])
-        self.assertEqual((process.kind, ack.kind, send.kind), (SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER))
+        self.assertEqual(
+            (process.kind, ack.kind, send.kind), (SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER)
+        )
         self.assertEqual((ack.parent.span_id, send.parent.span_id), (process.context.span_id,) * 2)
         self.assertEqual(
-            said(ack), {"operation.type": "settle", "operation.name": "ack", "destination.name": "q", "message.id": "7"}
+            attributes_of(ack),
+            {"operation.type": "settle", "operation.name": "ack", "destination.name": "q", "message.id": "7"},
         )
         (publish,) = self.server.transacted[0].publishes
         self.assertEqual(publish.messages[0].attributes["traceparent"], header(send))
         await self.client.close()
         await working
 
-    async def test_a_handler_that_fails_in_a_thread_says_so(self) -> None:
+    async def test_a_failure_of_a_threaded_handler_is_recorded(self) -> None:
         seen: list[int] = []
 
         def handler(job: Delivery) -> None:
@@ -110,22 +126,27 @@ class Tracing(Case):
             self.deliver("a", {})
             process, nack = await self.span("process q"), await self.span("nack q")
         self.assertEqual(seen, [process.context.span_id])
-        self.assertEqual((process.status.description, said(process)["error.type"]), ("no such picture", "ValueError"))
+        self.assertEqual(
+            (process.status.description, attributes_of(process)["error.type"]),
+            ("no such picture", "ValueError"),
+        )
         self.assertEqual(nack.parent and nack.parent.span_id, process.context.span_id)
         self.assertEqual(self.server.traceparents, [("Nack", header(nack))])
         await self.client.close()
         await working
 
-    async def test_what_is_taken_by_hand_is_received(self) -> None:
-        self.deliver("a", {"traceparent": ELSEWHERE})
+    async def test_a_subscription_records_receive_spans(self) -> None:
+        self.deliver("a", {"traceparent": REMOTE_PARENT})
         async with self.client.subscribe("q") as subscription:
-            await (await next_of(subscription)).ack()
+            await (await next_delivery(subscription)).ack()
         for name in ("receive q", "ack q"):
             span = await self.span(name)
-            self.assertEqual((span.kind, f"{span.context.trace_id:032x}"), (SpanKind.CLIENT, ELSEWHERE.split("-")[1]))
+            self.assertEqual(
+                (span.kind, f"{span.context.trace_id:032x}"), (SpanKind.CLIENT, REMOTE_PARENT.split("-")[1])
+            )
             self.assertEqual(len(span.links), 1)
 
-    async def test_programs_without_an_event_loop_have_the_same_spans(self) -> None:
+    async def test_the_blocking_client_has_the_same_spans(self) -> None:
         def program() -> None:
             with Client.connect(self.profile) as client, tracer.start_as_current_span("order"):
                 client.publish("one", "x")
@@ -136,5 +157,5 @@ class Tracing(Case):
         order = await self.span("order")
         for name in ("send one", "send many"):
             span = await self.span(name)
-            self.assertEqual((span.parent, said(span)["message.id"]), (order.context, "1"))
+            self.assertEqual((span.parent, attributes_of(span)["message.id"]), (order.context, "1"))
             self.assertIn(("Publish", header(span)), self.server.traceparents)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from bbq_client import Client, InvalidArgument, Message
-from world import Case, next_of
+import pytest
+from bbq_client import Client, InvalidArgument, Message, proto
+from bbq_client.settings import RetryBackoff, Settings, to_wire
+from fake_server import ClientTest, next_delivery
 
 INVALID_MESSAGES: list[tuple[Any, str]] = [
     (None, "got None.*json.dumps"),
@@ -25,10 +27,10 @@ INVALID_MESSAGES: list[tuple[Any, str]] = [
 ]
 
 
-class Validation(Case):
+class Validation(ClientTest):
     async def test_an_invalid_message_is_rejected_by_every_way_to_publish(self) -> None:
         self.server.deliver("a")
-        job = await next_of(self.client.subscribe("q"))
+        job = await next_delivery(self.client.subscribe("q"))
         blocking = await asyncio.to_thread(Client.connect, self.profile)
         self.addCleanup(blocking.close)
         ways: list[Any] = [
@@ -59,7 +61,9 @@ class Validation(Case):
     async def test_byte_buffers_and_empty_bodies_are_published(self) -> None:
         messages: list[Any] = [bytearray(b"a"), memoryview(b"abc")[1:], b"", ""]
         await self.client.publish_all("q", messages)
-        self.assertEqual([message.body for message in self.server.published[0].messages], [b"a", b"bc", b"", b""])
+        self.assertEqual(
+            [message.body for message in self.server.published[0].messages], [b"a", b"bc", b"", b""]
+        )
 
     async def test_a_misspelled_option_or_field_is_rejected(self) -> None:
         with self.assertRaisesRegex(TypeError, "unknown option 'leese'.*lease"):
@@ -68,3 +72,18 @@ class Validation(Case):
             await self.client.work("q", print, leese=5)  # type: ignore[call-arg]
         with self.assertRaises(AttributeError):
             Message(b"").dealy = 5  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("ordering", ["by_key", "by-key", "BY_KEY"])
+def test_a_setting_may_be_spelled_as_on_the_command_line(ordering: str) -> None:
+    assert to_wire({"ordering": ordering}).ordering == proto.Ordering.BY_KEY  # type: ignore[typeddict-item]
+
+
+def test_an_unknown_setting_value_lists_the_known_ones() -> None:
+    with pytest.raises(ValueError, match="ordering is 'lifo'; it must be one of unordered, fifo, by_key"):
+        to_wire({"ordering": "lifo"})  # type: ignore[typeddict-item]
+
+
+def test_a_duration_means_a_constant_backoff() -> None:
+    wanted: Settings = {"retry_backoff": RetryBackoff(5)}
+    assert to_wire({"retry_backoff": 5}) == to_wire(wanted)

@@ -1,4 +1,4 @@
-"""Workers: what becomes of messages, whatever becomes of handlers, connections and the worker itself."""
+"""Workers: how messages are settled when handlers fail, leases are lost, or the worker stops."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ import asyncio
 import os
 import signal
 import threading
+from typing import Any
 
 from bbq_client import AsyncDelivery, Delivery, NotFound, Permanent, RetryAfter
-from world import BOUND, Case, Code, Refusal
+from fake_server import TIMEOUT, ClientTest, Code, StatusError
 
 
-class Working(Case):
-    def work(self, handler: object, concurrency: int = 8, grace: float = BOUND) -> asyncio.Task[None]:
-        return asyncio.create_task(self.client.work("q", handler, concurrency=concurrency, grace=grace))  # type: ignore[arg-type]
+class Workers(ClientTest):
+    def work(self, handler: Any, concurrency: int = 8, grace: float = TIMEOUT) -> asyncio.Task[None]:
+        return asyncio.create_task(self.client.work("q", handler, concurrency=concurrency, grace=grace))
 
     async def stop(self, working: asyncio.Task[None]) -> None:
         (worker,) = self.client._workers
-        await asyncio.wait_for(worker.stop_and_wait(), BOUND)
+        await asyncio.wait_for(worker.stop_and_wait(), TIMEOUT)
         await working
 
-    async def test_what_a_handler_does_decides_what_becomes_of_its_message(self) -> None:
+    async def test_the_handlers_outcome_decides_the_settlement(self) -> None:
         async def handler(job: AsyncDelivery) -> None:
             match job.body:
                 case b"permanent":
@@ -43,7 +44,9 @@ class Working(Case):
         self.assertIn(("transact", "both"), self.server.settled)
         self.assertEqual(len(self.server.settled), 6, "each is settled once")
         nacks = {nack.receipts[0]: nack for nack in self.server.nacks}
-        self.assertEqual((nacks["permanent"].dead_letter, nacks["permanent"].reason), (True, "no such picture"))
+        self.assertEqual(
+            (nacks["permanent"].dead_letter, nacks["permanent"].reason), (True, "no such picture")
+        )
         self.assertEqual((nacks["later"].dead_letter, nacks["later"].delay.seconds), (False, 7))
         self.assertEqual(nacks["self"].delay.seconds, 60)
         self.assertFalse(nacks["error"].HasField("delay"), "the queue's backoff")
@@ -51,18 +54,18 @@ class Working(Case):
         self.assertTrue(nacks["error"].reason.endswith("ж"))
         self.assertEqual(len([line for line in logs.output if "failed at attempt 1" in line]), 3)
 
-    async def test_it_takes_little_more_than_it_works_on(self) -> None:
+    async def test_a_worker_prefetches_a_quarter_more_than_its_concurrency(self) -> None:
         working = self.work(lambda job: None, concurrency=8)
         await self.until(lambda: bool(self.server.subscribed))
         (request,) = self.server.subscribed
         self.assertEqual((request.max_in_flight, request.concurrency), (10, 8))
         await self.stop(working)
 
-    async def test_a_restart_of_the_server_disturbs_no_handler(self) -> None:
-        go_on, done = asyncio.Event(), []
+    async def test_a_server_restart_does_not_interrupt_handlers(self) -> None:
+        proceed, done = asyncio.Event(), []
 
         async def handler(job: AsyncDelivery) -> None:
-            await go_on.wait()
+            await proceed.wait()
             done.append(job.body)
 
         working = self.work(handler, concurrency=1)
@@ -74,79 +77,79 @@ class Working(Case):
         self.assertEqual((list(first.receipts), list(second.receipts)), ([], ["a", "b"]))
         self.assertEqual(first.session, second.session)
         self.assertEqual(len(first.session), 32)
-        go_on.set()
+        proceed.set()
         await self.until(lambda: len(self.server.settled) == 2)
         self.assertEqual((done, self.server.settled), ([b"a", b"b"], [("ack", "a"), ("ack", "b")]))
         await self.stop(working)
 
-    async def test_a_handler_that_lost_its_message_is_cancelled_and_counts_for_nothing(self) -> None:
+    async def test_a_handler_that_lost_its_lease_is_cancelled_and_not_acked(self) -> None:
         ended: list[str] = []
-        begun = asyncio.Event()
+        started = asyncio.Event()
 
         async def handler(job: AsyncDelivery) -> None:
             if job.body in (b"a", b"b"):
-                begun.set()
+                started.set()
                 try:
                     await asyncio.Event().wait()
                 except asyncio.CancelledError:
                     ended.append(job.body.decode())
                     if job.body == b"a":
                         raise
-            # The other one goes on as if nothing were the matter.
+            # The handler of "b" swallows the cancellation and returns normally.
 
         working = self.work(handler, concurrency=1)
         for body in ("a", "b"):
-            begun.clear()
+            started.clear()
             self.server.deliver(body)
-            await begun.wait()
+            await started.wait()
             self.server.lose(body)
         self.server.deliver("c")
         await self.until(lambda: bool(self.server.settled))
         self.assertEqual((ended, self.server.settled), (["a", "b"], [("ack", "c")]))
         await self.stop(working)
 
-    async def test_a_message_that_comes_again_takes_the_place_of_the_first(self) -> None:
-        begun: list[str] = []
+    async def test_a_redelivery_replaces_the_earlier_delivery(self) -> None:
+        started: list[str] = []
 
         async def handler(job: AsyncDelivery) -> None:
-            begun.append(job.receipt)
+            started.append(job.receipt)
             if job.receipt == "a1":
                 await asyncio.Event().wait()
 
         working = self.work(handler)
         self.server.deliver("a1")
-        await self.until(lambda: begun == ["a1"])
+        await self.until(lambda: started == ["a1"])
         self.server.deliver("a2", attempt=2)
         await self.until(lambda: self.server.settled == [("ack", "a2")])
         await self.stop(working)
 
-    async def test_sigterm_gives_back_what_nobody_began_and_lets_handlers_finish(self) -> None:
-        go_on, begun = asyncio.Event(), asyncio.Event()
+    async def test_sigterm_requeues_buffered_messages_and_lets_handlers_finish(self) -> None:
+        proceed, started = asyncio.Event(), asyncio.Event()
 
         async def handler(job: AsyncDelivery) -> None:
-            begun.set()
-            await go_on.wait()
+            started.set()
+            await proceed.wait()
 
         before = signal.getsignal(signal.SIGTERM)
         working = self.work(handler, concurrency=1)
         self.server.deliver("a", "b", "c")
-        await begun.wait()
+        await started.wait()
         os.kill(os.getpid(), signal.SIGTERM)
         await self.until(lambda: len(self.server.subscribed) == 2)
         last = self.server.subscribed[1]
-        self.assertEqual((list(last.receipts), last.closing), (["a"], True), "the others go to the next consumer")
+        self.assertEqual((list(last.receipts), last.closing), (["a"], True), "the others are requeued")
         self.assertFalse(working.done())
-        go_on.set()
-        await asyncio.wait_for(working, BOUND)
+        proceed.set()
+        await asyncio.wait_for(working, TIMEOUT)
         self.assertEqual(self.server.settled, [("ack", "a")])
         await self.until(lambda: self.server.streams == 0)
         self.assertIs(signal.getsignal(signal.SIGTERM), before)
 
-    async def test_what_takes_longer_than_the_grace_is_cancelled_and_given_back(self) -> None:
-        cancelled, begun = [], asyncio.Event()
+    async def test_a_handler_that_outlasts_the_grace_period_is_cancelled_and_requeued(self) -> None:
+        cancelled, started = [], asyncio.Event()
 
         async def handler(job: AsyncDelivery) -> None:
-            begun.set()
+            started.set()
             try:
                 await asyncio.Event().wait()
             finally:
@@ -154,18 +157,18 @@ class Working(Case):
 
         working = self.work(handler, grace=0.01)
         self.server.deliver("a")
-        await begun.wait()
+        await started.wait()
         await self.stop(working)
         self.assertEqual((cancelled, self.server.settled), ([b"a"], [("nack", "a")]))
         self.assertTrue(self.server.nacks[0].unstarted, "a restart uses up no attempt")
 
-    async def test_it_ends_with_an_error_if_there_is_no_such_queue(self) -> None:
-        self.server.outgoing.put_nowait(Refusal(Code.NOT_FOUND, "QUEUE_NOT_FOUND"))
+    async def test_a_worker_raises_if_the_queue_does_not_exist(self) -> None:
+        self.server.outgoing.put_nowait(StatusError(Code.NOT_FOUND, "QUEUE_NOT_FOUND"))
         with self.assertRaises(NotFound):
-            await asyncio.wait_for(self.work(lambda job: None), BOUND)
+            await asyncio.wait_for(self.work(lambda job: None), TIMEOUT)
 
     async def test_blocking_handlers_run_in_threads_at_the_same_time(self) -> None:
-        both, seen = threading.Barrier(2, timeout=BOUND), []
+        both, seen = threading.Barrier(2, timeout=TIMEOUT), []
 
         def handler(job: Delivery) -> None:
             both.wait()
@@ -181,18 +184,18 @@ class Working(Case):
         await self.stop(working)
 
     async def test_closing_the_client_lets_handlers_finish(self) -> None:
-        begun, go_on = asyncio.Event(), asyncio.Event()
+        started, proceed = asyncio.Event(), asyncio.Event()
 
         async def handler(job: AsyncDelivery) -> None:
-            begun.set()
-            await go_on.wait()
+            started.set()
+            await proceed.wait()
 
         working = self.work(handler)
         self.server.deliver("a")
-        await begun.wait()
+        await started.wait()
         closing = asyncio.create_task(self.client.close())
         await self.until(lambda: len(self.server.subscribed) == 2)
-        go_on.set()
-        await asyncio.wait_for(closing, BOUND)
-        await asyncio.wait_for(working, BOUND)
+        proceed.set()
+        await asyncio.wait_for(closing, TIMEOUT)
+        await asyncio.wait_for(working, TIMEOUT)
         self.assertEqual(self.server.settled, [("ack", "a")])

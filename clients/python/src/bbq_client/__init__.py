@@ -1,12 +1,16 @@
-"""The Python client of BBQ, a durable message queue: gRPC over HTTP/3, and over HTTP/2 where UDP does not get through."""
+"""The Python client of BBQ, a durable message queue.
+
+Start with `Client.connect()`, or with `AsyncClient.connect()` under asyncio. The client speaks gRPC over
+HTTP/3, and falls back to HTTP/2 where UDP is blocked. All durations are in seconds.
+"""
 
 from . import proto
 from .blocking import Client, Publisher, Subscription
 from .client import DEADLINE, AsyncClient
-from .delivery import AsyncDelivery, Delivery, Nack
+from .delivery import AsyncDelivery, Delivery
 from .errors import *  # noqa: F403
 from .errors import __all__ as _errors
-from .message import Message, Published
+from .message import Message, Nack, Published
 from .profile import Profile
 from .publisher import AsyncPublisher
 from .settings import RetryBackoff

@@ -1,6 +1,8 @@
-"""Many items, few calls: what is there goes as soon as a call may be made, and while it is in flight the next one fills.
+"""Groups items into batches, so that many items share one call.
 
-Always true: items go in the order in which they were given; one call at a time unless more are allowed.
+There is no linger timer: a batch is sent as soon as a call is allowed, and the next one fills meanwhile.
+
+Invariant: items enter calls in the order of `put`.
 """
 
 from __future__ import annotations
@@ -17,9 +19,11 @@ Result = TypeVar("Result")
 
 
 class Batcher(Generic[Item, Result]):
-    """Hands items to `call` in batches of at most `items_max` items and `bytes_max` bytes, but at least one.
+    """Passes batches to `call`, which returns one result or exception per item.
 
-    `on_idle` is told when nothing is left. If it is given, an item that nobody waits for any more when its turn comes stays behind.
+    A batch has at least one item, and at most `items_max` items and `bytes_max` bytes (0: no limit).
+    At most `calls_max` calls run at once. `on_idle` is called when no items remain. A batcher that has an
+    `on_idle` also skips items whose future is already done, because their caller has stopped waiting.
     """
 
     def __init__(
@@ -36,45 +40,46 @@ class Batcher(Generic[Item, Result]):
         self._items_max, self._bytes_max, self._calls_max = items_max, bytes_max, calls_max
         self._waiting: deque[tuple[Item, int, asyncio.Future[Result]]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
-        # How many were taken, and how many of them have gone into calls; the number of the first item of each call in flight.
-        self._taken = self._gone = 0
+        # Items are numbered in order. These count the items that were put and that have left `_waiting`.
+        self._enqueued = self._dequeued = 0
+        # The number of the first item of each running call.
         self._in_flight: set[int] = set()
-        # The event of the moment: something was answered.
-        self._turn = asyncio.Event()
+        # Set and replaced whenever a call completes.
+        self._completed = asyncio.Event()
 
     def put(self, item: Item, size: int = 0) -> asyncio.Future[Result]:
-        """Takes an item; it goes whether or not the future is awaited."""
+        """Enqueues an item. It is sent whether or not the future is awaited."""
         future: asyncio.Future[Result] = self._loop.create_future()
         self._waiting.append((item, size, future))
-        self._taken += 1
+        self._enqueued += 1
         if len(self._tasks) < self._calls_max:
             self._tasks.add(asyncio.create_task(self._run()))
         return future
 
     async def flushed(self) -> None:
-        """Waits until all that was taken before is answered, whatever comes after it."""
-        last = self._taken
-        while min(self._in_flight, default=self._gone) < last:
-            await self._turn.wait()
+        """Waits until every item that was put before this call has its result."""
+        last = self._enqueued
+        while min(self._in_flight, default=self._dequeued) < last:
+            await self._completed.wait()
 
     async def _run(self) -> None:
         futures: list[asyncio.Future[Result]] = []
         try:
             while self._waiting:
-                first = self._gone
-                items, futures = self._next()
+                first = self._dequeued
+                items, futures = self._next_batch()
                 self._in_flight.add(first)
                 try:
                     results = await self._call(items) if items else []
                 except Exception as error:
                     results = [error] * len(items)
-                self._answer(first, futures, results)
+                self._resolve(first, futures, results)
         except asyncio.CancelledError:
             futures += [future for _, _, future in self._waiting]
             self._waiting.clear()
-            self._gone = self._taken
+            self._dequeued = self._enqueued
             self._in_flight.clear()
-            self._answer(0, futures, [Closed("the event loop ended before the call did")] * len(futures))
+            self._resolve(0, futures, [Closed("the event loop stopped during the call")] * len(futures))
             raise
         finally:
             if (task := asyncio.current_task()) is not None:
@@ -82,7 +87,7 @@ class Batcher(Generic[Item, Result]):
             if self._on_idle and not self._tasks:
                 self._on_idle()
 
-    def _next(self) -> tuple[list[Item], list[asyncio.Future[Result]]]:
+    def _next_batch(self) -> tuple[list[Item], list[asyncio.Future[Result]]]:
         items: list[Item] = []
         futures: list[asyncio.Future[Result]] = []
         total, waiting = 0, self._waiting
@@ -92,13 +97,13 @@ class Batcher(Generic[Item, Result]):
             if items and total > self._bytes_max > 0:
                 break
             waiting.popleft()
-            self._gone += 1
+            self._dequeued += 1
             if self._on_idle is None or not future.done():
                 items.append(item)
                 futures.append(future)
         return items, futures
 
-    def _answer(
+    def _resolve(
         self, first: int, futures: list[asyncio.Future[Result]], results: Sequence[Result | BaseException]
     ) -> None:
         for future, result in zip(futures, results, strict=True):
@@ -106,10 +111,10 @@ class Batcher(Generic[Item, Result]):
                 continue
             if isinstance(result, BaseException):
                 future.set_exception(result)
-                # Whoever does not look at it learns of it by flush, or by the message coming back.
+                # Suppresses asyncio's warning: the failure also shows in `flush` or as a redelivery.
                 future.exception()
             else:
                 future.set_result(result)
         self._in_flight.discard(first)
-        turn, self._turn = self._turn, asyncio.Event()
-        turn.set()
+        completed, self._completed = self._completed, asyncio.Event()
+        completed.set()

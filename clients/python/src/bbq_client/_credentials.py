@@ -1,6 +1,6 @@
-"""Credentials: the token and the certificates of a profile, whose files may be replaced while a client runs.
+"""The token and the certificates of a profile, whose files may be rotated while a client runs.
 
-Always true: a file that cannot be used is an error at the start. Later the client keeps the last good content.
+Invariant: an unusable file is an error at startup. Later, the client keeps the last valid content.
 """
 
 from __future__ import annotations
@@ -18,20 +18,22 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from .errors import ProfileError
 from .profile import Profile, pem
 
-# How long a token from a file is used before the file is read again, in seconds.
+# How long a token is cached before its file is read again, in seconds.
 TOKEN_AGE_MAX = 1.0
 
 
 class Certificates:
-    """The PEM texts of a profile, checked."""
+    """The validated CA, client key and client certificate chain of a profile."""
 
     def __init__(self, ca: bytes | None, key: bytes | None, chain: bytes | None) -> None:
         self.ca, self.texts = ca, (ca, key, chain)
         if (key is None) != (chain is None):
-            raise ProfileError("`client_certificate` and `client_key` go together")
+            raise ProfileError("the profile needs both `client_certificate` and `client_key`, or neither")
         try:
             if ca is not None:
-                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(
+                    cadata=ca.decode("ascii", "ignore")
+                )
             self.chain = [] if chain is None else x509.load_pem_x509_certificates(chain)
             self.key = None if key is None else load_pem_private_key(key, None)
         except (ValueError, TypeError, ssl.SSLError, UnsupportedAlgorithm) as error:
@@ -50,7 +52,7 @@ class Credentials:
         self._certificates = Certificates(*self._texts())
 
     def headers(self) -> tuple[tuple[str, str], ...]:
-        """The authorization header for a call that begins now, if there is a token."""
+        """The authorization header with the current token; empty without a token."""
         if self._profile.token_file is not None and monotonic() - self._read_at > TOKEN_AGE_MAX:
             self._read_at = monotonic()
             with suppress(ProfileError):
@@ -65,7 +67,9 @@ class Credentials:
         return self._certificates
 
     def _texts(self) -> tuple[bytes | None, ...]:
-        return tuple(pem(getattr(self._profile, key), key) for key in ("ca", "client_key", "client_certificate"))
+        return tuple(
+            pem(getattr(self._profile, key), key) for key in ("ca", "client_key", "client_certificate")
+        )
 
 
 def _read_token(path: str) -> str:
@@ -74,5 +78,5 @@ def _read_token(path: str) -> str:
     except OSError as error:
         raise ProfileError(f"cannot read the token file {path}: {error.strerror}") from error
     if not re.fullmatch(rb"[!-~]+", token):
-        raise ProfileError(f"the token file {path} is empty, or has characters that no token has")
+        raise ProfileError(f"the token file {path} is empty, or has characters other than printable ASCII")
     return token.decode()

@@ -1,4 +1,8 @@
-"""HTTP/2, over grpcio."""
+"""The HTTP/2 transport, on grpcio.
+
+It translates grpcio's errors into `BbqError`s, including whether a failed call was ever sent. Retries are
+left to `_rpc`.
+"""
 
 from __future__ import annotations
 
@@ -11,55 +15,73 @@ from grpc import aio
 
 from . import _tracing
 from ._credentials import Certificates, Credentials
-from .errors import LEADER, NODES, BbqError, ConnectFailed, DeadlineExceeded, typed, unreachable
+from .errors import (
+    LEADER_HEADER,
+    NODES_HEADER,
+    BbqError,
+    ConnectFailed,
+    DeadlineExceeded,
+    connect_error,
+    from_status,
+)
 from .profile import Profile
 
-# One attempt to connect.
+# Per connection attempt, in seconds.
 CONNECT_TIMEOUT = 5.0
-# A silent server is asked after so long for a sign of life, and is gone if none comes for as long as the second figure.
-SILENCE = 5.0, 5.0
-# The same for one of several nodes, because others take over. grpcio asks no sooner than after a second.
-SILENCE_OF_ONE = 1.0, 0.5
-# How often headers of an answer are looked at: grpcio takes its time to make them.
-LOOK_EVERY = 1.0
-# Needs no token, and any answer to it will do.
+# The ping interval and the ping timeout, in seconds.
+KEEPALIVE = 5.0, 5.0
+# Shorter in a cluster, where the client can fail over. grpcio's minimum interval is one second.
+CLUSTER_KEEPALIVE = 1.0, 0.5
+# Seconds between reads of the response headers for the node list. grpcio is slow to build them.
+HEADER_CHECK_INTERVAL = 1.0
+# Tests a new connection. It needs no token, and any response counts.
 PROBE = "/grpc.health.v1.Health/Check"
 OPTIONS = [
-    # A connection of its own for each client, so that closing one ends what is on it.
+    # Clients do not share connections, so closing a client ends its streams.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    # Calls are tried again by this client, after delays of its own.
+    # Short, because this client has its own backoff between retries.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.min_reconnect_backoff_ms", int(CONNECT_TIMEOUT * 1000)),
 ]
-# How grpcio begins to say that it never had a connection for a call.
+# Prefixes of grpcio's error details when a call never had a connection.
 NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
 
 
 class Http2:
-    """A channel of grpcio, which connects again by itself. It cannot change its certificates, so renewed ones need a new channel."""
+    """A grpcio channel to one node.
+
+    grpcio reconnects automatically but cannot change certificates, so a rotation needs a new channel.
+    """
 
     def __init__(
-        self, profile: Profile, credentials: Credentials, nodes: int = 1, learn: Callable[[str], None] = lambda told: None
+        self,
+        profile: Profile,
+        credentials: Credentials,
+        nodes: int = 1,
+        on_nodes: Callable[[str], None] = lambda header: None,
     ) -> None:
-        """One of so many nodes. `learn` is told where it says that all are."""
-        self._nodes, self._learn = nodes, learn
-        self._looked_at = 0.0
-        ping, answer = SILENCE if nodes == 1 else SILENCE_OF_ONE
-        # The keepalive's own timeout has no effect in grpcio: the one of pings is a minute by default.
-        silence = [("grpc.keepalive_time_ms", int(ping * 1000)), ("grpc.http2.ping_timeout_ms", int(answer * 1000))]
-        self._options = OPTIONS + silence
+        """`nodes` is the number of known nodes. `on_nodes` receives the `bbq-nodes` header of responses."""
+        self._nodes, self._on_nodes = nodes, on_nodes
+        self._headers_checked_at = 0.0
+        interval, timeout = KEEPALIVE if nodes == 1 else CLUSTER_KEEPALIVE
+        # grpcio ignores the keepalive timeout and uses the ping timeout, which defaults to a minute.
+        keepalive = [
+            ("grpc.keepalive_time_ms", int(interval * 1000)),
+            ("grpc.http2.ping_timeout_ms", int(timeout * 1000)),
+        ]
+        self._options = OPTIONS + keepalive
         self._address = profile.address
         self._target = f"{profile.address.partition('//')[2]}"
         self._secure, self._credentials = profile.secure, credentials
-        # Those of the channel.
+        # The certificates that `_channel` was created with.
         self._certificates: Certificates | None = None
         self._channel: aio.Channel | None = None
-        self._calls: dict[str, Any] = {}
+        self._methods: dict[str, Any] = {}
 
     @property
     def alive(self) -> bool:
@@ -67,7 +89,7 @@ class Http2:
             return False
         if self._channel.get_state() is grpc.ChannelConnectivity.READY:
             return True
-        # It would connect again to the same node, although another one may do so sooner.
+        # In a cluster, do not wait for grpcio to reconnect: another node may be available sooner.
         return self._nodes == 1 and not self._outdated(self._certificates)
 
     def _outdated(self, certificates: Certificates | None) -> bool:
@@ -79,94 +101,100 @@ class Http2:
 
     async def connect(self) -> None:
         if self._outdated(self._certificates):
-            self.leave()
+            self.drain()
         if self._channel is None:
-            # Here, because it belongs to the event loop that runs now.
+            # Created here because a channel is bound to the running event loop.
             if not self._secure:
                 self._channel = aio.insecure_channel(self._target, self._options)
             else:
                 self._certificates = self._credentials.certificates()
                 tls = grpc.ssl_channel_credentials(*self._certificates.texts)
                 self._channel = aio.secure_channel(self._target, tls, self._options)
-        # Raised out here, because an error that leads to the call would keep the channel, and that would go on connecting.
-        if refused := await self._refused(self._channel):
-            raise refused
+        # Raised outside `_probe`: a traceback that references the call would keep the channel reconnecting.
+        if error := await self._probe(self._channel):
+            raise error
 
-    async def _refused(self, channel: aio.Channel) -> BbqError | None:
+    async def _probe(self, channel: aio.Channel) -> BbqError | None:
         try:
             await channel.unary_unary(PROBE)(b"", timeout=CONNECT_TIMEOUT)
         except aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                return unreachable(self._address, f"no answer over TCP within {CONNECT_TIMEOUT:.0f} s")
+                return connect_error(self._address, f"no response over TCP within {CONNECT_TIMEOUT:.0f} s")
             if error.code() is grpc.StatusCode.UNAVAILABLE:
-                return unreachable(self._address, _why(error.details() or ""))
+                return connect_error(self._address, _cause(error.details() or ""))
         return None
 
     async def call(self, path: str, request: bytes, timeout: float) -> bytes:
         channel, certificates = self._channel, self._certificates
         assert channel is not None
-        call = self._calls.get(path)
+        call = self._methods.get(path)
         if call is None:
-            call = self._calls[path] = channel.unary_unary(path)
+            call = self._methods[path] = channel.unary_unary(path)
         try:
-            running = call(request, timeout=timeout, metadata=self._credentials.headers() + _tracing.headers())
-            answer: bytes = await running
-            if (now := asyncio.get_running_loop().time()) - self._looked_at >= LOOK_EVERY:
-                self._looked_at = now
-                self._heed(await running.initial_metadata())
-            return answer
+            running = call(
+                request, timeout=timeout, metadata=self._credentials.headers() + _tracing.headers()
+            )
+            response: bytes = await running
+            if (now := asyncio.get_running_loop().time()) - self._headers_checked_at >= HEADER_CHECK_INTERVAL:
+                self._headers_checked_at = now
+                self._report_nodes(await running.initial_metadata())
+            return response
         except aio.AioRpcError as error:
-            raise self._typed(error, certificates) from None
+            raise self._convert_error(error, certificates) from None
 
     async def open(self, path: str, request: bytes) -> Stream:
         assert self._channel is not None
         certificates = self._certificates
         call = self._channel.unary_stream(path)(request, metadata=self._credentials.headers())
         try:
-            self._heed(await call.initial_metadata())
+            self._report_nodes(await call.initial_metadata())
         except aio.AioRpcError as error:
-            raise self._typed(error, certificates) from None
+            raise self._convert_error(error, certificates) from None
         except asyncio.CancelledError:
             call.cancel()
             raise
         return Stream(self, call, certificates)
 
-    def _heed(self, metadata: Iterable[tuple[str, Any]] | None) -> None:
-        if told := next((value for key, value in metadata or () if key == NODES), None):
-            self._learn(told)
+    def _report_nodes(self, metadata: Iterable[tuple[str, Any]] | None) -> None:
+        if header := next((value for key, value in metadata or () if key == NODES_HEADER), None):
+            self._on_nodes(header)
 
-    def leave(self) -> None:
-        # Calls under way keep the connection until they end.
+    def drain(self) -> None:
+        # Running calls keep the connection open until they end.
         self._channel = None
-        self._calls.clear()
+        self._methods.clear()
 
     async def close(self) -> None:
-        self._calls.clear()
+        self._methods.clear()
         if channel := self._channel:
             self._channel = None
             await channel.close()
 
-    def _typed(self, error: aio.AioRpcError, certificates: Certificates | None) -> BbqError:
-        said = error.details() or ""
-        if error.code() is grpc.StatusCode.UNAVAILABLE and said.startswith(NOT_SENT):
+    def _convert_error(self, error: aio.AioRpcError, certificates: Certificates | None) -> BbqError:
+        text = error.details() or ""
+        if error.code() is grpc.StatusCode.UNAVAILABLE and text.startswith(NOT_SENT):
             if self._outdated(certificates):
-                # grpcio connected again by itself. A refused certificate is not final: the next try has the renewed one.
-                return ConnectFailed(f"cannot reach {self._address}: {_why(said)}")
-            return unreachable(self._address, _why(said))
+                # grpcio reconnected with outdated certificates. The retry will use the new ones.
+                return ConnectFailed(f"cannot reach {self._address}: {_cause(text)}")
+            return connect_error(self._address, _cause(text))
         metadata = error.trailing_metadata() or ()
         details = next((value for key, value in metadata if key == "grpc-status-details-bin"), b"")
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not details:
-            return DeadlineExceeded("no answer within the deadline")
-        if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED) and not details and "RST_STREAM" in said:
+            return DeadlineExceeded("no response before the deadline")
+        if (
+            error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED)
+            and not details
+            and "RST_STREAM" in text
+        ):
             # A proxy resets the stream when it loses the server.
-            return typed(grpc.StatusCode.UNAVAILABLE.value[0], said, details, None)
-        self._heed(metadata)
-        leader = next((value for key, value in metadata if key == LEADER), None)
-        return typed(error.code().value[0], said, details, leader)
+            return from_status(grpc.StatusCode.UNAVAILABLE.value[0], text, details, None)
+        self._report_nodes(metadata)
+        leader = next((value for key, value in metadata if key == LEADER_HEADER), None)
+        return from_status(error.code().value[0], text, details, leader)
 
 
 class Stream:
-    """The messages of a stream."""
+    """The messages of a server stream."""
 
     def __init__(self, http2: Http2, call: Any, certificates: Certificates | None) -> None:
         self._http2, self._call, self._certificates = http2, call, certificates
@@ -176,14 +204,14 @@ class Stream:
             async for message in self._call:
                 yield message
         except aio.AioRpcError as error:
-            raise self._http2._typed(error, self._certificates) from None
+            raise self._http2._convert_error(error, self._certificates) from None
 
     async def aclose(self) -> None:
         self._call.cancel()
 
 
-def _why(said: str) -> str:
-    """The end of what grpcio says, which is the cause."""
-    if "CERTIFICATE_VERIFY_FAILED" in said or "Peer name" in said:
-        return "the certificate is not one to trust"
-    return said.rpartition(": ")[2] if "refused" in said else said
+def _cause(text: str) -> str:
+    """Extracts the cause from grpcio's error details."""
+    if "CERTIFICATE_VERIFY_FAILED" in text or "Peer name" in text:
+        return "the certificate is not trusted"
+    return text.rpartition(": ")[2] if "refused" in text else text

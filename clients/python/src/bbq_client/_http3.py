@@ -1,10 +1,10 @@
-"""HTTP/3, over aioquic.
+"""The HTTP/3 transport, on aioquic.
 
-It decides when a connection is given up, and what a lost one means for the calls on it. It never repeats a call.
+It frames gRPC messages, applies flow control and detects dead connections. Retries are left to `_rpc`.
 
-Always true:
-- a stream that is closed early is cancelled at once, which is what gives leases back;
-- after a GOAWAY no call begins on its connection, and those that the server will not process say so.
+Invariants:
+- A stream that is closed early is cancelled immediately, which makes the server requeue its leases.
+- After a GOAWAY no call starts on that connection, and the calls that it excludes fail as unprocessed.
 """
 
 from __future__ import annotations
@@ -12,8 +12,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
-from collections.abc import Callable
+from base64 import b64decode
+from collections import deque
+from collections.abc import AsyncIterator, Callable
 from typing import Any
+from urllib.parse import unquote
 
 from aioquic.asyncio.protocol import QuicConnectionProtocol
 from aioquic.h3.connection import H3_ALPN, ErrorCode, H3Connection
@@ -23,43 +26,173 @@ from aioquic.quic.connection import QuicConnection
 from aioquic.quic.events import ConnectionTerminated, QuicEvent, StreamReset
 
 from . import _tracing
-from ._answer import Answer
 from ._credentials import Credentials
-from .errors import CLIENT_CERTIFICATE_HINT, NODES, BbqError, CertificateError, ConnectFailed, Unavailable, unreachable
+from .errors import (
+    CLIENT_CERTIFICATE_HINT,
+    LEADER_HEADER,
+    NODES_HEADER,
+    BbqError,
+    CertificateError,
+    ConnectFailed,
+    Internal,
+    Unavailable,
+    connect_error,
+    from_status,
+)
 from .profile import Profile
 
-# One attempt to connect.
+# Per connection attempt, in seconds.
 CONNECT_TIMEOUT = 5.0
-# As the server's. Silence is noticed before, see SILENCE.
+# Matches the server's. Pings detect a dead server sooner.
 IDLE_TIMEOUT = 10.0
-# A server that has not answered so many pings is gone. Its messages wait for a new connection, so to be wrong costs little.
-SILENCE = 4
-# The time between pings.
-PING = 1.0
-# The same for one of several nodes: others take over.
-PING_OF_ONE = 0.3
-# What the server may send at first before it has to wait, on a stream and on all of them; aioquic lets both grow to 16 times as much.
+# The connection is dropped after this many silent ping intervals. A false alarm only costs a reconnect.
+SILENT_INTERVALS_MAX = 4
+# In seconds.
+PING_INTERVAL = 1.0
+# Shorter in a cluster, where the client can fail over.
+CLUSTER_PING_INTERVAL = 0.3
+# Initial flow-control windows in bytes. aioquic lets both grow to 16 times this size.
 STREAM_WINDOW = 256 * 1024
 CONNECTION_WINDOW = 4 * 1024 * 1024
-# More than this of a stream that nobody has read yet gives the server no more room on it.
+# A stream's window stops growing while more than this many bytes are buffered.
 UNREAD_MAX = 1024 * 1024
-# Datagrams that are read at once; one answer acknowledges all of them.
+# The maximum number of datagrams read per wakeup. One ACK covers them all.
 BURST = 64
 DATAGRAM_MAX = 9216
-# QUIC's acknowledgement waits so long for the next call, to share its packet. A server with a full window waits, too.
+# Seconds that an ACK waits to share a packet with the next request. This also delays a blocked server.
 ACK_DELAY = 0.002
-# Errors of QUIC that carry an alert of TLS, and the alerts that are about a certificate.
+# QUIC error codes from 0x100 carry a TLS alert (RFC 9001, section 4.8).
 TLS_ALERTS = 0x100
 CERTIFICATE_ALERTS = frozenset({41, 42, 43, 44, 45, 46, 48, 116})
 
 
+class Response:
+    """The response to one gRPC call: headers, length-prefixed messages, then a status.
+
+    `on_close` cancels the call. `on_read` is called when the last buffered message has been read.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, on_close: Callable[[], None], on_read: Callable[[], None]
+    ) -> None:
+        self._loop, self._on_close, self._on_read = loop, on_close, on_read
+        self._messages: deque[bytes] = deque()
+        self._partial = bytearray()
+        self._headers: dict[bytes, bytes] | None = None
+        self._error: BbqError | None = None
+        self._waiter: asyncio.Future[None] | None = None
+        # The size of the complete messages that are buffered, for flow control.
+        self.unread = 0
+        self.ended = False
+
+    def on_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
+        """Handles headers or trailers."""
+        self._headers = {**(self._headers or {}), **dict(headers)}
+        self._wake()
+
+    def header(self, name: str) -> str | None:
+        """The value of a header or trailer; None if it has not arrived."""
+        value = (self._headers or {}).get(name.encode())
+        return None if value is None else value.decode("latin-1")
+
+    def on_data(self, data: bytes) -> None:
+        """Handles a chunk of the body."""
+        self._partial += data
+        offset, length = 0, len(self._partial)
+        while length - offset >= 5:
+            end = offset + 5 + int.from_bytes(self._partial[offset + 1 : offset + 5], "big")
+            if end > length:
+                break
+            self._messages.append(bytes(self._partial[offset + 5 : end]))
+            self.unread += end - offset
+            offset = end
+        if offset:
+            del self._partial[:offset]
+            self._wake()
+
+    def end(self, error: BbqError | None = None) -> None:
+        """Ends the response with `error`, or else with the status in its trailers."""
+        if not self.ended:
+            self.ended = True
+            self._error = error or self._status()
+            self._wake()
+
+    def _status(self) -> BbqError | None:
+        headers = self._headers or {}
+        if headers.get(b"grpc-status") == b"0":
+            return None
+        if b"grpc-status" not in headers:
+            http = headers.get(b":status", b"none").decode("latin-1")
+            if http in ("429", "502", "503", "504"):
+                return Unavailable(f"a proxy in front of the server returned HTTP status {http}")
+            return Internal(f"the response has no gRPC status; its HTTP status is {http}")
+        details = headers.get(b"grpc-status-details-bin", b"")
+        code = headers[b"grpc-status"]
+        message = unquote(headers.get(b"grpc-message", b"").decode("latin-1"))
+        try:
+            decoded = b64decode(details + b"=" * (-len(details) % 4))
+            return from_status(int(code), message, decoded, headers.get(LEADER_HEADER.encode()))
+        except ValueError:
+            return Internal(f"the response has an invalid gRPC status: {code!r}")
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def _wait(self) -> None:
+        self._waiter = self._loop.create_future()
+        try:
+            await self._waiter
+        finally:
+            self._waiter = None
+
+    async def wait_for_headers(self) -> None:
+        """Waits for the headers. Raises the call's error if it has already failed."""
+        while self._headers is None and not self.ended:
+            await self._wait()
+        if self.ended and self._error is not None:
+            raise self._error
+
+    async def single_message(self) -> bytes:
+        """Waits for the single message of a unary call."""
+        while not self.ended:
+            await self._wait()
+        if self._error is not None:
+            raise self._error
+        if len(self._messages) != 1:
+            raise Internal(f"the response has {len(self._messages)} messages; expected one")
+        return self._messages[0]
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while True:
+            while self._messages:
+                message = self._messages.popleft()
+                self.unread -= len(message) + 5
+                if not self._messages:
+                    self._on_read()
+                yield message
+            if self.ended:
+                break
+            await self._wait()
+        if self._error is not None:
+            raise self._error
+
+    def close(self) -> None:
+        """Cancels the call unless it has ended."""
+        self._on_close()
+
+    async def aclose(self) -> None:
+        """See `close`."""
+        self.close()
+
+
 class _Quic(QuicConnection):
-    """aioquic counts as read what it has handed on: this holds back room on streams that the application does not read."""
+    """Adds backpressure. aioquic would keep raising the window of a stream that nobody reads."""
 
     def __init__(self, configuration: QuicConfiguration) -> None:
         super().__init__(configuration=configuration)
-        # The streams that get no more.
-        self.full: set[int] = set()
+        # The streams whose window must not grow.
+        self.blocked: set[int] = set()
         # `_Connection` decides when to acknowledge.
         self._ack_delay = 0
 
@@ -70,61 +203,66 @@ class _Quic(QuicConnection):
         return not all(stream.sender.buffer_is_empty for stream in self._streams.values())
 
     def _write_stream_limits(self, builder: Any, space: Any, stream: Any) -> None:
-        # This runs for each stream in each packet, and few streams get near their window.
-        if stream.receiver.highest_offset > STREAM_WINDOW // 4 and stream.stream_id not in self.full:
+        # Runs for every stream in every packet, so skip the many streams that are far from their window.
+        if stream.receiver.highest_offset > STREAM_WINDOW // 4 and stream.stream_id not in self.blocked:
             super()._write_stream_limits(builder=builder, space=space, stream=stream)
 
 
 class _Connection(QuicConnectionProtocol):
-    """One connection and the answers that are awaited on it."""
+    """One QUIC connection and its open responses."""
 
     _quic: _Quic
 
-    def __init__(self, quic: _Quic, udp: socket.socket, ping: float) -> None:
+    def __init__(self, quic: _Quic, udp: socket.socket, ping_interval: float) -> None:
         super().__init__(quic)
         self._udp = udp
-        self._ping = ping
-        self._full = quic.full
+        self._ping_interval = ping_interval
+        self._blocked = quic.blocked
         self.h3 = H3Connection(quic)
-        self.answers: dict[int, Answer] = {}
-        # Whether the server said that it takes no more calls.
-        self._is_leaving = False
-        # Why TLS ended the connection, if it did.
+        self.responses: dict[int, Response] = {}
+        # Set by a GOAWAY, a failure or `drain`: no new calls start.
+        self._is_draining = False
+        # The TLS alert that ended the connection, if any.
         self.alert: str | None = None
-        self._sending = False
+        self._transmit_scheduled = False
         self._ack_timer: asyncio.TimerHandle | None = None
-        self._silence = 0
-        self._watch = self._loop.call_later(ping, self._listen)
+        self._silent_intervals = 0
+        self._keepalive_timer = self._loop.call_later(ping_interval, self._keepalive)
 
     @property
     def alive(self) -> bool:
-        """Whether calls may begin on it."""
-        return not self._is_leaving and not self._quic.is_closing()
+        """Whether new calls may start."""
+        return not self._is_draining and not self._quic.is_closing()
 
-    def refusal(self) -> ConnectFailed | None:
-        """The server checks the client's certificate after the client's handshake ends, and before it reads any call."""
+    def certificate_error(self) -> ConnectFailed | None:
+        """The error if the server rejected the client's certificate.
+
+        The server checks it after the client's side of the handshake ends, and before it reads any call.
+        """
         # aioquic reports this event only after the connection has drained.
         event = self._quic._close_event
         if event is None or event.error_code - TLS_ALERTS not in CERTIFICATE_ALERTS:
             return None
         if not self._connected or self._quic._handshake_confirmed:
             return None
-        return ConnectFailed(f"{event.reason_phrase or 'TLS failed'}; the server refused {CLIENT_CERTIFICATE_HINT}")
+        return ConnectFailed(
+            f"{event.reason_phrase or 'TLS failed'}; the server refused {CLIENT_CERTIFICATE_HINT}"
+        )
 
     async def wait_connected(self) -> None:
         try:
             await super().wait_connected()
         finally:
-            # Whoever waits may leave before it is known; that it then fails is no news to anyone.
+            # The waiter may be cancelled first. Retrieve a later failure, or asyncio logs it.
             if self._connected_waiter is not None:
                 self._connected_waiter.add_done_callback(lambda waiter: waiter.exception())
 
     def datagram_received(self, data: bytes | str, addr: Any) -> None:
-        self._silence = 0
+        self._silent_intervals = 0
         now = self._loop.time()
         assert isinstance(data, bytes)
         self._quic.receive_datagram(data, addr, now=now)
-        # asyncio reads one datagram each time it looks at the socket.
+        # asyncio reads only one datagram per loop iteration.
         for _ in range(0 if sys.platform == "win32" else BURST):
             try:
                 data, addr = self._udp.recvfrom(DATAGRAM_MAX)
@@ -132,111 +270,123 @@ class _Connection(QuicConnectionProtocol):
                 break
             self._quic.receive_datagram(data, addr, now=now)
         self._process_events()
-        if refusal := self.refusal():
-            self._end(refusal)
+        if certificate_error := self.certificate_error():
+            self._end(certificate_error)
         if self._quic.must_transmit():
-            self._transmit_once()
+            self._transmit_soon()
         elif self._ack_timer is None:
             self._ack_timer = self._loop.call_at(now + ACK_DELAY, self._transmit_now)
             # Updates aioquic's time for loss detection, or it would probe for packets that have arrived.
             self._quic.get_timer()
 
-    def _listen(self) -> None:
-        """Counts instead of measuring the time: a process that was stopped itself, and hears nothing, blames nobody."""
+    def _keepalive(self) -> None:
+        """Counts intervals instead of measuring time, so a suspended process does not blame the server."""
         if self._quic.is_closing():
             return
-        if self._silence >= SILENCE:
-            self._end(Unavailable(f"the server has been silent for {SILENCE * self._ping:g} s"))
+        if self._silent_intervals >= SILENT_INTERVALS_MAX:
+            self._end(
+                Unavailable(
+                    f"the server has been silent for {SILENT_INTERVALS_MAX * self._ping_interval:g} s"
+                )
+            )
             self.close()
             return
-        if self._silence:
+        if self._silent_intervals:
             self._quic.send_ping(0)
-            self._transmit_once()
-        self._silence += 1
-        self._watch = self._loop.call_later(self._ping, self._listen)
+            self._transmit_soon()
+        self._silent_intervals += 1
+        self._keepalive_timer = self._loop.call_later(self._ping_interval, self._keepalive)
 
     def quic_event_received(self, event: QuicEvent) -> None:
         if isinstance(event, ConnectionTerminated):
             self._terminated(event)
-        elif isinstance(event, StreamReset) and (answer := self.answers.get(event.stream_id)):
+        elif isinstance(event, StreamReset) and (response := self.responses.get(event.stream_id)):
             refused = event.error_code == ErrorCode.H3_REQUEST_REJECTED
-            why = "the server refused the call" if refused else f"the server reset the stream with {event.error_code:#x}"
-            answer.end(Unavailable(why, unprocessed=refused))
-        for of_h3 in self.h3.handle_event(event):
-            self._h3_event_received(of_h3)
+            cause = (
+                "the server refused the call"
+                if refused
+                else f"the server reset the stream with {event.error_code:#x}"
+            )
+            response.end(Unavailable(cause, unprocessed=refused))
+        for h3_event in self.h3.handle_event(event):
+            self._h3_event_received(h3_event)
 
     def _h3_event_received(self, event: H3Event) -> None:
         if isinstance(event, DataReceived):
-            if answer := self.answers.get(event.stream_id):
-                answer.take(event.data)
-                if answer.unread > UNREAD_MAX:
-                    self._full.add(event.stream_id)
+            if response := self.responses.get(event.stream_id):
+                response.on_data(event.data)
+                if response.unread > UNREAD_MAX:
+                    self._blocked.add(event.stream_id)
                 if event.stream_ended:
-                    answer.end()
+                    response.end()
         elif isinstance(event, HeadersReceived):
-            if answer := self.answers.get(event.stream_id):
-                answer.head(event.headers)
+            if response := self.responses.get(event.stream_id):
+                response.on_headers(event.headers)
                 if event.stream_ended:
-                    answer.end()
+                    response.end()
         elif isinstance(event, GoAwayReceived):
-            self._is_leaving = True
-            for stream_id, answer in self.answers.items():
+            self._is_draining = True
+            for stream_id, response in self.responses.items():
                 if stream_id >= event.stream_id:
-                    answer.end(Unavailable("the server is shutting down", unprocessed=True))
+                    response.end(Unavailable("the server is shutting down", unprocessed=True))
             self._close_if_unused()
 
     def _terminated(self, event: ConnectionTerminated) -> None:
         if TLS_ALERTS <= event.error_code < TLS_ALERTS + 0x100:
-            alert = "certificate refused" if event.error_code - TLS_ALERTS in CERTIFICATE_ALERTS else "TLS failed"
+            alert = (
+                "certificate refused" if event.error_code - TLS_ALERTS in CERTIFICATE_ALERTS else "TLS failed"
+            )
             self.alert = f"{alert}: {event.reason_phrase or hex(event.error_code)}"
         self._end(Unavailable(f"the connection was lost: {event.reason_phrase or 'the server closed it'}"))
 
-    def _end(self, why: BbqError) -> None:
-        self._is_leaving = True
-        self._watch.cancel()
-        for answer in self.answers.values():
-            answer.end(why)
+    def _end(self, cause: BbqError) -> None:
+        self._is_draining = True
+        self._keepalive_timer.cancel()
+        for response in self.responses.values():
+            response.end(cause)
 
-    def send(self, headers: list[tuple[bytes, bytes]], request: bytes) -> Answer:
+    def send(self, headers: list[tuple[bytes, bytes]], request: bytes) -> Response:
         """Sends a whole request."""
         stream_id = self._quic.get_next_available_stream_id()
-        answer = self.answers[stream_id] = Answer(self._loop, lambda: self._forget(stream_id), lambda: self._read(stream_id))
+        response = self.responses[stream_id] = Response(
+            self._loop, lambda: self._close_stream(stream_id), lambda: self._on_read(stream_id)
+        )
         self.h3.send_headers(stream_id, headers)
         self.h3.send_data(stream_id, b"\0" + len(request).to_bytes(4, "big") + request, end_stream=True)
-        self._transmit_once()
-        return answer
+        self._transmit_soon()
+        return response
 
-    def _read(self, stream_id: int) -> None:
-        """The application has read what there was: the server may send more."""
-        if stream_id in self._full:
-            self._full.discard(stream_id)
-            self._transmit_once()
+    def _on_read(self, stream_id: int) -> None:
+        """Resumes flow control once the application has emptied the stream's buffer."""
+        if stream_id in self._blocked:
+            self._blocked.discard(stream_id)
+            self._transmit_soon()
 
-    def _forget(self, stream_id: int) -> None:
-        """Ends a stream for this side; cancels it if the server is not through with it."""
-        answer = self.answers.pop(stream_id, None)
-        self._full.discard(stream_id)
-        if answer is not None and not answer.ended and not self._quic.is_closing():
+    def _close_stream(self, stream_id: int) -> None:
+        """Removes a stream, and cancels it if the server has not ended it."""
+        response = self.responses.pop(stream_id, None)
+        self._blocked.discard(stream_id)
+        if response is not None and not response.ended and not self._quic.is_closing():
             self.h3.terminate_request(stream_id)
-            self._transmit_once()
+            self._transmit_soon()
         self._close_if_unused()
 
-    def leave(self) -> None:
-        self._is_leaving = True
+    def drain(self) -> None:
+        self._is_draining = True
         self._close_if_unused()
 
     def _close_if_unused(self) -> None:
-        if self._is_leaving and not self.answers and not self._quic.is_closing():
+        if self._is_draining and not self.responses and not self._quic.is_closing():
             self.close()
 
-    def _transmit_once(self) -> None:
-        """Transmits when all who are ready to run have said what they want sent: each time aioquic looks at every stream."""
-        if not self._sending:
-            self._sending = True
+    def _transmit_soon(self) -> None:
+        """Coalesces the writes of one loop iteration, because each transmit scans every stream."""
+        if not self._transmit_scheduled:
+            self._transmit_scheduled = True
             self._loop.call_soon(self._transmit_now)
 
     def _transmit_now(self) -> None:
-        self._sending = False
+        self._transmit_scheduled = False
         if self._ack_timer is not None:
             self._ack_timer.cancel()
             self._ack_timer = None
@@ -245,14 +395,18 @@ class _Connection(QuicConnectionProtocol):
 
 
 class Http3:
-    """Makes calls over one connection. After a GOAWAY the next call has a new one, while others end on the old one."""
+    """Calls to one node. After a GOAWAY, new calls get a new connection while old calls finish."""
 
     def __init__(
-        self, profile: Profile, credentials: Credentials, nodes: int = 1, learn: Callable[[str], None] = lambda told: None
+        self,
+        profile: Profile,
+        credentials: Credentials,
+        nodes: int = 1,
+        on_nodes: Callable[[str], None] = lambda header: None,
     ) -> None:
-        """One of so many nodes. `learn` is told where it says that all are."""
-        self._profile, self._learn = profile, learn
-        self._ping = PING if nodes == 1 else PING_OF_ONE
+        """`nodes` is the number of known nodes. `on_nodes` receives the `bbq-nodes` header of responses."""
+        self._profile, self._on_nodes = profile, on_nodes
+        self._ping_interval = PING_INTERVAL if nodes == 1 else CLUSTER_PING_INTERVAL
         self._credentials = credentials
         self._headers = [
             (b":method", b"POST"),
@@ -263,7 +417,7 @@ class Http3:
             (b"te", b"trailers"),
         ]
         self._connection: _Connection | None = None
-        # All that are not closed yet.
+        # One task per open connection.
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -272,64 +426,66 @@ class Http3:
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a connection, which may be one that takes no more calls."""
+        """Whether any connection is open, including a draining one."""
         return bool(self._tasks)
 
     async def connect(self) -> None:
         if self.alive:
             return
         opened: asyncio.Future[_Connection] = asyncio.get_running_loop().create_future()
-        keeper = asyncio.create_task(self._keep(opened))
-        self._tasks.add(keeper)
-        keeper.add_done_callback(self._tasks.discard)
+        task = asyncio.create_task(self._run_connection(opened))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 self._connection = await opened
         except BaseException as error:
-            keeper.cancel()
+            task.cancel()
             if isinstance(error, TimeoutError):
-                raise self._unreachable(f"no answer over UDP within {CONNECT_TIMEOUT:.0f} s") from None
+                raise self._connect_error(f"no response over UDP within {CONNECT_TIMEOUT:.0f} s") from None
             raise
 
     async def call(self, path: str, request: bytes, timeout: float) -> bytes:
-        answer = self._send(path, request, timeout)
+        response = self._send(path, request, timeout)
         try:
-            return await answer.only()
+            return await response.single_message()
         finally:
-            answer.close()
-            self._heed(answer)
+            response.close()
+            self._report_nodes(response)
 
-    async def open(self, path: str, request: bytes) -> Answer:
-        answer = self._send(path, request)
+    async def open(self, path: str, request: bytes) -> Response:
+        response = self._send(path, request)
         try:
-            await answer.begun()
+            await response.wait_for_headers()
         except BaseException:
-            answer.close()
+            response.close()
             raise
         finally:
-            self._heed(answer)
-        return answer
+            self._report_nodes(response)
+        return response
 
-    def _heed(self, answer: Answer) -> None:
-        if told := answer.header(NODES):
-            self._learn(told)
+    def _report_nodes(self, response: Response) -> None:
+        if header := response.header(NODES_HEADER):
+            self._on_nodes(header)
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         if self._connection is not None:
-            self._connection.leave()
+            self._connection.drain()
 
     async def close(self) -> None:
-        """Closes all connections and waits until their servers know."""
+        """Closes all connections and waits until they have shut down."""
         self._connection = None
-        for keeper in self._tasks:
-            keeper.cancel()
+        for task in self._tasks:
+            task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _send(self, path: str, request: bytes, timeout: float | None = None) -> Answer:
+    def _send(self, path: str, request: bytes, timeout: float | None = None) -> Response:
         connection = self._connection
         if connection is None or not connection.alive:
-            raise (connection and connection.refusal()) or Unavailable("the connection was lost", unprocessed=True)
+            raise (connection and connection.certificate_error()) or Unavailable(
+                "the connection was lost", unprocessed=True
+            )
         headers = [(name, value or path.encode()) for name, value in self._headers]
         headers += [(name.encode(), value.encode()) for name, value in self._credentials.headers()]
         if timeout is not None:
@@ -337,11 +493,11 @@ class Http3:
             headers += [(name.encode(), value.encode()) for name, value in _tracing.headers()]
         return connection.send(headers, request)
 
-    def _unreachable(self, why: str) -> BbqError:
-        return unreachable(self._profile.address, why)
+    def _connect_error(self, cause: str) -> BbqError:
+        return connect_error(self._profile.address, cause)
 
-    async def _keep(self, opened: asyncio.Future[_Connection]) -> None:
-        """Owns a connection from its beginning to its end."""
+    async def _run_connection(self, opened: asyncio.Future[_Connection]) -> None:
+        """Opens a connection, resolves `opened`, and owns the socket until the connection ends."""
         loop = asyncio.get_running_loop()
         configuration = QuicConfiguration(
             alpn_protocols=H3_ALPN,
@@ -362,12 +518,12 @@ class Http3:
                 configuration.private_key = certificates.key
             found = await loop.getaddrinfo(self._profile.host, self._profile.port, type=socket.SOCK_DGRAM)
             family, _, _, _, address = found[0]
-            # Not connected to the address, so that it lives on when this machine changes networks.
+            # Left unconnected, so that the socket survives a change of network.
             udp = socket.socket(family, socket.SOCK_DGRAM)
             udp.setblocking(False)
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CONNECTION_WINDOW)
             udp.bind(("", 0))
-            connection = _Connection(_Quic(configuration), udp, self._ping)
+            connection = _Connection(_Quic(configuration), udp, self._ping_interval)
             protocol = connection
             transport, _ = await loop.create_datagram_endpoint(lambda: protocol, sock=udp)
             connection.connect(address)
@@ -378,7 +534,7 @@ class Http3:
         except OSError as error:
             if not opened.done():
                 alert = connection.alert if connection else None
-                opened.set_exception(self._unreachable(alert or str(error) or "the handshake failed"))
+                opened.set_exception(self._connect_error(alert or str(error) or "the handshake failed"))
         except CertificateError as error:
             if not opened.done():
                 opened.set_exception(error)

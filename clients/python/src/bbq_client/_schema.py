@@ -1,6 +1,6 @@
-"""The messages of the API and its calls, made of their descriptors when the package is imported.
+"""Builds the API's message classes and method table from descriptors, at import time.
 
-Each call has a request type of its own, so the type of a request says which call it is.
+Each RPC has its own request type, so the type of a request identifies the method.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ Response = TypeVar("Response", bound=Message)
 
 
 class Request(Message, Generic[Response]):
-    """A type only: a request that is answered with one Response."""
+    """For type checking only: the request of a unary call that returns `Response`."""
 
 
 class StreamRequest(Message, Generic[Response]):
-    """A type only: a request that is answered with a stream of them."""
+    """For type checking only: the request of a call that streams `Response`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """A call: its path, what answers it, and whether making it twice is the same as once."""
+    """An RPC's path and response type, and whether it is safe to retry."""
 
     path: str
     response: type[Message]
-    repeatable: bool
+    idempotent: bool
 
 
-# Importing them puts what the files of the API import into the pool.
+# Importing these modules registers the well-known types that the API depends on.
 IMPORTED = (duration_pb2, field_mask_pb2, timestamp_pb2)
 
-# By the type of the request.
+# Keyed by request type.
 METHODS: dict[type[Message], Method] = {}
 
 
 def define(names: dict[str, Any], encoded: str) -> None:
-    """Puts the messages and enums of a set of files among `names`, and their calls into METHODS."""
-    # The default pool has Duration and its like, and takes the same file twice: an application may have generated code of its own.
+    """Adds the classes of a base64 FileDescriptorSet to `names`, and its RPCs to METHODS."""
+    # The default pool has the well-known types, and accepts a file that the application also registers.
     pool = descriptor_pool.Default()
     for file in FileDescriptorSet.FromString(base64.b64decode(encoded)).file:
         pool.AddSerializedFile(file.SerializeToString())
@@ -56,6 +56,8 @@ def define(names: dict[str, Any], encoded: str) -> None:
             names[name] = IntEnum(name, {value.name[prefix:]: value.number for value in enum.values})
         for service in described.services_by_name.values():
             for call in service.methods:
-                repeatable = call.GetOptions().idempotency_level != MethodOptions.IDEMPOTENCY_UNKNOWN
-                method = Method(f"/{service.full_name}/{call.name}", GetMessageClass(call.output_type), repeatable)
+                idempotent = call.GetOptions().idempotency_level != MethodOptions.IDEMPOTENCY_UNKNOWN
+                method = Method(
+                    f"/{service.full_name}/{call.name}", GetMessageClass(call.output_type), idempotent
+                )
                 METHODS[GetMessageClass(call.input_type)] = method

@@ -1,4 +1,8 @@
-"""Threads: how blocking code and the event loop reach each other."""
+"""Bridges between blocking code and the event loop.
+
+`run_in` calls into the loop from another thread, `HandlerThreads` calls blocking handlers from the loop,
+and `stopped_by_signals` routes SIGTERM and SIGINT to the running workers.
+"""
 
 from __future__ import annotations
 
@@ -18,27 +22,29 @@ Result = TypeVar("Result")
 
 
 def run_in(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Runs a coroutine in a loop of another thread, and waits for it."""
-    # `run_coroutine_threadsafe` chains two futures and a condition, which a consumer would pay for twice a message.
-    ended: SimpleQueue[asyncio.Task[Result]] = SimpleQueue()
+    """Runs a coroutine on another thread's loop and waits for it. An interrupt cancels the coroutine."""
+    # Cheaper than `run_coroutine_threadsafe`, which chains two futures. It runs twice per message.
+    finished: SimpleQueue[asyncio.Task[Result]] = SimpleQueue()
     task: asyncio.Task[Result]
 
     def start() -> None:
         nonlocal task
         task = loop.create_task(coroutine)
-        task.add_done_callback(ended.put)
+        task.add_done_callback(finished.put)
 
     try:
         if asyncio._get_running_loop() is loop:
-            raise RuntimeError("this blocks the event loop that it waits for: call it in another thread, or use the client for asyncio")
+            raise RuntimeError(
+                "this call would block the client's event loop; use another thread, or AsyncClient"
+            )
         loop.call_soon_threadsafe(start)
     except BaseException:
         coroutine.close()
         raise
     try:
-        done = ended.get()
+        done = finished.get()
     except BaseException:
-        # The loop may have ended before.
+        # The loop may already be closed.
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(lambda: task.cancel())
         raise
@@ -47,8 +53,8 @@ def run_in(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Resul
     return done.result()
 
 
-class Threads:
-    """Threads that call blocking functions. They keep no process alive: one that hangs ends with it."""
+class HandlerThreads:
+    """A thread pool for blocking handlers. Its threads are daemons, so a hung handler cannot block exit."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -67,7 +73,7 @@ class Threads:
         return await future
 
     def stop(self) -> None:
-        """Ends them when they are through."""
+        """Lets each thread exit after its current job."""
         for _ in range(self._started):
             self._jobs.put(None)
 
@@ -79,11 +85,11 @@ class Threads:
                 result = function()
             except BaseException as raised:
                 error = raised
-            # The loop may have ended before.
+            # The loop may already be closed.
             with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._answer, future, result, error)
+                self._loop.call_soon_threadsafe(self._on_done, future, result, error)
 
-    def _answer(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    def _on_done(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
         self._idle += 1
         if future.done():
             return
@@ -95,35 +101,38 @@ class Threads:
             future.set_exception(RuntimeError(f"the handler raised {error!r}"))
 
 
-_to_stop: dict[int, Callable[[], object]] = {}
-_before: dict[signal.Signals, Any] = {}
+_stop_callbacks: dict[int, Callable[[], object]] = {}
+_previous_handlers: dict[signal.Signals, Any] = {}
 
 
 @contextmanager
 def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
-    """Calls `stop` when SIGTERM or SIGINT comes. The second signal does what it did before. Only the main thread can do this."""
+    """Calls `stop` on SIGTERM or SIGINT; a second signal goes to the previous handler.
+
+    Has no effect outside the main thread, where Python cannot install signal handlers.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    if not _to_stop:
+    if not _stop_callbacks:
         for number in (signal.SIGTERM, signal.SIGINT):
-            _before[number] = signal.signal(number, _stop_all)
-    _to_stop[id(stop)] = stop
+            _previous_handlers[number] = signal.signal(number, _stop_all)
+    _stop_callbacks[id(stop)] = stop
     try:
         yield
     finally:
-        del _to_stop[id(stop)]
-        if not _to_stop:
+        del _stop_callbacks[id(stop)]
+        if not _stop_callbacks:
             _restore()
 
 
 def _stop_all(number: int, frame: FrameType | None) -> None:
     _restore()
-    for stop in list(_to_stop.values()):
+    for stop in list(_stop_callbacks.values()):
         stop()
 
 
 def _restore() -> None:
-    while _before:
-        number, handler = _before.popitem()
+    while _previous_handlers:
+        number, handler = _previous_handlers.popitem()
         signal.signal(number, signal.SIG_DFL if handler is None else handler)

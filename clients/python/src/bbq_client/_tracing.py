@@ -1,6 +1,7 @@
-"""Spans of OpenTelemetry, and the context that travels with messages: see "Tracing" in docs/protocol.md.
+"""OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
 
-Without the package `opentelemetry-api` all of it does nothing. What the client does by itself, such as extending leases, has no span.
+Everything here is a no-op unless `opentelemetry-api` is installed and a tracer provider is set.
+Background work, such as extending leases, has no spans.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from .message import Published
+from . import proto
+from .message import Published, Received
 
 try:
     from opentelemetry import context, propagate, trace
@@ -25,16 +27,13 @@ if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import SpanContext
 
-    from . import proto
-    from .delivery import Received
-
-# What a message may have, by the server's limits.
+# The server's limits per message.
 ATTRIBUTES_MAX = 64
 ATTRIBUTE_BYTES_MAX = 64 * 1024
 
 
 class Span:
-    """What one operation does, and how it ends. Within `with` it is current, and ends there."""
+    """A span, or a no-op without a context. `with` makes it the current span and ends it on exit."""
 
     __slots__ = ("_token", "context")
 
@@ -47,124 +46,137 @@ class Span:
             self._token = context.attach(self.context)
         return self
 
-    def __exit__(self, kind: object, error: BaseException | None, where: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._token is not None:
             context.detach(self._token)
         self.end(error)
 
-    def is_about(self, message: int) -> None:
-        """The number of the message."""
+    def set_message_id(self, message: int) -> None:
         if self.context is not None:
             trace.get_current_span(self.context).set_attribute("messaging.message.id", str(message))
 
-    def has(self, deliveries: Sequence[Received]) -> None:
-        """What was received."""
+    def record_deliveries(self, deliveries: Sequence[Received]) -> None:
+        """Records the number of received messages and links to the spans that sent them."""
         if self.context is not None:
             span = trace.get_current_span(self.context)
             span.set_attribute("messaging.batch.message_count", len(deliveries))
             for delivery in deliveries:
-                if created := _creation(delivery._wire.message.attributes):
+                if created := _creation_context(delivery._wire.message.attributes):
                     span.add_link(created)
 
     def fail(self, error: BaseException) -> None:
-        """The operation has failed."""
+        """Marks the span as failed without ending it."""
         if self.context is not None:
             span = trace.get_current_span(self.context)
             span.set_attribute("error.type", getattr(error, "reason", None) or type(error).__qualname__)
             span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
 
     def end(self, error: BaseException | None = None) -> None:
-        """The operation is over."""
+        """Ends the span, as failed if there is an `error`."""
         if self.context is not None:
             if error is not None:
                 self.fail(error)
             trace.get_current_span(self.context).end()
 
-    def last_until(self, future: Future[Any] | asyncio.Future[Any]) -> None:
-        """The operation ends as this future does."""
+    def end_with(self, future: Future[Any] | asyncio.Future[Any]) -> None:
+        """Ends the span with the future's outcome."""
         if self.context is not None:
-            future.add_done_callback(self._ended)
+            future.add_done_callback(self._on_done)
 
-    def _ended(self, future: Future[Any] | asyncio.Future[Any]) -> None:
+    def _on_done(self, future: Future[Any] | asyncio.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
         if error is None and not future.cancelled() and isinstance(published := future.result(), Published):
-            self.is_about(published.sequence)
+            self.set_message_id(published.sequence)
         self.end(error)
 
 
-_NONE = Span()
+_NO_SPAN = Span()
 
 
-def _is_on() -> bool:
+def _is_enabled() -> bool:
     """Whether the application has set a tracer provider."""
     return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = False) -> Span:
-    """Publishing messages, which get the span's context unless the application gave them one."""
-    if not _is_on():
-        return _NONE
-    own = [_creation(message.attributes) for message in messages]
+    """Starts a send span, and injects its context into each message that does not carry one."""
+    if not _is_enabled():
+        return _NO_SPAN
+    existing = [_creation_context(message.attributes) for message in messages]
     span = _tracer.start_span(
         f"send {destination}",
-        kind=trace.SpanKind.PRODUCER if None in own else trace.SpanKind.CLIENT,
+        kind=trace.SpanKind.PRODUCER if None in existing else trace.SpanKind.CLIENT,
         attributes=_attributes("send", "send", destination, len(messages) if batch else None),
-        links=[trace.Link(created) for created in own if created],
+        links=[trace.Link(created) for created in existing if created],
     )
     sending = Span(trace.set_span_in_context(span))
-    carried: dict[str, str] = {}
-    propagate.inject(carried, sending.context)
-    if carried:
-        for message, created in zip(messages, own, strict=True):
+    carrier: dict[str, str] = {}
+    propagate.inject(carrier, sending.context)
+    if carrier:
+        for message, created in zip(messages, existing, strict=True):
             if created is None:
-                _carry(message.attributes, carried)
+                _inject(message.attributes, carrier)
     return sending
 
 
 def receive(queue: str) -> Span:
-    """Asking for messages."""
-    if not _is_on():
-        return _NONE
+    """Starts the span of a Receive call."""
+    if not _is_enabled():
+        return _NO_SPAN
     attributes = _attributes("receive", "receive", queue)
-    return Span(trace.set_span_in_context(_tracer.start_span(f"receive {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)))
+    return Span(
+        trace.set_span_in_context(
+            _tracer.start_span(f"receive {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
+        )
+    )
 
 
-def handed_over(delivery: Received) -> None:
-    """A subscription gave a message to the application."""
-    if _is_on():
-        _about(delivery, "receive", "receive", trace.SpanKind.CLIENT).end()
+def record_receive(delivery: Received) -> None:
+    """Records that a subscription yielded a message to the application."""
+    if _is_enabled():
+        _message_span(delivery, "receive", "receive", trace.SpanKind.CLIENT).end()
 
 
 def process(delivery: Received) -> Span:
-    """A worker's handler at work."""
-    return _about(delivery, "process", "process", trace.SpanKind.CONSUMER) if _is_on() else _NONE
+    """Starts the span of a worker's handler."""
+    return (
+        _message_span(delivery, "process", "process", trace.SpanKind.CONSUMER) if _is_enabled() else _NO_SPAN
+    )
 
 
-def settle(how: str, delivery: Received) -> Span:
-    """An ack or a nack of a message, unless it needs none."""
-    return _about(delivery, "settle", how, trace.SpanKind.CLIENT) if _is_on() and delivery.receipt else _NONE
+def settle(operation: str, delivery: Received) -> Span:
+    """Starts the span of an ack or nack. An at-most-once delivery has none."""
+    return (
+        _message_span(delivery, "settle", operation, trace.SpanKind.CLIENT)
+        if _is_enabled() and delivery.receipt
+        else _NO_SPAN
+    )
 
 
-def settle_all(how: str, queue: str, count: int) -> Span:
-    """The same of messages by their receipts."""
-    if not _is_on():
-        return _NONE
-    attributes = _attributes("settle", how, queue, count)
-    return Span(trace.set_span_in_context(_tracer.start_span(f"{how} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)))
+def settle_all(operation: str, queue: str, count: int) -> Span:
+    """Starts the span of an ack or nack by receipts."""
+    if not _is_enabled():
+        return _NO_SPAN
+    attributes = _attributes("settle", operation, queue, count)
+    return Span(
+        trace.set_span_in_context(
+            _tracer.start_span(f"{operation} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
+        )
+    )
 
 
 def headers() -> tuple[tuple[str, str], ...]:
     """The current context, as headers of a call."""
-    if not _is_on():
+    if not _is_enabled():
         return ()
-    carried: dict[str, str] = {}
-    propagate.inject(carried)
-    return tuple(carried.items())
+    carrier: dict[str, str] = {}
+    propagate.inject(carrier)
+    return tuple(carrier.items())
 
 
 @contextmanager
-def within(current: Context | None) -> Iterator[None]:
-    """Goes on in another context: what shares a call runs in a task that belongs to none of those who wait for it."""
+def use_context(current: Context | None) -> Iterator[None]:
+    """Switches to `current`. A shared call runs in a task that belongs to none of its callers' traces."""
     token = context.attach(current) if current is not None else None
     try:
         yield
@@ -174,14 +186,14 @@ def within(current: Context | None) -> Iterator[None]:
 
 
 def context_of(message: proto.Message) -> Context | None:
-    """The context that a message has, and nothing else."""
-    return propagate.extract(message.attributes, context.Context()) if _is_on() else None
+    """The context in a message's attributes, without the current one."""
+    return propagate.extract(message.attributes, context.Context()) if _is_enabled() else None
 
 
-def _about(delivery: Received, kind: str, name: str, span_kind: trace.SpanKind) -> Span:
-    """A span about one message, linked to where that was sent. It is a child of the current span, or else of that."""
+def _message_span(delivery: Received, kind: str, name: str, span_kind: trace.SpanKind) -> Span:
+    """Starts a span linked to the message's send span, which is also its parent if no span is current."""
     sent = delivery._wire.message.attributes
-    created = _creation(sent)
+    created = _creation_context(sent)
     parent = None if trace.get_current_span().get_span_context().is_valid else propagate.extract(sent)
     attributes = _attributes(kind, name, delivery.queue)
     attributes["messaging.message.id"] = str(delivery.sequence)
@@ -203,18 +215,22 @@ def _attributes(kind: str, name: str, destination: str, count: int | None = None
     return attributes
 
 
-def _creation(attributes: MutableMapping[str, str]) -> SpanContext | None:
-    """The context that a message was sent with."""
+def _creation_context(attributes: MutableMapping[str, str]) -> SpanContext | None:
+    """The context of the span that sent a message, if the attributes carry one."""
     if not attributes:
         return None
     created = trace.get_current_span(propagate.extract(attributes, context.Context())).get_span_context()
     return created if created.is_valid else None
 
 
-def _carry(attributes: MutableMapping[str, str], carried: dict[str, str]) -> None:
-    """Adds a context where there is room for it: a message is worth more than its trace."""
-    fits = len(attributes) + len(carried) <= ATTRIBUTES_MAX
-    sizes = (len(key.encode()) + len(value.encode()) for of in (attributes, carried) for key, value in of.items())
+def _inject(attributes: MutableMapping[str, str], carrier: dict[str, str]) -> None:
+    """Injects the context unless that would exceed the attribute limits and get the message rejected."""
+    fits = len(attributes) + len(carrier) <= ATTRIBUTES_MAX
+    sizes = (
+        len(key.encode()) + len(value.encode())
+        for mapping in (attributes, carrier)
+        for key, value in mapping.items()
+    )
     if fits and sum(sizes) <= ATTRIBUTE_BYTES_MAX:
-        for key, value in carried.items():
+        for key, value in carrier.items():
             attributes.setdefault(key, value)

@@ -1,4 +1,8 @@
-"""The client for asyncio: one connection, a deadline, and every call."""
+"""The asyncio client: the entry point of the public API.
+
+It creates publishers, subscriptions and workers, and tracks them so that `close` can shut them down in
+order. They call the server through a `QueueStub` and never refer back to the client.
+"""
 
 from __future__ import annotations
 
@@ -6,112 +10,102 @@ import asyncio
 import copy
 import os
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from collections.abc import AsyncIterator, Generator, Sequence
+from types import TracebackType
+from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
 from . import _tracing, proto, settings
-from ._batcher import Batcher
-from ._calls import Calls, Stream
+from ._rpc import Rpc, Stream
 from ._schema import Request, StreamRequest
-from ._singles import Singles
-from ._transactions import Transactions
-from .delivery import AsyncDelivery, Nack
-from .errors import AlreadyExists, BbqError, DeadlineExceeded, Internal, ReceiptError
-from .message import Message, Published, Seconds, all_to_wire, duration, to_wire
+from ._stub import CALLS_MAX, ITEMS_MAX, QueueStub
+from .delivery import AsyncDelivery
+from .errors import AlreadyExists, ReceiptError
+from .message import Message, Nack, Published, Seconds, all_to_wire, duration, to_wire
 from .profile import Profile
-from .publisher import AsyncPublisher
+from .publisher import AsyncPublisher, PublishCoalescer
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions
 from .worker import GRACE, Handler, Worker
 
-if TYPE_CHECKING:
-    from types import TracebackType
-
 Response = TypeVar("Response", bound=WireMessage)
 
-# How long a call may take unless the client is told otherwise, in seconds.
+# The default deadline of a call, including retries, in seconds.
 DEADLINE = 30.0
-# How long a settlement is tried: what was done while the server was away is not done again when it is back.
-SETTLING = 600.0
-# The most receipts, or messages, of one call.
-ITEMS_MAX = 10_000
+# The default size limit of a batch of published messages.
 BYTES_MAX = 1024 * 1024
-# How many calls go on at once for what shares them: single messages to a queue, and settlements there.
-CALLS_MAX = 4
-# How long `close` waits for what publishers took, whose loss loses messages, and for settlements, whose loss only brings
-# their messages again; in seconds.
-CLOSE_PUBLISHERS = 10.0
-CLOSE_SETTLEMENTS = 2.0
+# Seconds that `close` waits for publishers, whose pending messages would otherwise be lost.
+PUBLISHER_FLUSH_TIMEOUT = 10.0
 
 
 class AsyncClient:
-    """A client of one server; made by `async with AsyncClient.connect() as client`, or by `await AsyncClient.connect()`.
+    """A client of one server or cluster. Create it with `async with AsyncClient.connect() as client`.
 
-    A call that gets no answer, or is told to come back, is repeated within its deadline with backoff and jitter, if doing it twice is the same
-    as doing it once. Publishing is such a call.
+    An idempotent call that fails with a transient error is retried with backoff and jitter until its
+    deadline. Publishing is idempotent, because the server deduplicates retries. A failed call raises a
+    `BbqError`.
     """
 
     def __init__(self, profile: Profile) -> None:
-        self._calls = Calls(profile)
+        self._rpc = Rpc(profile)
+        self._stub = QueueStub(self._rpc, DEADLINE)
         self._consumer_name = ""
-        self.deadline = DEADLINE
-        # Shared, like the connection, by all clients that are made of this one.
-        self._settlers: dict[str, Batcher[tuple[str, Nack | None, Any], None]] = {}
-        self._singles: dict[str, Singles] = {}
-        self._transactions = Transactions(self._calls)
+        # Shared, like the connection, with the clients that are derived from this one.
+        self._coalescers: dict[str, PublishCoalescer] = {}
         self._subscriptions: set[AsyncSubscription] = set()
         self._workers: set[Worker] = set()
-        self._tasks: set[asyncio.Task[Any]] = set()
         self._publishers: weakref.WeakSet[AsyncPublisher] = weakref.WeakSet()
 
     @classmethod
     def connect(
         cls, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
     ) -> Connecting:
-        """Connects to the server of a profile, or of a profile's file; without one to that of `Profile.find()`.
+        """Connects with a profile or a profile file, by default that of `Profile.find()`.
 
-        Waits up to `wait` seconds for a server that is not there yet, then raises ConnectFailed; a CertificateError and a ProfileError come at
-        once. The connection is made again whenever it is lost.
+        Waits up to `wait` seconds for the server to come up, then raises ConnectFailed. CertificateError
+        and ProfileError are raised immediately. A lost connection is reestablished automatically.
         """
         return Connecting(profile, wait)
 
+    @property
+    def deadline(self) -> float:
+        """The seconds that a call may take, including retries. Default: 30."""
+        return self._stub.deadline
+
+    @deadline.setter
+    def deadline(self, seconds: float) -> None:
+        self._stub.deadline = seconds
+
     def with_deadline(self, seconds: float) -> AsyncClient:
-        """A client on the same connection whose calls may take so long."""
+        """Returns a client that shares this connection and has another deadline for its calls."""
         client = copy.copy(self)
-        client.deadline = seconds
+        client._stub = self._stub.with_deadline(seconds)
         return client
 
     def with_consumer_name(self, name: str) -> AsyncClient:
-        """A client on the same connection whose consumers `bbq leases` shows under this name."""
-        client = copy.copy(self)
+        """Returns a client that shares this connection and appears under `name` in `bbq leases`."""
+        client = self.with_deadline(self.deadline)
         client._consumer_name = name
         return client
 
     async def close(self) -> None:
-        """Stops workers as SIGTERM does, and waits for what publishers took, for 10 s at most, and for settlements on their way. Then ends
-        all subscriptions, calls and the connection of this client and of those that were made of it. The server gives back at once
-        what was held. Calls after it raise Closed.
+        """Shuts down this client and all clients that share its connection.
 
-        Raises the first error of a message that was still on its way from a publisher.
+        Stops workers as SIGTERM does, then waits up to 2 s for settlements and 10 s for publishers. The
+        server requeues the messages that are still leased to subscriptions. Later calls raise Closed.
+        Raises the first error of a message that was still pending in a publisher.
         """
         await asyncio.gather(*(worker.stop_and_wait() for worker in self._workers))
         publishing = [asyncio.ensure_future(publisher._drain()) for publisher in self._publishers]
-        await asyncio.gather(*map(self._settled, list(self._settlers)))
+        await self._stub.flush_all_settlements()
         if publishing:
-            await asyncio.wait(publishing, timeout=CLOSE_PUBLISHERS)
+            await asyncio.wait(publishing, timeout=PUBLISHER_FLUSH_TIMEOUT)
         await asyncio.gather(*(subscription._end() for subscription in list(self._subscriptions)))
-        await self._calls.wire.close()
-        # What was still on its way fails now.
+        await self._rpc.channel.close()
+        # Closing the channel has failed all messages that were still pending.
         for outcome in await asyncio.gather(*publishing, return_exceptions=True):
             if outcome is not None:
                 raise outcome
-
-    def _keep_task(self, task: asyncio.Task[Any]) -> None:
-        """Lets a task end by itself, whatever becomes of it: the event loop alone would forget it."""
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -122,12 +116,12 @@ class AsyncClient:
         await self.close()
 
     async def call(self, request: Request[Response], *, deadline: float | None = None) -> Response:
-        """Makes any call of the API that has one answer: `await client.call(proto.GetQueueRequest(name="jobs"))`."""
-        return await self._calls.call(request, self.deadline if deadline is None else deadline)
+        """Makes any unary call of the API: `await client.call(proto.GetQueueRequest(name="jobs"))`."""
+        return await self._rpc.call(request, self.deadline if deadline is None else deadline)
 
     async def stream(self, request: StreamRequest[Response]) -> AsyncIterator[Response]:
-        """Makes any call of the API that is answered with a stream, which lasts as long as it is read."""
-        stream: Stream[Response] = await self._calls.open(request)
+        """Makes any server-streaming call of the API, without a deadline and without retries."""
+        stream: Stream[Response] = await self._rpc.open(request)
         try:
             async for response in stream:
                 yield response
@@ -135,50 +129,41 @@ class AsyncClient:
             await stream.aclose()
 
     async def publish(self, queue: str, message: Message | bytes | str) -> int:
-        """Publishes one message and returns its number in the queue once it is confirmed. Many at once share their calls."""
+        """Publishes one message, waits for the confirmation and returns its sequence number.
+
+        Concurrent publishes to the same queue share calls.
+        """
         wire = to_wire(message)
-        singles = self._singles.get(queue)
-        if singles is None:
-            singles = self._singles[queue] = Singles(
-                self._calls,
+        coalescer = self._coalescers.get(queue)
+        if coalescer is None:
+            coalescer = self._coalescers[queue] = PublishCoalescer(
+                self._rpc,
                 queue,
                 items_max=ITEMS_MAX,
                 bytes_max=BYTES_MAX,
                 calls_max=CALLS_MAX,
-                on_idle=lambda: self._singles.pop(queue),
+                on_idle=lambda: self._coalescers.pop(queue),
             )
         with _tracing.send(queue, [wire]) as span:
-            sequence = (await singles.put(wire, self.deadline)).sequence
-            span.is_about(sequence)
+            sequence = (await coalescer.put(wire, self.deadline)).sequence
+            span.set_message_id(sequence)
         return sequence
 
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
-        """Publishes messages, all or none, in order."""
+        """Publishes up to 10,000 messages atomically and in order."""
         wires = all_to_wire(messages)
         with _tracing.send(queue, wires, batch=True):
-            return await self._publish_to_queue(queue, wires)
+            return await self._stub.publish_to_queue(queue, wires)
 
     async def publish_to_topic(
         self, topic: str, routing_key: str, messages: Sequence[Message | bytes | str]
     ) -> list[dict[str, int]]:
-        """Publishes messages to a topic, all or none: for each the queues that took it, with its number there."""
+        """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
         with _tracing.send(topic, wires, batch=True):
             request = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=wires)
-            return [{to.queue: to.sequence for to in result.routed} for result in await self._publish(request)]
-
-    async def _publish_to_queue(self, queue: str, messages: Sequence[proto.Message]) -> list[Published]:
-        request = proto.PublishRequest(queue=queue, messages=messages)
-        return [Published(result.sequence, result.duplicate) for result in await self._publish(request)]
-
-    async def _publish(self, request: proto.PublishRequest) -> Sequence[proto.PublishResult]:
-        if not request.messages:
-            return []
-        async with self._calls.producer.number(request):
-            results = (await self.call(request)).results
-        if len(results) != len(request.messages):
-            raise Internal("the server's answer to a publish does not have one result for each message")
-        return results
+            results = await self._stub.publish(request)
+            return [{route.queue: route.sequence for route in result.routed} for result in results]
 
     def publisher(
         self,
@@ -189,29 +174,46 @@ class AsyncClient:
         calls_in_flight: int = 1,
         unconfirmed_max: int = 10_000,
     ) -> AsyncPublisher:
-        """A publisher that batches by itself; `call_bytes_max` counts encoded messages, and a larger one goes alone. More than one of
-        `calls_in_flight` hides the round trip, and gives up the order between calls."""
-        publisher = AsyncPublisher(self, queue, call_messages_max, call_bytes_max, calls_in_flight, unconfirmed_max)
+        """Creates a publisher that batches automatically.
+
+        Args:
+            call_messages_max: The maximum number of messages per call.
+            call_bytes_max: The maximum encoded size of a call (0: no limit). A larger message goes alone.
+            calls_in_flight: More than 1 hides the round trip, but calls may overtake each other.
+            unconfirmed_max: `publish` waits while this many messages are unconfirmed.
+        """
+        publisher = AsyncPublisher(
+            self._stub, queue, call_messages_max, call_bytes_max, calls_in_flight, unconfirmed_max
+        )
         self._publishers.add(publisher)
         return publisher
 
     def subscribe(self, queue: str, **options: Unpack[SubscribeOptions]) -> AsyncSubscription:
-        """Subscribes to a queue: deliveries as an async iterator."""
-        subscription = AsyncSubscription(self, queue, options)
+        """Returns an async iterator over a queue's deliveries. End it with `close` or `async with`."""
+        options["consumer_name"] = options.get("consumer_name") or self._consumer_name
+        subscription = AsyncSubscription(self._stub, queue, options, self._subscriptions.discard)
         self._subscriptions.add(subscription)
         return subscription
 
     async def work(
-        self, queue: str, handler: Handler, *, concurrency: int = 8, grace: float = GRACE, **options: Unpack[ConsumerOptions]
+        self,
+        queue: str,
+        handler: Handler,
+        *,
+        concurrency: int = 8,
+        grace: float = GRACE,
+        **options: Unpack[ConsumerOptions],
     ) -> None:
-        """Calls `handler` for each message of a queue, `concurrency` at once, until SIGTERM or SIGINT comes or the client is closed.
+        """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
 
-        A message is acked when its handler returns, and comes again when it raises; see `Permanent` and `RetryAfter`. A handler that is no
-        coroutine function runs in a thread and gets a blocking `Delivery`. If the lease of a message is lost its handler is cancelled.
-        At the end handlers have `grace` seconds to finish; then they are cancelled and their messages given back. Connections that are lost and
-        servers that restart end nothing.
+        The message is acked once the handler has returned and any awaitable or future that it returned has
+        finished. It is nacked if either raises; see `Permanent` and `RetryAfter`. A handler that is not a
+        coroutine function runs in a thread and gets a blocking `Delivery`.
+
+        Async work is cancelled when its lease is lost. At shutdown, handlers have `grace` seconds to finish
+        before their messages are requeued. Lost connections and server restarts do not stop the worker.
         """
-        await self._run(Worker(self, queue, handler, concurrency, grace, options))
+        await self._run(Worker(self.subscribe, queue, handler, concurrency, grace, options))
 
     async def _run(self, worker: Worker) -> None:
         self._workers.add(worker)
@@ -223,8 +225,10 @@ class AsyncClient:
     async def receive(
         self, queue: str, *, max_messages: int = 1, wait: Seconds = 0, lease: Seconds | None = None
     ) -> list[AsyncDelivery]:
-        """Waits up to `wait` seconds for messages and returns at most `max_messages`, none if none came. Their leases are
-        not extended by themselves."""
+        """Long-polls for up to `wait` seconds and returns at most `max_messages`, possibly none.
+
+        `lease` defaults to the queue's setting. The leases are not extended automatically.
+        """
         request = proto.ReceiveRequest(
             queue=queue,
             max_messages=max_messages,
@@ -234,56 +238,31 @@ class AsyncClient:
         )
         with _tracing.receive(queue) as span:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
-            deliveries = [AsyncDelivery(queue, wire, self, None) for wire in response.deliveries]
-            span.has(deliveries)
+            deliveries = [AsyncDelivery(queue, wire, self._stub, None) for wire in response.deliveries]
+            span.record_deliveries(deliveries)
         return deliveries
 
     async def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
-        """Settles messages for good; returns the receipts that settled nothing."""
+        """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
         with _tracing.settle_all("ack", queue, len(receipts)):
-            return await self._ack(queue, receipts)
+            return await self._stub.ack(queue, receipts)
 
     async def nack(self, queue: str, receipts: Sequence[str], how: Nack = Nack()) -> list[ReceiptError]:
-        """Gives messages back; returns the receipts that gave nothing back."""
+        """Nacks messages by receipt. Returns an error for each receipt that the server rejected."""
         with _tracing.settle_all("nack", queue, len(receipts)):
-            return await self._nack(queue, receipts, how)
+            return await self._stub.nack(queue, receipts, how)
 
-    async def _ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
-        return await self._each(receipts, lambda part: self.call(proto.AckRequest(queue=queue, receipts=part)))
+    async def extend(
+        self, queue: str, receipts: Sequence[str], lease: Seconds | None = None
+    ) -> list[ReceiptError]:
+        """Extends leases to `lease` seconds from now, by default the queue's lease duration.
 
-    async def _nack(self, queue: str, receipts: Sequence[str], how: Nack) -> list[ReceiptError]:
-        def nack(part: Sequence[str]) -> Awaitable[proto.NackResponse]:
-            request = proto.NackRequest(
-                queue=queue,
-                receipts=part,
-                delay=duration(how.delay),
-                dead_letter=how.dead_letter,
-                reason=how.reason,
-                unstarted=how.unstarted,
-            )
-            return self.call(request)
-
-        return await self._each(receipts, nack)
-
-    async def extend(self, queue: str, receipts: Sequence[str], lease: Seconds | None = None) -> list[ReceiptError]:
-        """Moves the end of leases to `lease` seconds from now, or to what the queue says; returns the receipts that
-        extended nothing."""
-        lease_duration = duration(lease)
-        return await self._each(
-            receipts,
-            lambda part: self.call(proto.ExtendRequest(queue=queue, receipts=part, lease_duration=lease_duration)),
-        )
-
-    async def _each(self, receipts: Sequence[str], settle: Callable[[Sequence[str]], Awaitable[Any]]) -> list[ReceiptError]:
-        if isinstance(receipts, str):
-            raise TypeError("expected a list of receipts, got str; put a single receipt in a list")
-        failed: list[ReceiptError] = []
-        for at in range(0, len(receipts), ITEMS_MAX):
-            failed += map(ReceiptError.of, (await settle(receipts[at : at + ITEMS_MAX])).failures)
-        return failed
+        Returns an error for each receipt that the server rejected.
+        """
+        return await self._stub.extend(queue, receipts, lease)
 
     async def ensure_queue(self, name: str, **given: Unpack[settings.Settings]) -> None:
-        """Makes the queue, or changes those of the given settings that are not so yet: afterwards it is as asked."""
+        """Creates the queue, or updates those of the given settings that differ."""
         wanted = settings.to_wire(given)
         try:
             await self.call(proto.CreateQueueRequest(name=name, settings=wanted))
@@ -296,7 +275,10 @@ class AsyncClient:
     async def create_binding(
         self, topic: str, queue: str, pattern: str = "", attributes: dict[str, str] | None = None
     ) -> None:
-        """Lets a queue take what a topic gets, if its routing key matches `pattern`. Makes the topic if it is not there."""
+        """Binds a queue to a topic, and creates the topic if necessary.
+
+        The queue gets messages whose routing key matches `pattern` (empty: all) and that have `attributes`.
+        """
         await self.call(proto.CreateTopicRequest(name=topic))
         binding = proto.Binding(queue=queue, pattern=pattern, attributes=attributes or {})
         await self.call(proto.CreateBindingRequest(topic=topic, binding=binding))
@@ -304,73 +286,23 @@ class AsyncClient:
     async def delete_binding(
         self, topic: str, queue: str, pattern: str = "", attributes: dict[str, str] | None = None
     ) -> None:
-        """Takes a binding back, which is named exactly as it was made."""
+        """Deletes the binding that was created with exactly these arguments."""
         binding = proto.Binding(queue=queue, pattern=pattern, attributes=attributes or {})
         await self.call(proto.DeleteBindingRequest(topic=topic, binding=binding))
 
     async def watch_stats(
         self, queue: str = "", *, prefix: str = "", interval: Seconds | None = None
     ) -> AsyncIterator[proto.WatchStatsResponse]:
-        """Reports depths and rates, of one queue, of those with a prefix, or of all, for as long as it is read."""
+        """Yields reports of depths and rates: for one queue, for those with a prefix, or for all."""
         request = proto.WatchStatsRequest(queue=queue, prefix=prefix, interval=duration(interval))
         async for response in self.stream(request):
-            # An empty one only keeps the connection alive.
+            # A response without a timestamp is a heartbeat.
             if response.HasField("at"):
                 yield response
 
-    def _settle(self, queue: str, receipt: str, nack: Nack | None, trace: Any = None) -> asyncio.Future[None]:
-        """One settlement; those of a moment share a call, which is made whether or not anyone waits."""
-        settler = self._settlers.get(queue)
-        if settler is None:
-            # It outlives the client that needs it first, whose deadline may be a short one.
-            patient = self.with_deadline(SETTLING)
-            settler = self._settlers[queue] = Batcher(
-                lambda batch: patient._settle_all(queue, batch),
-                items_max=ITEMS_MAX,
-                calls_max=CALLS_MAX,
-                on_idle=lambda: self._settlers.pop(queue),
-            )
-        return settler.put((receipt, nack, trace))
-
-    async def _within_deadline(self, settlement: asyncio.Future[None]) -> None:
-        if not settlement.done():
-            await asyncio.wait({settlement}, timeout=self.deadline)
-        if not settlement.done():
-            raise DeadlineExceeded("the settlement has no answer yet; it goes on")
-        settlement.result()
-
-    async def _settled(self, queue: str) -> None:
-        """Waits until what was settled is answered, but not for long."""
-        if settler := self._settlers.get(queue):
-            flushing = asyncio.ensure_future(settler.flushed())
-            await asyncio.wait({flushing}, timeout=CLOSE_SETTLEMENTS)
-            flushing.cancel()
-
-    async def _settle_all(self, queue: str, batch: list[tuple[str, Nack | None, Any]]) -> list[BaseException | None]:
-        by_verdict: dict[Nack | None, list[str]] = {}
-        # A call belongs to the trace of its first receipt.
-        traces: dict[Nack | None, Any] = {}
-        for receipt, verdict, trace in batch:
-            by_verdict.setdefault(verdict, []).append(receipt)
-            traces.setdefault(verdict, trace)
-
-        async def settle(verdict: Nack | None, receipts: list[str]) -> dict[str, BbqError]:
-            try:
-                with _tracing.within(traces[verdict]):
-                    failed = await (self._ack(queue, receipts) if verdict is None else self._nack(queue, receipts, verdict))
-            except BbqError as error:
-                return dict.fromkeys(receipts, error)
-            return {error.receipt: error for error in failed}
-
-        calls = [settle(*group) for group in by_verdict.items()]
-        # `gather` costs a task and three turns of the loop.
-        outcomes = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
-        failed = dict(zip(by_verdict, outcomes, strict=True))
-        return [failed[verdict].get(receipt) for receipt, verdict, _ in batch]
-
 
 class Connecting:
-    """What `AsyncClient.connect` returns: to be awaited, or entered with `async with`."""
+    """The result of `AsyncClient.connect`. Await it, or enter it with `async with`."""
 
     def __init__(self, profile: Profile | str | os.PathLike[str] | None, wait: float) -> None:
         self._profile, self._wait = profile, wait
@@ -382,7 +314,7 @@ class Connecting:
     async def _connect(self) -> AsyncClient:
         given = self._profile
         client = self._client = AsyncClient(given if isinstance(given, Profile) else Profile.find(given))
-        await client._calls.connect(self._wait)
+        await client._rpc.connect(self._wait)
         return client
 
     async def __aenter__(self) -> AsyncClient:

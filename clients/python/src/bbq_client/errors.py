@@ -1,6 +1,6 @@
-"""What can go wrong: one class for each code of gRPC, with what the server said.
+"""The client's exceptions: one class per gRPC status code, and two that handlers raise.
 
-It decides how a status or a refused receipt looks to the caller. It never retries.
+This module also converts gRPC statuses and connection failures into those exceptions.
 """
 
 from __future__ import annotations
@@ -38,40 +38,43 @@ __all__ = [
 ]
 
 
-# In this header a node of a cluster says who leads. It is empty if the node reaches no leader.
-LEADER = "bbq-leader"
-# In this one it says where all nodes are.
-NODES = "bbq-nodes"
+# The response header in which a node names the cluster's leader. It is empty if the node has none.
+LEADER_HEADER = "bbq-leader"
+# The response header that lists the addresses of all nodes.
+NODES_HEADER = "bbq-nodes"
 
 
 class Permanent(Exception):
-    """Raised by a handler: the message can never be handled, and goes to the dead letters at once."""
+    """Raise this in a handler to dead-letter the message immediately, without further attempts."""
 
 
 class RetryAfter(Exception):
-    """Raised by a handler: the next attempt comes after `delay` seconds, whatever the queue's backoff is."""
+    """Raise this in a handler to retry the message after `delay` seconds instead of the queue's backoff."""
 
     def __init__(self, delay: float, reason: str = "") -> None:
-        super().__init__(reason or f"again in {delay:g} s")
+        super().__init__(reason or f"retry in {delay:g} s")
         self.delay = delay
 
 
-# Why a server did not begin with a call.
-_NOT_BEGUN = frozenset({"DRAINING", "NO_LEADER"})
+# The reasons with which UNAVAILABLE means that the server did not process the call.
+_UNPROCESSED_REASONS = frozenset({"DRAINING", "NO_LEADER"})
 
 
 class BbqError(Exception):
-    """Any failure of a call.
+    """The base class of the client's errors.
 
-    `code` is gRPC's word for it, `message` one line for people, `reason` the server's word for programs, such as
-    QUEUE_NOT_FOUND, and `retry_after` the seconds that the server asks to wait before another try. If `is_unprocessed`, it is
-    certain that the call had no effect: nothing was stored.
+    Attributes:
+        code: The name of the gRPC status code, or "none" for an error that is not a status.
+        message: One line for people to read.
+        reason: The server's machine-readable reason, such as QUEUE_NOT_FOUND, or None.
+        retry_after: The seconds that the server asks the client to wait before a retry, or None.
+        is_unprocessed: True if the call certainly had no effect; False if it may have had one.
     """
 
     code = "UNKNOWN"
-    # Whether a server that answers so has done nothing.
-    _is_refusal = False
-    # Whether it comes from a node that reaches no leader of its cluster.
+    # Whether this class of error implies that the call had no effect.
+    _implies_unprocessed = False
+    # Whether the error came from a node that has no leader.
     _is_leaderless = False
 
     def __init__(
@@ -86,72 +89,72 @@ class BbqError(Exception):
         self.message = message
         self.reason = reason
         self.retry_after = retry_after
-        refused = self._is_refusal or reason in _NOT_BEGUN
-        self.is_unprocessed = refused if unprocessed is None else unprocessed
+        implied = self._implies_unprocessed or reason in _UNPROCESSED_REASONS
+        self.is_unprocessed = implied if unprocessed is None else unprocessed
 
-    def _add(self, more: str) -> None:
-        self.message = f"{self.message}; {more}"
+    def _append(self, text: str) -> None:
+        self.message = f"{self.message}; {text}"
         self.args = (self.message,)
 
 
 class NotFound(BbqError):
-    """There is no such queue, topic or token."""
+    """The queue, topic or token does not exist."""
 
     code = "NOT_FOUND"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class AlreadyExists(BbqError):
-    """It is there already, and differs."""
+    """The resource already exists with different settings."""
 
     code = "ALREADY_EXISTS"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class InvalidArgument(BbqError):
-    """The request breaks a rule; the same request will fail again."""
+    """The request is invalid; retrying it will fail again."""
 
     code = "INVALID_ARGUMENT"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class FailedPrecondition(BbqError):
-    """The request is fine, but not in this state."""
+    """The request is valid, but not for the queue's current settings or state."""
 
     code = "FAILED_PRECONDITION"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class Aborted(BbqError):
     """A transaction has a stale receipt, or an upload stalled."""
 
     code = "ABORTED"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class ResourceExhausted(BbqError):
-    """A queue, a connection or the server is full, or a message too large."""
+    """A queue, connection or server limit was reached, or a message is too large."""
 
     code = "RESOURCE_EXHAUSTED"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class Unauthenticated(BbqError):
-    """The token is missing, unknown or has ended."""
+    """The token is missing, unknown or expired."""
 
     code = "UNAUTHENTICATED"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class PermissionDenied(BbqError):
-    """The token is known, but not allowed to do this here."""
+    """The token lacks the permission for this call."""
 
     code = "PERMISSION_DENIED"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class Unavailable(BbqError):
-    """The server is not reached or going away."""
+    """The server is unreachable, shutting down or without a leader."""
 
     code = "UNAVAILABLE"
 
@@ -159,66 +162,66 @@ class Unavailable(BbqError):
 class ConnectFailed(Unavailable):
     """No connection could be made, or the server refused the client's certificate. The call had no effect."""
 
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class CertificateError(BbqError):
-    """The server's certificate is not one to trust: trying again does not help."""
+    """The server's certificate is not trusted. Retrying does not help."""
 
     code = "UNAVAILABLE"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class DeadlineExceeded(BbqError):
-    """No answer in time."""
+    """No response arrived before the deadline."""
 
     code = "DEADLINE_EXCEEDED"
 
 
 class Cancelled(BbqError):
-    """The call was cancelled by the server or on the way to it."""
+    """The server or a proxy cancelled the call."""
 
     code = "CANCELLED"
 
 
 class Closed(Cancelled):
-    """The client or the publisher was closed before the call, or while it was under way."""
+    """The client or the publisher was closed before or during the call."""
 
 
 class Unimplemented(BbqError):
-    """The server does not know this call."""
+    """The server does not implement this method."""
 
     code = "UNIMPLEMENTED"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class Internal(BbqError):
-    """The server, or the path to it, broke a promise."""
+    """The server or a proxy failed unexpectedly, or violated the protocol."""
 
     code = "INTERNAL"
 
 
 class ProfileError(BbqError):
-    """The profile is missing or wrong."""
+    """The profile is missing or invalid."""
 
     code = "none"
-    _is_refusal = True
+    _implies_unprocessed = True
 
 
 class ReceiptError(BbqError):
-    """A receipt settled, or extended, nothing; `why` is SUPERSEDED, EXPIRED, GONE or INVALID."""
+    """The server rejected a receipt. `why` is SUPERSEDED, EXPIRED, GONE or INVALID."""
 
     code = "none"
-    _is_refusal = True
+    _implies_unprocessed = True
 
     def __init__(self, receipt: str, why: str) -> None:
-        super().__init__(f"receipt {receipt} changed nothing: {why}")
+        super().__init__(f"receipt {receipt} was rejected: {why}")
         self.receipt = receipt
         self.why = why
 
     @classmethod
     def of(cls, failure: ReceiptFailure) -> ReceiptError:
-        """The error for what the server says of a receipt."""
+        """Converts a failure in an Ack, Nack or Extend response."""
         return cls(failure.receipt, ReceiptFailureReason(failure.reason or ReceiptFailureReason.INVALID).name)
 
 
@@ -239,8 +242,8 @@ _CLASSES: dict[int, type[BbqError]] = {
 }
 
 
-def typed(code: int, message: str, details: bytes, leader: str | bytes | None = None) -> BbqError:
-    """The error for a status of gRPC; `details` is its `grpc-status-details-bin`, `leader` the header LEADER."""
+def from_status(code: int, message: str, details: bytes, leader: str | bytes | None = None) -> BbqError:
+    """Converts a gRPC status. `details` is `grpc-status-details-bin`, `leader` the `bbq-leader` header."""
     reason, retry_after = _details(details)
     kind = _CLASSES.get(code, Internal)
     text = " ".join(message.split()) or kind.code
@@ -250,7 +253,7 @@ def typed(code: int, message: str, details: bytes, leader: str | bytes | None = 
 
 
 def _details(status: bytes) -> tuple[str | None, float | None]:
-    """The reason of ErrorInfo and the delay of RetryInfo in a google.rpc.Status."""
+    """Extracts ErrorInfo's reason and RetryInfo's delay from an encoded google.rpc.Status."""
     reason: str | None = None
     retry_after: float | None = None
     try:
@@ -262,53 +265,60 @@ def _details(status: bytes) -> tuple[str | None, float | None]:
                 delay = Duration.FromString(first)
                 retry_after = delay.seconds + delay.nanos / 1e9
     except (ValueError, IndexError, DecodeError):
-        # The code and the message still say what is wrong.
+        # Malformed details are ignored: the code and the message still describe the error.
         pass
     return reason, retry_after
 
 
 def _fields(message: bytes) -> Iterator[tuple[int, bytes]]:
-    """The fields of a message that have a length: google.rpc's own types would clash with those of other packages."""
-    at = 0
+    """Yields the length-delimited fields of a protobuf message.
+
+    Parsed by hand, because registering the google.rpc types would clash with other packages that do.
+    """
+    offset = 0
 
     def number() -> int:
-        nonlocal at
+        nonlocal offset
         value = shift = 0
         while True:
-            byte = message[at]
-            at += 1
+            byte = message[offset]
+            offset += 1
             value |= (byte & 0x7F) << shift
             shift += 7
             if byte < 0x80:
                 return value
 
-    while at < len(message):
+    while offset < len(message):
         key = number()
         if key & 7 == 2:
-            end = number() + at
-            yield key >> 3, message[at:end]
-            at = end
+            end = number() + offset
+            yield key >> 3, message[offset:end]
+            offset = end
         elif key & 7 == 0:
             number()
         else:
-            at += 8 if key & 7 == 1 else 4
+            offset += 8 if key & 7 == 1 else 4
 
 
-CLIENT_CERTIFICATE_HINT = "the profile's `client_certificate`: it may be missing, expired, revoked or from another authority"
+CLIENT_CERTIFICATE_HINT = (
+    "the profile's `client_certificate`: it may be missing, expired, revoked or from another authority"
+)
 
 
-def unreachable(address: str, why: str) -> BbqError:
-    """What a failed attempt to connect is to the caller, with the way out."""
+def connect_error(address: str, why: str) -> BbqError:
+    """Converts the cause of a failed connection attempt into an error with a remedy."""
     lower = why.lower()
-    said = f"cannot reach {address}: {why}"
+    text = f"cannot reach {address}: {why}"
     if "tsi_data_corrupted" in lower:
-        # grpcio says no more of an alert that follows the handshake.
-        return ConnectFailed(f"{said}; the server probably refused {CLIENT_CERTIFICATE_HINT}")
+        # This is all that grpcio reports of a TLS alert after the handshake.
+        return ConnectFailed(f"{text}; the server probably refused {CLIENT_CERTIFICATE_HINT}")
     if "certificate" in lower:
-        hint = "the profile's `ca` is not what signed this server's certificate, or the host is not in it"
-        return CertificateError(f"{said}; {hint}")
+        hint = (
+            "the profile's `ca` did not sign the server's certificate, or the certificate is for another host"
+        )
+        return CertificateError(f"{text}; {hint}")
     if "refused" in lower:
-        said += "; is the server running? start it with `bbq serve`"
+        text += "; is the server running? start it with `bbq serve`"
     elif "over udp" in lower:
-        said += '; is UDP blocked? transport = "auto" in the profile falls back to HTTP/2'
-    return ConnectFailed(said)
+        text += '; is UDP blocked? transport = "auto" in the profile falls back to HTTP/2'
+    return ConnectFailed(text)

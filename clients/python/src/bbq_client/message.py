@@ -1,17 +1,20 @@
-"""Messages, as a producer hands them over."""
+"""Value types: messages to publish, received messages, nack options and publish results.
+
+Arguments are type-checked here, before anything is sent. The server checks limits.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 
 from google.protobuf.duration_pb2 import Duration
 
 from . import proto
 from .errors import InvalidArgument
 
-# A time in seconds, or as Python has it.
+# A duration.
 Seconds = float | timedelta
 
 _BYTES = (bytes, bytearray, memoryview)
@@ -19,7 +22,7 @@ _SERIALIZE = "serialize it first, for example with json.dumps(value)"
 
 
 def duration(time: Seconds | None) -> Duration | None:
-    """A duration for the wire."""
+    """Converts to a protobuf Duration. None stays None, which leaves the field unset."""
     if time is None:
         return None
     whole = int(seconds(time))
@@ -27,7 +30,7 @@ def duration(time: Seconds | None) -> Duration | None:
 
 
 def seconds(time: Seconds | Duration) -> float:
-    """A time in seconds, whatever it came as."""
+    """Converts to seconds. Raises TypeError for a value that is not a duration."""
     if isinstance(time, Duration):
         return time.seconds + time.nanos / 1e9
     if isinstance(time, timedelta):
@@ -39,7 +42,17 @@ def seconds(time: Seconds | Duration) -> float:
 
 @dataclass(slots=True)
 class Message:
-    """A body and what goes with it. Limits are the server's to check."""
+    """A message to publish. Plain `bytes` or `str` (sent as UTF-8) stand for a message with only a body.
+
+    Attributes:
+        body: The payload, opaque to the server. At most 4 MiB by default.
+        attributes: Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved.
+        ordering_key: In a `by_key` queue, messages with the same key keep their order. At most 256 bytes.
+        priority: 0 to 9; higher is delivered first.
+        delay: The time before the message becomes deliverable. None: no delay.
+        time_to_live: How long the message may wait for delivery. None: the queue's setting.
+        deduplication_id: Messages with the same id are stored once within the queue's deduplication window.
+    """
 
     body: bytes
     attributes: dict[str, str] = field(default_factory=dict)
@@ -51,7 +64,7 @@ class Message:
 
 
 def to_wire(given: Message | bytes | str) -> proto.Message:
-    """The message as it is sent. Raises InvalidArgument if it has what no message can have."""
+    """Converts a message to protobuf. Raises InvalidArgument if a type or value cannot be encoded."""
     try:
         if isinstance(given, str):
             return proto.Message(body=given.encode())
@@ -97,15 +110,100 @@ def _type_name(value: object) -> str:
 
 
 def all_to_wire(given: Sequence[Message | bytes | str]) -> list[proto.Message]:
-    """Several messages as they are sent. A text is one message, and not a list of its letters."""
+    """Converts a batch. Rejects a str, bytes or dict, which would be iterated as several messages."""
     if isinstance(given, (str, *_BYTES, Mapping)) or not isinstance(given, Iterable):
-        raise TypeError(f"expected a list of messages, got {_type_name(given)}; put a single message in a list")
+        raise TypeError(
+            f"expected a list of messages, got {_type_name(given)}; put a single message in a list"
+        )
     return [to_wire(message) for message in given]
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Where a message went: its number in its queue, and whether one with its deduplication id was there before."""
+    """A publish confirmation. If `duplicate`, `sequence` is that of the earlier message with the same id."""
 
     sequence: int
     duplicate: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Nack:
+    """Options of a nack.
+
+    Attributes:
+        delay: The time before the next attempt. None: the queue's backoff.
+        dead_letter: Dead-letter the message instead of retrying it.
+        reason: Kept with a dead-lettered message. At most 1 KiB.
+        unstarted: Work never started: the message is ready at once, and the attempt does not count.
+    """
+
+    delay: Seconds | None = None
+    dead_letter: bool = False
+    reason: str = ""
+    unstarted: bool = False
+
+
+class Received:
+    """The read-only part of a delivery: `body`, `queue` and the properties below."""
+
+    __slots__ = ("_wire", "body", "queue")
+
+    def __init__(self, queue: str, wire: proto.Delivery) -> None:
+        self._wire = wire
+        self.queue = queue
+        self.body = wire.message.body
+
+    @property
+    def attributes(self) -> dict[str, str]:
+        """A copy of the message's attributes."""
+        return dict(self._wire.message.attributes)
+
+    @property
+    def sequence(self) -> int:
+        """The message's sequence number in its queue."""
+        return self._wire.sequence
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, from 1. Deliveries on which work never started do not count."""
+        return self._wire.attempt
+
+    @property
+    def last_attempt(self) -> bool:
+        """Whether this is the last attempt that the queue's `max_attempts` allows."""
+        return self._wire.last_attempt
+
+    @property
+    def receipt(self) -> str:
+        """The opaque token that settles this delivery. Empty in an at-most-once queue."""
+        return self._wire.receipt
+
+    @property
+    def ordering_key(self) -> str:
+        """The key within which a `by_key` queue keeps order; empty if none."""
+        return self._wire.message.ordering_key
+
+    @property
+    def priority(self) -> int:
+        """0 to 9, higher first."""
+        return self._wire.message.priority
+
+    @property
+    def deduplication_id(self) -> str:
+        """The id that the publisher set for deduplication; empty if none."""
+        return self._wire.message.deduplication_id
+
+    @property
+    def published_at(self) -> datetime:
+        """When the message was published, in UTC by the server's clock."""
+        return self._wire.published_at.ToDatetime(timezone.utc)
+
+    @property
+    def lease_expires_at(self) -> datetime | None:
+        """When the lease was due to expire at delivery, by the server's clock. None without a lease."""
+        if not self._wire.HasField("lease_expires_at"):
+            return None
+        return self._wire.lease_expires_at.ToDatetime(timezone.utc)
+
+    def __repr__(self) -> str:
+        return f"<message {self.sequence} of {self.queue}, attempt {self.attempt}: {self.body[:40]!r}>"

@@ -1,6 +1,6 @@
-"""Profiles: where the server is and how to prove who is asking.
+"""Connection profiles: the server's address and the client's credentials.
 
-It decides where a profile is looked for and what makes one valid. It never opens a connection.
+This module finds, parses and validates `client.toml`. It opens no connections.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ PORT = 6789
 class Profile:
     """How to reach a server. The fields are the keys of `client.toml`.
 
-    `url` is https://host:port, or http://127.0.0.1:port for HTTP/2 without TLS on loopback. The nodes of a cluster are separated by
-    commas: the client uses one that it reaches. `ca`, `client_certificate` and `client_key` are paths or the PEM text itself.
-    `transport` is auto (HTTP/3, or HTTP/2 where UDP does not get through), http3 or http2.
-    `token_file` is the path of a file with the token, instead of `token`. All files may be replaced while a client runs.
+    `url` is https://host:port, or http://127.0.0.1:port for HTTP/2 without TLS on loopback. The port
+    defaults to 6789. For a cluster, separate the nodes' URLs with commas.
+    `ca`, `client_certificate` and `client_key` are paths or inline PEM.
+    `transport` is auto (HTTP/3, falling back to HTTP/2 where UDP is blocked), http3 or http2.
+    `token_file` is the path of a file with the token, as an alternative to `token`.
+    All files may be replaced while a client runs. An invalid profile raises ProfileError.
     """
 
     url: str
@@ -47,9 +49,11 @@ class Profile:
     def _check(self, url: str) -> None:
         parts = urlsplit(url)
         if parts.scheme not in ("https", "http") or not parts.hostname:
-            raise ProfileError(f"url is {url!r}; this client needs https://host:port or http://127.0.0.1:port")
+            raise ProfileError(
+                f"url is {url!r}; this client needs https://host:port or http://127.0.0.1:port"
+            )
         if self.transport not in ("auto", "http3", "http2"):
-            raise ProfileError(f"transport is {self.transport!r}; it may be auto, http3 or http2")
+            raise ProfileError(f"transport is {self.transport!r}; it must be auto, http3 or http2")
         if parts.scheme == "http" and not _is_loopback(parts.hostname):
             raise ProfileError(f"{url} would send everything in the clear: use https, http is for loopback")
         if parts.scheme == "http" and self.transport == "http3":
@@ -61,12 +65,12 @@ class Profile:
 
     @property
     def nodes(self) -> list[Profile]:
-        """A profile for each address."""
+        """One profile per URL."""
         return [replace(self, url=url) for url in self._urls]
 
     @property
     def _parts(self) -> SplitResult:
-        """Those of the first address."""
+        """The parts of the first URL."""
         return urlsplit(self._urls[0])
 
     @property
@@ -83,7 +87,7 @@ class Profile:
 
     @property
     def address(self) -> str:
-        """The URL with its port."""
+        """The first URL, with an explicit port."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{self._parts.scheme}://{host}:{self.port}"
 
@@ -101,7 +105,7 @@ class Profile:
             raise ProfileError(f"{path}: {error}") from error
         known = {field.name for field in fields(cls)}
         if wrong := [key for key, value in values.items() if key not in known or not isinstance(value, str)]:
-            raise ProfileError(f"{path}: {', '.join(wrong)}: not a key of a profile, or not a text")
+            raise ProfileError(f"{path}: {', '.join(wrong)}: unknown key, or the value is not a string")
         if "url" not in values:
             raise ProfileError(f"{path}: url is missing")
         for key in ("ca", "client_certificate", "client_key", "token_file"):
@@ -118,8 +122,8 @@ class Profile:
         path = explicit or os.environ.get(PROFILE_VARIABLE)
         if not path and not PROFILE_PATH.exists():
             raise ProfileError(
-                f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, or name a profile "
-                f"with {PROFILE_VARIABLE}"
+                f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, "
+                f"or name a profile with {PROFILE_VARIABLE}"
             )
         profile = cls.load(path or PROFILE_PATH)
         if token_file := os.environ.get(TOKEN_FILE_VARIABLE):
@@ -135,7 +139,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def pem(text: str | None, key: str) -> bytes | None:
-    """The PEM text that a profile has, or has the path of."""
+    """Returns inline PEM, or reads it from the path in `text`. `key` names the profile key in errors."""
     if text is None or "-----BEGIN" in text:
         return None if text is None else text.encode()
     try:

@@ -1,25 +1,29 @@
-"""The publisher: many messages, few calls."""
+"""Batched publishing.
+
+`AsyncPublisher` is the public, pipelined publisher. `PublishCoalescer` batches concurrent calls of
+`AsyncClient.publish`.
+
+Invariant: an invalid message fails alone. A rejected batch is bisected until that message is isolated.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from types import TracebackType
+from typing import TypeVar
 
 from . import _tracing, proto
 from ._batcher import Batcher
-from .errors import BbqError, Closed, InvalidArgument
+from ._rpc import Call, Rpc
+from ._stub import QueueStub
+from .errors import BbqError, Closed, DeadlineExceeded, Internal, InvalidArgument
 from .message import Message, Published, to_wire
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-    from .client import AsyncClient
 
 Item = TypeVar("Item")
 
-# Refusals that may be about one message of many; what is an INVALID_ARGUMENT may be too.
-_ABOUT_ONE = frozenset(
+# Error reasons that a single message of a batch can cause. So can any INVALID_ARGUMENT.
+_PER_MESSAGE_REASONS = frozenset(
     {
         "PRIORITY_NOT_SUPPORTED",
         "ORDERING_KEY_NOT_SUPPORTED",
@@ -30,30 +34,31 @@ _ABOUT_ONE = frozenset(
         "TOO_MANY_DEDUPLICATION_IDS",
     }
 )
-# What a message takes in a request besides itself, at most.
-FRAME = 8
+# An upper bound on the bytes that a message's tag and length add to a request.
+FRAMING_BYTES = 8
+# Seconds between scans for expired messages. A timer per message would add 10 % to the cost of a publish.
+EXPIRY_SCAN_INTERVAL = 0.05
 
 
 class AsyncPublisher:
-    """Publishes many messages to one queue; made by `AsyncClient.publisher`.
+    """Publishes to one queue in batches. Create it with `AsyncClient.publisher`.
 
-    Messages are stored in the order of `publish`, unless several calls may be in flight. No more than `unconfirmed_max` are between
-    `publish` and their confirmation. A call that is refused because of one message is split until that one is alone.
+    Messages are stored in the order of `publish`, unless `calls_in_flight` is above 1.
     """
 
     def __init__(
         self,
-        client: AsyncClient,
+        stub: QueueStub,
         queue: str,
         call_messages_max: int,
         call_bytes_max: int,
         calls_in_flight: int,
         unconfirmed_max: int,
     ) -> None:
-        self._client, self._queue = client, queue
-        self._room = max(unconfirmed_max, 1)
-        self._news = asyncio.Event()
-        self._failed: BaseException | None = None
+        self._stub, self._queue = stub, queue
+        self._permits = max(unconfirmed_max, 1)
+        self._changed = asyncio.Event()
+        self._first_error: BaseException | None = None
         self._closed = False
         self._batcher: Batcher[proto.Message, Published] = Batcher(
             self._call,
@@ -63,51 +68,53 @@ class AsyncPublisher:
         )
 
     async def publish(self, message: Message | bytes | str) -> asyncio.Future[Published]:
-        """Waits for room, then takes the message. What is returned resolves once it is confirmed; the message is
-        published whether or not that is awaited."""
+        """Enqueues a message, waiting while `unconfirmed_max` are pending. Returns its confirmation.
+
+        The message is published whether or not the returned future is awaited.
+        """
         wire = to_wire(message)
-        while self._room == 0 and not self._closed:
-            self._news.clear()
-            await self._news.wait()
+        while self._permits == 0 and not self._closed:
+            self._changed.clear()
+            await self._changed.wait()
         if self._closed:
             raise _closed()
         span = _tracing.send(self._queue, [wire])
         future = self._put(wire)
-        span.last_until(future)
+        span.end_with(future)
         return future
 
     def _put(self, message: proto.Message) -> asyncio.Future[Published]:
         if self._closed:
             raise _closed()
-        self._room -= 1
-        future = self._batcher.put(message, message.ByteSize() + FRAME)
-        future.add_done_callback(self._confirmed)
+        self._permits -= 1
+        future = self._batcher.put(message, message.ByteSize() + FRAMING_BYTES)
+        future.add_done_callback(self._on_result)
         return future
 
     async def flush(self) -> None:
-        """Waits until all that was taken is answered, and raises the first error since the last flush."""
+        """Waits for all enqueued messages, then raises the first error since the last flush."""
         await self._batcher.flushed()
-        failed, self._failed = self._failed, None
+        failed, self._first_error = self._first_error, None
         if failed is not None:
             raise failed
 
     async def close(self) -> None:
-        """Takes no more, and flushes. A client that is closed closes its publishers."""
+        """Stops accepting messages, and flushes. Closing the client also closes its publishers."""
         self._end()
         await self.flush()
 
     def _end(self) -> None:
         self._closed = True
-        self._news.set()
+        self._changed.set()
 
     async def _drain(self) -> None:
-        """Takes no more, and raises the first error of what was on its way: the one before is for `flush`."""
+        """Closes, and raises the first error of a pending message. Earlier errors are left for `flush`."""
         self._end()
-        before, self._failed = self._failed, None
+        before, self._first_error = self._first_error, None
         try:
             await self.flush()
         finally:
-            self._failed = before
+            self._first_error = before
 
     async def __aenter__(self) -> AsyncPublisher:
         return self
@@ -117,46 +124,137 @@ class AsyncPublisher:
     ) -> None:
         await self.close()
 
-    def _confirmed(self, future: asyncio.Future[Published]) -> None:
-        self._room += 1
-        self._news.set()
-        if not future.cancelled() and self._failed is None:
-            self._failed = future.exception()
+    def _on_result(self, future: asyncio.Future[Published]) -> None:
+        self._permits += 1
+        self._changed.set()
+        if not future.cancelled() and self._first_error is None:
+            self._first_error = future.exception()
 
     async def _call(self, messages: list[proto.Message]) -> list[Published | BaseException]:
-        with _tracing.within(_tracing.context_of(messages[0])):
-            return await publish_apart(
-                messages, lambda part: self._client._publish_to_queue(self._queue, part), _is_about_one
+        with _tracing.use_context(_tracing.context_of(messages[0])):
+            return await _publish_bisecting(
+                messages, lambda part: self._stub.publish_to_queue(self._queue, part), _may_be_one_message
             )
+
+
+class PendingPublish:
+    """A message of `AsyncClient.publish`, with its deadline and the latest call that carried it."""
+
+    __slots__ = ("call", "end", "message", "result")
+
+    def __init__(self, message: proto.Message, end: float) -> None:
+        self.message, self.end = message, end
+        self.call: Call[proto.PublishResponse] | None = None
+        self.result: asyncio.Future[Published]
+
+    def expire(self) -> None:
+        text = "earlier publishes to this queue were still pending at the deadline; nothing was stored"
+        self.result.set_exception(
+            self.call.deadline_error() if self.call else DeadlineExceeded(text, unprocessed=True)
+        )
+
+
+class PublishCoalescer:
+    """Lets concurrent `AsyncClient.publish` calls to one queue share RPCs.
+
+    Each message fails at its own deadline, independently of the others in its call. A retry omits expired
+    messages, unless an attempt may have been processed: the server deduplicates only an identical request.
+    `on_idle` is called when no messages remain.
+    """
+
+    def __init__(
+        self,
+        rpc: Rpc,
+        queue: str,
+        *,
+        items_max: int,
+        bytes_max: int,
+        calls_max: int,
+        on_idle: Callable[[], object],
+    ) -> None:
+        self._rpc, self._queue = rpc, queue
+        self._loop = asyncio.get_running_loop()
+        # All pending messages, plus those that completed since the last scan.
+        self._pending: list[PendingPublish] = []
+        self._batcher: Batcher[PendingPublish, Published] = Batcher(
+            lambda batch: _publish_bisecting(batch, self._publish, _may_be_one_message_or_full),
+            items_max=items_max,
+            bytes_max=bytes_max,
+            calls_max=calls_max,
+            on_idle=on_idle,
+        )
+
+    def put(self, message: proto.Message, deadline: float) -> asyncio.Future[Published]:
+        """Enqueues a message. The future resolves on confirmation, or fails after `deadline` seconds."""
+        entry = PendingPublish(message, self._loop.time() + deadline)
+        entry.result = self._batcher.put(entry, message.ByteSize())
+        if not self._pending:
+            self._loop.call_later(EXPIRY_SCAN_INTERVAL, self._expire_overdue)
+        self._pending.append(entry)
+        return entry.result
+
+    def _expire_overdue(self) -> None:
+        now = self._loop.time()
+        for entry in self._pending:
+            if entry.end <= now and not entry.result.done():
+                entry.expire()
+        self._pending = [entry for entry in self._pending if not entry.result.done()]
+        if self._pending:
+            self._loop.call_later(EXPIRY_SCAN_INTERVAL, self._expire_overdue)
+
+    async def _publish(self, entries: list[PendingPublish]) -> list[Published]:
+        """Makes one call. Expired messages get a placeholder result, which is never read."""
+        request = proto.PublishRequest(queue=self._queue)
+        sent: list[PendingPublish] = []
+
+        def rebuild() -> bool:
+            sent[:] = [entry for entry in entries if not entry.result.done()]
+            del request.messages[:]
+            request.messages.extend(entry.message for entry in sent)
+            return bool(sent)
+
+        call = Call(self._rpc, request, max(entry.end for entry in entries), rebuild)
+        for entry in entries:
+            entry.call = call
+        async with self._rpc.producer.sequenced(request):
+            with _tracing.use_context(_tracing.context_of(entries[0].message)):
+                results = (await call.run()).results
+        if len(results) != len(sent):
+            raise Internal("the publish response does not have one result per message")
+        published = [Published(result.sequence, result.duplicate) for result in results]
+        if len(sent) == len(entries):
+            return published
+        by_entry = dict(zip(sent, published, strict=True))
+        return [by_entry.get(entry, Published(0, False)) for entry in entries]
 
 
 def _closed() -> Closed:
     return Closed("the publisher is closed; nothing was stored", unprocessed=True)
 
 
-async def publish_apart(
+async def _publish_bisecting(
     messages: list[Item],
     publish: Callable[[list[Item]], Awaitable[list[Published]]],
-    may_be_about_one: Callable[[BbqError], bool],
+    should_bisect: Callable[[BbqError], bool],
 ) -> list[Published | BaseException]:
-    """Publishes messages in one call. If it is refused and that may be because of one message, the others still go."""
+    """Publishes a batch. If one message may have caused a rejection, retries each half separately."""
     try:
         return list(await publish(messages))
     except BbqError as error:
-        if len(messages) == 1 or not may_be_about_one(error):
+        if len(messages) == 1 or not should_bisect(error):
             return [error] * len(messages)
-    # All or none: nothing of it was stored, so the halves may be sent, the first one first.
+    # A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
     half = len(messages) // 2
     return [
-        *await publish_apart(messages[:half], publish, may_be_about_one),
-        *await publish_apart(messages[half:], publish, may_be_about_one),
+        *await _publish_bisecting(messages[:half], publish, should_bisect),
+        *await _publish_bisecting(messages[half:], publish, should_bisect),
     ]
 
 
-def _is_about_one(error: BbqError) -> bool:
-    return isinstance(error, InvalidArgument) or error.reason in _ABOUT_ONE
+def _may_be_one_message(error: BbqError) -> bool:
+    return isinstance(error, InvalidArgument) or error.reason in _PER_MESSAGE_REASONS
 
 
-def is_about_one_or_full(error: BbqError) -> bool:
-    """The same where messages have nothing to do with each other: some may still fit into the queue."""
-    return _is_about_one(error) or error.reason == "QUEUE_FULL"
+def _may_be_one_message_or_full(error: BbqError) -> bool:
+    """For independent messages, QUEUE_FULL is also worth bisecting: some of them may still fit."""
+    return _may_be_one_message(error) or error.reason == "QUEUE_FULL"

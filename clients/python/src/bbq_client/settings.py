@@ -1,4 +1,7 @@
-"""What a queue can be told, in Python's own types."""
+"""Queue settings as keyword arguments in Python types.
+
+`ensure_queue` uses this module to convert them to protobuf and to find those that need an update.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from .message import Seconds, duration
 
 @dataclass(frozen=True)
 class RetryBackoff:
-    """The delay before the next attempt: `initial`, and then `multiplier` times as long each time, up to `max`."""
+    """The delay between attempts: `initial` at first, multiplied by `multiplier` each time, up to `max`."""
 
     initial: Seconds
     multiplier: float = 1
@@ -22,7 +25,7 @@ class RetryBackoff:
 
 
 class Settings(TypedDict, total=False):
-    """The settings of a queue. proto/bbq/v1/queue.proto says what each means; one that is not given keeps its value, or its default."""
+    """A queue's settings; see proto/bbq/v1/queue.proto. An omitted setting keeps its value or default."""
 
     ordering: Literal["unordered", "fifo", "by_key"]
     delivery: Literal["at_least_once", "at_most_once"]
@@ -51,13 +54,15 @@ _DURATIONS = ("lease_duration", "time_to_live", "deduplication_window")
 
 
 def to_wire(settings: Settings) -> proto.QueueSettings:
-    """The settings as they are sent."""
+    """Converts to protobuf. Raises TypeError for an unknown setting, ValueError for an unknown enum value."""
     fields: dict[str, Any] = dict(settings)
     for name, value in settings.items():
         if name not in Settings.__annotations__:
-            raise TypeError(f"a queue has no setting {name!r}; there are {', '.join(Settings.__annotations__)}")
+            raise TypeError(
+                f"a queue has no setting {name!r}; there are {', '.join(Settings.__annotations__)}"
+            )
         if enum := _ENUMS.get(name):
-            fields[name] = _named(name, enum, str(value))
+            fields[name] = _enum_value(name, enum, str(value))
         elif name in _DURATIONS:
             fields[name] = duration(fields[name])
         elif name == "retry_backoff":
@@ -68,8 +73,8 @@ def to_wire(settings: Settings) -> proto.QueueSettings:
     return proto.QueueSettings(**fields)
 
 
-def _named(setting: str, enum: type[IntEnum], value: str) -> int:
-    """A value by its name, also as the command line spells it."""
+def _enum_value(setting: str, enum: type[IntEnum], value: str) -> int:
+    """Looks up an enum value by name, ignoring case and accepting the CLI's hyphens."""
     names = {name.lower(): member for name, member in enum.__members__.items() if member}
     member = names.get(value.lower().replace("-", "_"))
     if member is None:
@@ -78,5 +83,5 @@ def _named(setting: str, enum: type[IntEnum], value: str) -> int:
 
 
 def differing(settings: Settings, wanted: proto.QueueSettings, actual: proto.QueueSettings) -> FieldMask:
-    """Which of the settings that were given are not so yet."""
+    """The given settings whose actual value differs from the wanted one."""
     return FieldMask(paths=[name for name in settings if getattr(wanted, name) != getattr(actual, name)])

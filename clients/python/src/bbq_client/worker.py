@@ -1,8 +1,9 @@
-"""Workers: a handler for each message, so many at once.
+"""Workers: call a handler for each message, with bounded concurrency and graceful shutdown.
 
-Always true:
-- a message is settled after its handler has ended, and by the handler itself or by what became of it, never by both;
-- a worker that ends has given back all that it had, and let handlers finish as long as they had time to.
+Invariants:
+- A message is acked only after its handler, and all work that the handler returned, has finished.
+- A message is settled either by its handler or by the worker, never by both.
+- A stopping worker gives handlers the grace period to finish, then requeues everything that it holds.
 """
 
 from __future__ import annotations
@@ -13,41 +14,45 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from . import _tracing
-from ._threads import Threads, stopped_by_signals
-from .delivery import AsyncDelivery, Delivery, Nack
+from ._threads import HandlerThreads, stopped_by_signals
+from .delivery import AsyncDelivery, Delivery
 from .errors import Permanent, RetryAfter
+from .message import Nack
 from .subscription import AsyncSubscription, ConsumerOptions, SubscribeOptions, check_options
-
-if TYPE_CHECKING:
-    from .client import AsyncClient
 
 _log = logging.getLogger("bbq_client")
 
 Handler = Callable[[AsyncDelivery], Awaitable[object]] | Callable[[Delivery], object]
-# How long handlers have to finish when the worker is to end, in seconds. Kubernetes kills after 30.
+# The default grace period at shutdown, in seconds. Kubernetes sends SIGKILL after 30.
 GRACE = 25.0
-# How long those that were cancelled may clean up.
-CLEANING_UP = 2.0
-# After so many messages whose handlers waited for nothing, all else has its turn: their acks go, and others come.
-TOGETHER = 64
-# How much of what a handler raised is told to the server.
+# Seconds that cancelled handlers get to clean up.
+CLEANUP_TIMEOUT = 2.0
+# Handlers that never suspend would starve acks and deliveries, so yield after this many messages.
+YIELD_EVERY = 64
+# The server's limit on a nack's reason.
 REASON_BYTES_MAX = 1024
 
 
 class Worker:
-    """One `AsyncClient.work`."""
+    """One run of `work`. `subscribe` is the client's method of that name."""
 
     def __init__(
-        self, client: AsyncClient, queue: str, handler: Handler, concurrency: int, grace: float, options: ConsumerOptions
+        self,
+        subscribe: Callable[..., AsyncSubscription],
+        queue: str,
+        handler: Handler,
+        concurrency: int,
+        grace: float,
+        options: ConsumerOptions,
     ) -> None:
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}; it must be at least 1")
         _check_handler(handler)
         check_options(options, SubscribeOptions.__annotations__)
-        self._client, self._queue, self._grace = client, queue, grace
+        self._subscribe, self._queue, self._grace = subscribe, queue, grace
         self._concurrency, self._options = concurrency, options
         self._handler: Callable[[Any], Any] = handler
         self._is_async = _is_async(handler)
@@ -55,14 +60,14 @@ class Worker:
         self._ended = asyncio.Event()
 
     async def run(self) -> None:
-        """Works until it is stopped, or the queue cannot be consumed."""
+        """Handles messages until it is stopped. Raises the error that ends the subscription, if any."""
         loop, concurrency = asyncio.get_running_loop(), self._concurrency
-        threads = Threads(loop)
-        # A little more than it works on, so that the next message is there when a handler ends. Where few are worked on, one that
-        # is fetched ahead would wait behind a long job while others are idle.
+        threads = HandlerThreads(loop)
+        # Prefetch a quarter more, so that a message is ready when a handler finishes. Below a concurrency
+        # of 4 this is none: a prefetched message would wait behind a long job while other workers idle.
         in_flight = concurrency + concurrency // 4
         options: ConsumerOptions = {"max_in_flight": in_flight, **self._options}
-        subscription = self._client.subscribe(self._queue, concurrency=concurrency, **options)
+        subscription = self._subscribe(self._queue, concurrency=concurrency, **options)
         slots = {asyncio.create_task(self._work(subscription, threads)) for _ in range(concurrency)}
         stopping = asyncio.create_task(self._stopping.wait())
         closing: asyncio.Task[None] | None = None
@@ -74,10 +79,10 @@ class Worker:
         finally:
             for task in (stopping, *slots):
                 task.cancel()
-            await asyncio.wait(slots, timeout=CLEANING_UP)
+            await asyncio.wait(slots, timeout=CLEANUP_TIMEOUT)
             if closing is not None:
                 await asyncio.wait({closing})
-            await self._client._settled(self._queue)
+            await subscription._flush_settlements()
             await subscription._end()
             threads.stop()
             self._ended.set()
@@ -86,27 +91,28 @@ class Worker:
                 raise error
 
     def stop(self) -> None:
-        """Takes no more messages, and ends when the handlers have finished."""
+        """Starts a graceful shutdown."""
         self._stopping.set()
 
     async def stop_and_wait(self) -> None:
-        """The same, and waits until it has ended."""
         self.stop()
         await self._ended.wait()
 
-    async def _work(self, subscription: AsyncSubscription, threads: Threads) -> None:
+    async def _work(self, subscription: AsyncSubscription, threads: HandlerThreads) -> None:
         handled = 0
         while delivery := await subscription._take_next():
             await self._handle(delivery, threads)
             handled += 1
-            if handled % TOGETHER == 0:
+            if handled % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
 
-    async def _handle(self, delivery: AsyncDelivery, threads: Threads) -> None:
+    async def _handle(self, delivery: AsyncDelivery, threads: HandlerThreads) -> None:
         with _tracing.process(delivery) as span:
-            await self._handle_within(span, delivery, threads)
+            await self._handle_in_span(span, delivery, threads)
 
-    async def _handle_within(self, span: _tracing.Span, delivery: AsyncDelivery, threads: Threads) -> None:
+    async def _handle_in_span(
+        self, span: _tracing.Span, delivery: AsyncDelivery, threads: HandlerThreads
+    ) -> None:
         task, cancels = asyncio.current_task(), 0
         assert task is not None
 
@@ -115,36 +121,18 @@ class Worker:
             cancels += 1
             task.cancel()
 
-        verdict: Nack | None = None
+        nack: Nack | None = None
         try:
-            if self._is_async:
-                delivery._cancel = cancel
-                if (result := await self._handler(delivery)) is not None:
-                    await _finish(result)
-            else:
-                job = _HandlerDelivery(delivery, asyncio.get_running_loop())
-                result = await threads.call(self._handler, job)
-                if not delivery.is_lost or delivery.is_settled:
-                    delivery._cancel = cancel
-                    await _finish(result)
-                    await job._finish_calls()
-                elif inspect.iscoroutine(result):
-                    result.close()
-        except BaseException as raised:
-            error = raised
-            if isinstance(error, asyncio.CancelledError) and not task.cancelling():
-                # Nobody cancelled this task, so the handler depended on a future that was cancelled.
-                error = RuntimeError("a future or task of the handler was cancelled")
-            if isinstance(error, asyncio.CancelledError) and not cancels:
-                self._give_back(delivery)
-                raise
-            if not isinstance(error, Exception | asyncio.CancelledError):
-                raise
+            await self._call_handler(delivery, threads, cancel)
+        except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, Exception):
-                verdict = _verdict(error)
-                span.fail(error)
-                if not delivery.is_lost:
-                    _log.warning("%s: message %d failed at attempt %d: %r", self._queue, delivery.sequence, delivery.attempt, error)
+                nack = self._failed(span, delivery, error)
+            elif not task.cancelling():
+                # This task was not cancelled, so the handler depended on a future that was.
+                nack = self._failed(span, delivery, RuntimeError("a future of the handler was cancelled"))
+            elif not cancels:
+                self._requeue(delivery)
+                raise
         finally:
             delivery._cancel = None
         for _ in range(cancels):
@@ -152,16 +140,53 @@ class Worker:
         if task.cancelling():
             raise asyncio.CancelledError
         if delivery.is_lost and not delivery.is_settled:
-            span.fail(asyncio.CancelledError("its lease is over"))
-            _log.warning("%s: message %d was lost while it was worked on: its lease is over", self._queue, delivery.sequence)
+            span.fail(asyncio.CancelledError("the lease was lost"))
+            _log.warning(
+                "%s: lost the lease of message %d while its handler ran", self._queue, delivery.sequence
+            )
         else:
-            delivery._settle_later(verdict)
+            delivery._settle_later(nack)
 
-    def _give_back(self, delivery: AsyncDelivery) -> None:
-        """The worker ends before the handler has. That is not the message's fault, so the attempt does not count."""
-        _log.warning("%s: message %d is given back: there was no time to finish it", self._queue, delivery.sequence)
+    async def _call_handler(
+        self, delivery: AsyncDelivery, threads: HandlerThreads, cancel: Callable[[], None]
+    ) -> None:
+        """Runs the handler and the work that it returns. A lost lease calls `cancel`, except in a thread."""
+        if self._is_async:
+            delivery._cancel = cancel
+            if (result := await self._handler(delivery)) is not None:
+                await _finish(result)
+            return
+        job = _HandlerDelivery(delivery, asyncio.get_running_loop())
+        result = await threads.call(self._handler, job)
+        if not delivery.is_lost or delivery.is_settled:
+            delivery._cancel = cancel
+            await _finish(result)
+            await job._finish_calls()
+        elif inspect.iscoroutine(result):
+            result.close()
+
+    def _failed(self, span: _tracing.Span, delivery: AsyncDelivery, error: Exception) -> Nack:
+        """Reports a handler's exception, and returns the nack for it."""
+        span.fail(error)
+        if not delivery.is_lost:
+            _log.warning(
+                "%s: message %d failed at attempt %d: %r",
+                self._queue,
+                delivery.sequence,
+                delivery.attempt,
+                error,
+            )
+        return _nack_for(error)
+
+    def _requeue(self, delivery: AsyncDelivery) -> None:
+        """Requeues a message whose handler was interrupted by shutdown. The attempt does not count."""
+        _log.warning(
+            "%s: requeuing message %d: its handler did not finish within the grace period",
+            self._queue,
+            delivery.sequence,
+        )
         delivery._settle_later(Nack(unstarted=True))
-        # A handler in a thread goes on, and can see here that nobody waits for it.
+        # A threaded handler cannot be cancelled, but it can check this flag.
         delivery.is_lost = True
 
 
@@ -244,18 +269,18 @@ def _is_async(handler: Any) -> bool:
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(call)
 
 
-def _verdict(error: Exception) -> Nack:
+def _nack_for(error: Exception) -> Nack:
     if isinstance(error, Permanent):
-        return Nack(dead_letter=True, reason=cut(str(error) or "permanent"))
+        return Nack(dead_letter=True, reason=_truncate(str(error) or "permanent"))
     if isinstance(error, RetryAfter):
-        return Nack(error.delay, reason=cut(str(error)))
+        return Nack(error.delay, reason=_truncate(str(error)))
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:
         text = type(error).__name__
-    return Nack(reason=cut(text))
+    return Nack(reason=_truncate(text))
 
 
-def cut(reason: str) -> str:
-    """As much of a reason as the server takes."""
+def _truncate(reason: str) -> str:
+    """Truncates to the server's limit, at a character boundary."""
     return reason.encode("utf-8", "replace")[:REASON_BYTES_MAX].decode("utf-8", "ignore")

@@ -1,4 +1,7 @@
-"""A server that a test drives by hand, in its own process: what it was asked, and what it answers."""
+"""An in-process gRPC server for tests, and a base class that connects a client to it.
+
+The server records every request and succeeds by default. Tests script it through its `on_*` hooks.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +18,26 @@ from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.duration_pb2 import Duration
 from grpc import aio
 
-# What must happen happens within this time, in seconds, on a busy machine too; nothing waits for it to pass.
-BOUND = 60.0
+# The timeout of every wait, in seconds. Generous for busy machines; no passing test waits it out.
+TIMEOUT = 60.0
 
 Code = grpc.StatusCode
 
 
-class Refusal(Exception):
-    """What the server answers instead."""
+class StatusError(Exception):
+    """Raise this in a hook to fail the call with a gRPC status."""
 
     def __init__(
         self, code: grpc.StatusCode, reason: str = "", retry: float | None = None, leader: str | None = None
     ) -> None:
         self.code, self.reason = code, reason
-        # What a node of a cluster says of who leads.
+        # The value of the `bbq-leader` header.
         self.leader = leader
         details = []
         if reason:
-            details.append(Packed(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=field(1, reason.encode())))
+            details.append(
+                Packed(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=field(1, reason.encode()))
+            )
         if retry is not None:
             wait = Duration(nanos=round(retry * 1e9)).SerializeToString()
             details.append(Packed(type_url="type.googleapis.com/google.rpc.RetryInfo", value=field(1, wait)))
@@ -40,12 +45,12 @@ class Refusal(Exception):
 
 
 def field(number: int, value: bytes) -> bytes:
-    """A field of a message, shorter than 16 KiB."""
+    """Encodes a length-delimited protobuf field of less than 16 KiB."""
     return bytes([number << 3 | 2, len(value) & 0x7F | 0x80, len(value) >> 7]) + value
 
 
-class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Takes all that is asked, unless a test puts something else in its place."""
+class FakeServer(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """A fake QueueService."""
 
     def __init__(self) -> None:
         self.published: list[proto.PublishRequest] = []
@@ -53,49 +58,49 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.settled: list[tuple[str, str]] = []
         self.nacks: list[proto.NackRequest] = []
         self.subscribed: list[proto.SubscribeRequest] = []
-        # How many subscriptions stand, and which are the latest of their sessions.
+        # The number of open Subscribe streams, and per session an event that ends its current stream.
         self.streams = 0
         self.latest: dict[str, asyncio.Event] = {}
-        # What subscriptions get, until a refusal ends one.
-        self.outgoing: asyncio.Queue[proto.SubscribeResponse | Refusal] = asyncio.Queue()
+        # The responses for subscriptions. An error ends the stream.
+        self.outgoing: asyncio.Queue[proto.SubscribeResponse | StatusError] = asyncio.Queue()
         self.on_publish: Callable[[proto.PublishRequest], Awaitable[None]] | None = None
         self.on_transact: Callable[[proto.TransactRequest], Awaitable[None]] | None = None
         self.on_settle: Callable[[], Awaitable[None]] | None = None
         # Receipts that can't be extended.
         self.expired: set[str] = set()
-        # The traces that calls belong to.
+        # The method and `traceparent` header of each traced call.
         self.traceparents: list[tuple[str, str]] = []
 
     def service(self, details: Any) -> Any:
-        """What answers a call: the method of this class with its name."""
+        """Dispatches a call to the method of this class with the RPC's name."""
         found = [(request, method) for request, method in METHODS.items() if method.path == details.method]
         if not found:
             return None
         request, method = found[0]
         name = re.sub("(?<!^)(?=[A-Z])", "_", details.method.rpartition("/")[2]).lower()
-        answer = getattr(self, name)
+        handler = getattr(self, name)
         streams = name == "subscribe"
 
-        async def one(request: Any, context: Any) -> Any:
+        async def unary(request: Any, context: Any) -> Any:
             headers = dict(context.invocation_metadata())
             if "traceparent" in headers:
                 self.traceparents.append((details.method.rpartition("/")[2], headers["traceparent"]))
             try:
-                return await answer(request)
-            except Refusal as refusal:
-                await refuse(context, refusal)
+                return await handler(request)
+            except StatusError as error:
+                await reject(context, error)
 
-        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+        async def streaming(request: Any, context: Any) -> AsyncIterator[Any]:
             await context.send_initial_metadata(())
             try:
-                async for response in answer(request):
+                async for response in handler(request):
                     yield response
-            except Refusal as refusal:
-                await refuse(context, refusal)
+            except StatusError as error:
+                await reject(context, error)
 
         make = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler
         decode, encode = request.FromString, method.response.SerializeToString
-        return make(many if streams else one, request_deserializer=decode, response_serializer=encode)
+        return make(streaming if streams else unary, request_deserializer=decode, response_serializer=encode)
 
     async def publish(self, request: proto.PublishRequest) -> proto.PublishResponse:
         if self.on_publish:
@@ -114,23 +119,23 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         self.subscribed.append(request)
         if before := self.latest.get(request.session):
             before.set()
-        taken = self.latest[request.session] = asyncio.Event()
+        replaced = self.latest[request.session] = asyncio.Event()
         self.streams += 1
-        ending = asyncio.create_task(taken.wait())
-        coming: asyncio.Task[proto.SubscribeResponse | Refusal] | None = None
+        ending = asyncio.create_task(replaced.wait())
+        pending: asyncio.Task[proto.SubscribeResponse | StatusError] | None = None
         try:
             while True:
-                coming = asyncio.create_task(self.outgoing.get())
-                await asyncio.wait({coming, ending}, return_when=asyncio.FIRST_COMPLETED)
-                if not coming.done():
-                    raise Refusal(Code.ABORTED, "SESSION_TAKEN")
-                response = coming.result()
-                if isinstance(response, Refusal):
+                pending = asyncio.create_task(self.outgoing.get())
+                await asyncio.wait({pending, ending}, return_when=asyncio.FIRST_COMPLETED)
+                if not pending.done():
+                    raise StatusError(Code.ABORTED, "SESSION_TAKEN")
+                response = pending.result()
+                if isinstance(response, StatusError):
                     raise response
                 yield response
         finally:
             self.streams -= 1
-            for task in filter(None, (ending, coming)):
+            for task in filter(None, (ending, pending)):
                 task.cancel()
 
     async def ack(self, request: proto.AckRequest) -> proto.AckResponse:
@@ -147,13 +152,13 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         failed = [receipt for receipt in request.receipts if receipt in self.expired]
         return proto.ExtendResponse(failures=[proto.ReceiptFailure(receipt=receipt) for receipt in failed])
 
-    async def _settle(self, how: str, receipts: Any) -> None:
+    async def _settle(self, operation: str, receipts: Any) -> None:
         if self.on_settle:
             await self.on_settle()
-        self.settled += [(how, receipt) for receipt in receipts]
+        self.settled += [(operation, receipt) for receipt in receipts]
 
     def deliver(self, *bodies: str, attempt: int = 1, lease: float = 600) -> None:
-        """One response with a message for each body, whose receipt it is, too. Its sequence is its first letter."""
+        """Sends one message per body. The body is also the receipt; its first letter is the sequence."""
         self.outgoing.put_nowait(
             proto.SubscribeResponse(
                 deliveries=[
@@ -170,24 +175,24 @@ class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
         )
 
     def lose(self, receipt: str) -> None:
-        """Tells a consumer that it does not hold a message any more."""
+        """Reports a lease as lost."""
         expired = proto.ReceiptFailure(receipt=receipt, reason=proto.ReceiptFailureReason.EXPIRED)
         self.outgoing.put_nowait(proto.SubscribeResponse(lost=[expired]))
 
     def restart(self) -> None:
-        """Ends a stream as a server does that goes away for a moment."""
-        self.outgoing.put_nowait(Refusal(Code.UNAVAILABLE, "DRAINING", retry=0.001))
+        """Ends the stream as a restarting server does."""
+        self.outgoing.put_nowait(StatusError(Code.UNAVAILABLE, "DRAINING", retry=0.001))
 
 
-async def refuse(context: Any, refusal: Refusal) -> None:
-    metadata: tuple[tuple[str, str | bytes], ...] = (("grpc-status-details-bin", refusal.status),)
-    if refusal.leader is not None:
-        metadata += (("bbq-leader", refusal.leader),)
-    await context.abort(refusal.code, f"refused as {refusal.reason}", metadata)
+async def reject(context: Any, error: StatusError) -> None:
+    metadata: tuple[tuple[str, str | bytes], ...] = (("grpc-status-details-bin", error.status),)
+    if error.leader is not None:
+        metadata += (("bbq-leader", error.leader),)
+    await context.abort(error.code, f"refused as {error.reason}", metadata)
 
 
-async def serving(server: Server) -> tuple[aio.Server, Profile]:
-    """A server on a free port, and its profile."""
+async def start_server(server: FakeServer) -> tuple[aio.FakeServer, Profile]:
+    """Starts `server` on a free port. Returns the listener and a profile for it."""
     listening = aio.server(options=[("grpc.so_reuseport", 0)])
     listening.add_generic_rpc_handlers((server,))
     port = listening.add_insecure_port("127.0.0.1:0")
@@ -195,25 +200,25 @@ async def serving(server: Server) -> tuple[aio.Server, Profile]:
     return listening, Profile(f"http://127.0.0.1:{port}")
 
 
-class Case(IsolatedAsyncioTestCase):
-    """A test with a server and a client of it."""
+class ClientTest(IsolatedAsyncioTestCase):
+    """A test with a fake server and a connected client."""
 
     async def asyncSetUp(self) -> None:
-        self.server = Server()
-        self.listening, self.profile = await serving(self.server)
+        self.server = FakeServer()
+        self.listening, self.profile = await start_server(self.server)
         self.client = await AsyncClient.connect(self.profile)
 
     async def asyncTearDown(self) -> None:
-        await asyncio.wait_for(self.client.close(), BOUND)
+        await asyncio.wait_for(self.client.close(), TIMEOUT)
         await self.listening.stop(None)
 
-    async def until(self, fact: Callable[[], bool]) -> None:
-        """Waits for a fact."""
-        async with asyncio.timeout(BOUND):
-            while not fact():
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Polls until the condition holds."""
+        async with asyncio.timeout(TIMEOUT):
+            while not condition():
                 await asyncio.sleep(0.001)
 
 
-async def next_of(subscription: AsyncIterator[AsyncDelivery]) -> AsyncDelivery:
-    """The next delivery, which must come."""
-    return await asyncio.wait_for(anext(subscription), BOUND)
+async def next_delivery(subscription: AsyncIterator[AsyncDelivery]) -> AsyncDelivery:
+    """The next delivery, within TIMEOUT."""
+    return await asyncio.wait_for(anext(subscription), TIMEOUT)
