@@ -1,4 +1,4 @@
-// What every scenario uses: the host, waiting with a bound, and what must hold.
+// What the scenarios share: requests to the test host, waits with a timeout, and assertions.
 
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
@@ -6,10 +6,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { BbqError, type Client, type Delivery, type ErrorCode, type Subscription } from "../src/index.js";
 
-/** The longest that anything which must happen may take. */
-const BOUND_MS = 60_000;
+/** The timeout of every wait. */
+const TIMEOUT_MS = 60_000;
 
-/** What the host's command line says. */
+/** A scenario's client and command-line arguments. */
 export interface Task {
   client: Client;
   queue: string;
@@ -17,40 +17,42 @@ export interface Task {
   subscriptions: number;
 }
 
-const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+const responses = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
-/** Tells the host something. */
-export function say(line: object): void {
+/** Writes one line to the test host. */
+export function writeLine(line: object): void {
   process.stdout.write(`${JSON.stringify(line)}\n`);
 }
 
-/** Asks the host for something and waits until it is done. */
-export async function ask(what: string): Promise<Record<string, unknown>> {
-  say({ ask: what });
-  const answer = await within(answers.next(), `the host's answer to ${what}`);
-  assert(!answer.done, "the host is gone");
-  return JSON.parse(answer.value) as Record<string, unknown>;
+/** Asks the test host for an action, and returns its response once the action is done. */
+export async function askHost(label: string): Promise<Record<string, unknown>> {
+  writeLine({ ask: label });
+  const response = await within(responses.next(), `the host's response to ${label}`);
+  assert(!response.done, "the host closed standard input");
+  return JSON.parse(response.value) as Record<string, unknown>;
 }
 
-/** What comes, or a failure that names it. */
-export async function within<T>(promise: Promise<T>, what: string, ms = BOUND_MS): Promise<T> {
+/** Awaits the promise, or fails with `label` after `ms`. */
+export async function within<T>(promise: Promise<T>, label: string, ms = TIMEOUT_MS): Promise<T> {
   const done = new AbortController();
-  const late = sleep(ms, undefined, { signal: done.signal }).then(() => assert.fail(`not within ${ms} ms: ${what}`));
+  const late = sleep(ms, undefined, { signal: done.signal }).then(() =>
+    assert.fail(`not within ${ms} ms: ${label}`),
+  );
   late.catch(() => {});
   return Promise.race([promise, late]).finally(() => done.abort());
 }
 
-/** Repeats until it holds. */
-export async function until(what: string, holds: () => Promise<boolean>): Promise<void> {
-  const end = performance.now() + BOUND_MS;
-  while (!(await holds())) {
-    assert(performance.now() < end, `not within ${BOUND_MS} ms: ${what}`);
+/** Polls until the condition holds. */
+export async function until(label: string, condition: () => Promise<boolean>): Promise<void> {
+  const end = performance.now() + TIMEOUT_MS;
+  while (!(await condition())) {
+    assert(performance.now() < end, `not within ${TIMEOUT_MS} ms: ${label}`);
     await sleep(20);
   }
 }
 
 /** The next deliveries of a subscription. */
-export async function take(subscription: Subscription, count: number, ms = BOUND_MS): Promise<Delivery[]> {
+export async function take(subscription: Subscription, count: number, ms = TIMEOUT_MS): Promise<Delivery[]> {
   const taken: Delivery[] = [];
   const all = async () => {
     while (taken.length < count) {
@@ -63,19 +65,33 @@ export async function take(subscription: Subscription, count: number, ms = BOUND
   return within(all(), `${count} deliveries`, ms);
 }
 
-/** The queue's counts become these. */
-export async function untilCounts(client: Client, queue: string, ready: number, leased: number, consumers?: number): Promise<void> {
+/** Polls until the queue has these counts. */
+export async function untilCounts(
+  client: Client,
+  queue: string,
+  ready: number,
+  leased: number,
+  consumers?: number,
+): Promise<void> {
   const wanted = JSON.stringify([ready, leased, consumers]);
   await until(`ready, leased, consumers of ${queue} are ${wanted}`, async () => {
     const stats = (await client.admin.getQueue({ name: queue })).queue?.stats;
     assert(stats);
-    const found = [Number(stats.ready), Number(stats.leased), consumers === undefined ? undefined : Number(stats.consumers)];
+    const found = [
+      Number(stats.ready),
+      Number(stats.leased),
+      consumers === undefined ? undefined : Number(stats.consumers),
+    ];
     return JSON.stringify(found) === wanted;
   });
 }
 
-/** A call fails with this code and reason. */
-export async function fails(call: Promise<unknown>, code: ErrorCode, reason?: string | null): Promise<BbqError> {
+/** Asserts that a call fails with this code and reason. */
+export async function fails(
+  call: Promise<unknown>,
+  code: ErrorCode,
+  reason?: string | null,
+): Promise<BbqError> {
   const error = await within(call, `a failure, ${code}`).then(
     () => assert.fail(`succeeded; wanted ${code} ${reason}`),
     (error: unknown) => error,

@@ -1,9 +1,9 @@
-// The runner: one scenario, as clients/conformance/scenarios.md says.
+// Runs one scenario of clients/conformance/scenarios.md and reports the result to the test host.
 
 import { parseArgs } from "node:util";
 
 import { Client, findProfile } from "../src/index.js";
-import { say } from "./harness.js";
+import { writeLine } from "./harness.js";
 import { SCENARIOS, work } from "./scenarios.js";
 
 const option = { type: "string" as const, default: "" };
@@ -18,11 +18,11 @@ try {
   const { queue, messages, subscriptions } = values;
   await scenario({ client, queue, messages: Number(messages), subscriptions: Number(subscriptions) });
   await client.close();
-  if (scenario !== work) say({ result: "passed" });
+  if (scenario !== work) writeLine({ result: "passed" });
   process.stdin.destroy();
 } catch (error) {
   console.error(error);
-  say({ result: "failed", why: String(error).split("\n")[0] });
+  writeLine({ result: "failed", why: String(error).split("\n")[0] });
   process.exitCode = 1;
   process.stdin.destroy();
 }

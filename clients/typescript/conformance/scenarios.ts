@@ -1,4 +1,4 @@
-// The scenarios of clients/conformance/scenarios.md, in its order and words.
+// The conformance scenarios. clients/conformance/scenarios.md specifies their steps and expectations.
 
 import assert from "node:assert/strict";
 
@@ -15,7 +15,7 @@ import {
   type ReceiptFailure,
 } from "../src/index.js";
 import { Permission } from "../src/proto.js";
-import { ask, fails, take, type Task, until, untilCounts, within } from "./harness.js";
+import { askHost, fails, take, type Task, until, untilCounts, within } from "./harness.js";
 
 const TEN_MINUTES = 600_000;
 const utf8 = (text: string) => new TextEncoder().encode(text);
@@ -39,11 +39,11 @@ async function publishConsume({ client, queue, messages }: Task): Promise<void> 
       continue;
     }
     assert.equal(delivery!.attempt, again ? 2 : 1, `attempt at ${i}`);
-    assert(!acked.has(i), `${i} came twice`);
+    assert(!acked.has(i), `${i} was delivered twice`);
     acked.add(i);
     settled.push(delivery!.ack());
   }
-  await within(Promise.all(settled), "all settlements are answered");
+  await within(Promise.all(settled), "all settlements complete");
   await untilCounts(client, queue, 0, 0);
   await subscription.close();
   await untilCounts(client, queue, 0, 0, 0);
@@ -63,7 +63,10 @@ async function cancel({ client, queue }: Task): Promise<void> {
   const other = await Client.connect({ ...findProfile(), transport: "http2" });
   const second = other.subscribe(queue, options);
   const rest = await take(second, 7);
-  assert.deepEqual(rest.map(({ sequence, attempt }) => [sequence, attempt]), [4, 5, 6, 7, 8, 9, 10].map((n) => [BigInt(n), 2]));
+  assert.deepEqual(
+    rest.map(({ sequence, attempt }) => [sequence, attempt]),
+    [4, 5, 6, 7, 8, 9, 10].map((n) => [BigInt(n), 2]),
+  );
   await Promise.all(rest.slice(0, 6).map((delivery) => delivery.ack()));
   await other.close();
   const third = client.subscribe(queue, options);
@@ -74,28 +77,31 @@ async function cancel({ client, queue }: Task): Promise<void> {
   await third.close();
 }
 
-async function comesBack({ client, queue }: Task, how: "restart" | "kill"): Promise<void> {
+async function survives({ client, queue }: Task, how: "restart" | "kill"): Promise<void> {
   await client.ensureQueue(queue);
   await client.publishAll(queue, numbers(20));
   const subscription = client.subscribe(queue, { maxInFlight: 5, leaseDurationMs: TEN_MINUTES });
   const held = await take(subscription, 5);
   await Promise.all(held.slice(0, 2).map((delivery) => delivery.ack()));
-  await ask(how);
+  await askHost(how);
   const acked = new Set(held.slice(0, 2).map((delivery) => delivery.sequence));
   const ack = async (delivery: Delivery) => {
-    assert(!acked.has(delivery.sequence), `${delivery.sequence} was acked and came again`);
-    const lost = await within(delivery.ack(), "the ack is answered").then(
+    assert(!acked.has(delivery.sequence), `${delivery.sequence} was acked and redelivered`);
+    const lost = await within(delivery.ack(), "the ack completes").then(
       () => undefined,
       (error: unknown) => error,
     );
-    // Somebody else may have got it while there was no stream: then it comes again.
+    // The message may have been redelivered while the stream was down.
     if (lost === undefined) acked.add(delivery.sequence);
     else assert(lost instanceof ReceiptError, String(lost));
   };
   for (const delivery of held.slice(2)) await ack(delivery);
   while (acked.size < 20) await ack((await take(subscription, 1))[0]!);
   await until("the client publishes again", async () => {
-    const error = await client.publish(queue, "again").then(() => undefined, (error: unknown) => error as { code: string });
+    const error = await client.publish(queue, "again").then(
+      () => undefined,
+      (error: unknown) => error as { code: string },
+    );
     assert(error === undefined || error.code === "UNAVAILABLE", String(error));
     return error === undefined;
   });
@@ -109,10 +115,10 @@ async function comesBack({ client, queue }: Task, how: "restart" | "kill"): Prom
 async function leaseExpiry({ client, queue }: Task): Promise<void> {
   await client.ensureQueue(queue, { leaseDurationMs: 1_000 });
   await client.publish(queue, "one");
-  const since = performance.now();
+  const started = performance.now();
   const [first] = await client.receive(queue, { waitMs: 10_000 });
   const [second] = await client.receive(queue, { waitMs: 10_000 });
-  assert(performance.now() - since >= 900, "it came back before its lease ended");
+  assert(performance.now() - started >= 900, "it was redelivered before its lease ended");
   assert.deepEqual([second!.sequence, second!.attempt], [first!.sequence, 2]);
   await fails(first!.nack(), "RECEIPT", "SUPERSEDED");
   await fails(first!.extend(1_000), "RECEIPT", "SUPERSEDED");
@@ -151,18 +157,23 @@ async function staleReceipt({ client, queue }: Task): Promise<void> {
   const cancel = new AbortController();
   const subscription = client.subscribe(queue, { ...options, signal: cancel.signal });
   const [first, second] = await take(subscription, 2);
-  const why = async (failed: Promise<ReceiptFailure[]>) => (await failed).map((failure) => failure.reason);
+  const reasons = async (failed: Promise<ReceiptFailure[]>) =>
+    (await failed).map((failure) => failure.reason);
   await first!.ack();
-  assert.deepEqual(await why(client.ack(queue, [first!.receipt])), []);
-  assert.deepEqual(await why(client.nack(queue, [first!.receipt])), ["GONE"]);
-  assert.deepEqual(await why(client.extend(queue, [first!.receipt])), ["GONE"]);
-  assert.deepEqual(await why(client.ack(queue, ["not-a-receipt"])), ["INVALID"]);
-  assert.deepEqual(await why(client.ack(other, [second!.receipt])), ["INVALID"]);
+  assert.deepEqual(await reasons(client.ack(queue, [first!.receipt])), []);
+  assert.deepEqual(await reasons(client.nack(queue, [first!.receipt])), ["GONE"]);
+  assert.deepEqual(await reasons(client.extend(queue, [first!.receipt])), ["GONE"]);
+  assert.deepEqual(await reasons(client.ack(queue, ["not-a-receipt"])), ["INVALID"]);
+  assert.deepEqual(await reasons(client.ack(other, [second!.receipt])), ["INVALID"]);
   cancel.abort();
   const again = client.subscribe(queue, options);
   const [latest] = await take(again, 1);
   await fails(second!.ack(), "RECEIPT", "SUPERSEDED");
-  await fails(client.transact({ acks: [{ queue, receipts: [second!.receipt] }] }), "ABORTED", "STALE_RECEIPT");
+  await fails(
+    client.transact({ acks: [{ queue, receipts: [second!.receipt] }] }),
+    "ABORTED",
+    "STALE_RECEIPT",
+  );
   await latest!.ack();
   await again.close();
 }
@@ -178,8 +189,8 @@ async function handler({ client, queue }: Task): Promise<void> {
     if (delivery.attempt === 1) await delivery.nack({ delayMs: 1_000 });
   };
   const working = client.work(queue, handle, { signal: stop.signal });
-  await until("it comes again", async () => times.length === 2);
-  assert(times[1]! - times[0]! >= 900, "it came back before its delay was over");
+  await until("it is redelivered", async () => times.length === 2);
+  assert(times[1]! - times[0]! >= 900, "it was redelivered before its delay ended");
   await untilCounts(client, queue, 0, 0);
   stop.abort();
   await within(working, "the worker ends");
@@ -195,13 +206,16 @@ async function noRoom({ client, queue }: Task): Promise<void> {
   const subscription = client.subscribe(queue, { leaseDurationMs: TEN_MINUTES });
   const [delivery] = await take(subscription, 1);
   const publishing = delivery!.ackAndPublish(full, "result");
-  // If it fails, that is told below.
+  // A failure is reported by the await below.
   publishing.catch(() => {});
   await sleep(1_000);
   const [taken] = await client.receive(full);
   await taken!.ack();
   await publishing;
-  assert.deepEqual((await client.receive(full, { maxMessages: 10 })).map((result) => result.text()), ["result"]);
+  assert.deepEqual(
+    (await client.receive(full, { maxMessages: 10 })).map((result) => result.text()),
+    ["result"],
+  );
   await untilCounts(client, queue, 0, 0);
   await subscription.close();
 }
@@ -211,11 +225,23 @@ async function refusals({ client, queue }: Task): Promise<void> {
   await control.createQueue({ name: queue });
   await fails(client.publish(`${queue}-none`, "x"), "NOT_FOUND", "QUEUE_NOT_FOUND");
   await fails(client.subscribe(`${queue}-none`).next(), "NOT_FOUND", "QUEUE_NOT_FOUND");
-  await fails(control.createQueue({ name: queue, settings: { maxAttempts: 7 } }), "ALREADY_EXISTS", "QUEUE_EXISTS");
+  await fails(
+    control.createQueue({ name: queue, settings: { maxAttempts: 7 } }),
+    "ALREADY_EXISTS",
+    "QUEUE_EXISTS",
+  );
   await fails(control.createQueue({ name: "bad name" }), "INVALID_ARGUMENT", "INVALID_FIELD");
   await client.ensureQueue(`${queue}-fifo`, { ordering: "fifo" });
-  await fails(client.publish(`${queue}-fifo`, { body: "x", priority: 5 }), "FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED");
-  await fails(client.publish(queue, { body: "x", deduplicationId: "x" }), "FAILED_PRECONDITION", "DEDUPLICATION_DISABLED");
+  await fails(
+    client.publish(`${queue}-fifo`, { body: "x", priority: 5 }),
+    "FAILED_PRECONDITION",
+    "PRIORITY_NOT_SUPPORTED",
+  );
+  await fails(
+    client.publish(queue, { body: "x", deduplicationId: "x" }),
+    "FAILED_PRECONDITION",
+    "DEDUPLICATION_DISABLED",
+  );
   await client.ensureQueue(`${queue}-small`, { maxMessages: 1 });
   await fails(client.publishAll(`${queue}-small`, ["x", "y"]), "RESOURCE_EXHAUSTED", "QUEUE_FULL");
   const { token: _, ...anonymous } = findProfile();
@@ -232,14 +258,19 @@ async function refusals({ client, queue }: Task): Promise<void> {
 }
 
 async function errors(): Promise<void> {
-  const answer = await ask("errors");
-  const cases = answer["cases"] as { queue: string; code: ErrorCode; reason: string | null; retry_ms: number | null }[];
-  const client = (await Client.connect(loadProfile(answer["profile"] as string))).withDeadline(20_000);
+  const response = await askHost("errors");
+  const cases = response["cases"] as {
+    queue: string;
+    code: ErrorCode;
+    reason: string | null;
+    retry_ms: number | null;
+  }[];
+  const client = (await Client.connect(loadProfile(response["profile"] as string))).withDeadline(20_000);
   const publish = async ({ queue, code, reason, retry_ms }: (typeof cases)[number]) => {
     const error = await fails(client.publish(queue, "x"), code, reason);
     assert.equal(error.retryAfterMs ?? null, retry_ms, queue);
   };
-  // Together, as those that may pass are tried again until the deadline.
+  // Concurrently, because transient errors are retried until the deadline.
   await Promise.all(cases.map(publish));
   assert.equal(new Set(cases.map(({ code }) => code)).size, 12);
   await client.close();
@@ -276,7 +307,10 @@ async function binaryBodies({ client, queue }: Task): Promise<void> {
   await client.publishAll(queue, bodies);
   const subscription = client.subscribe(queue);
   const deliveries = await take(subscription, bodies.length);
-  assert.deepEqual(deliveries.map((delivery) => [...delivery.body]), bodies.map((body) => [...body]));
+  assert.deepEqual(
+    deliveries.map((delivery) => [...delivery.body]),
+    bodies.map((body) => [...body]),
+  );
   await Promise.all(deliveries.map((delivery) => delivery.ack()));
   await subscription.close();
 }
@@ -304,26 +338,29 @@ async function unicode({ client, queue }: Task): Promise<void> {
 async function deadline({ client, queue }: Task): Promise<void> {
   await client.ensureQueue(queue);
   await client.publish(queue, "well");
-  await ask("pause");
-  const since = performance.now();
+  await askHost("pause");
+  const started = performance.now();
   await fails(client.withDeadline(1_000).publish(queue, "late"), "DEADLINE_EXCEEDED");
-  const took = performance.now() - since;
+  const took = performance.now() - started;
   assert(took >= 900 && took <= 25_000, `it took ${took} ms`);
-  await ask("resume");
+  await askHost("resume");
   await client.admin.getQueue({ name: queue });
 }
 
 async function outage({ client, queue }: Task): Promise<void> {
   await client.ensureQueue(queue);
-  await ask("stop");
+  await askHost("stop");
   const failed: number[] = [];
   const confirmed: string[] = [];
   const publish = async (body: string, deadlineMs: number) => {
-    const since = performance.now();
-    await client.withDeadline(deadlineMs).publish(queue, body).then(
-      () => confirmed.push(body),
-      () => failed.push(performance.now() - since),
-    );
+    const started = performance.now();
+    await client
+      .withDeadline(deadlineMs)
+      .publish(queue, body)
+      .then(
+        () => confirmed.push(body),
+        () => failed.push(performance.now() - started),
+      );
   };
   const publishing: Promise<void>[] = [];
   for (const number of numbers(20)) {
@@ -332,17 +369,24 @@ async function outage({ client, queue }: Task): Promise<void> {
   }
   publishing.push(publish("last", 60_000));
   await until("5 have failed", async () => failed.length >= 5);
-  await ask("start");
+  await askHost("start");
   await Promise.all(publishing);
-  assert(failed.every((took) => took >= 4_500), `one failed too early: ${failed}`);
+  assert(
+    failed.every((took) => took >= 4_500),
+    `one failed too early: ${failed}`,
+  );
   assert(confirmed.includes("last"), "the last one failed");
   const bodies = (await client.receive(queue, { maxMessages: 100 })).map((delivery) => delivery.text());
-  assert.deepEqual(confirmed.filter((body) => !bodies.includes(body)), [], "these are missing");
-  assert.equal(new Set(bodies).size, bodies.length, `one is there twice: ${bodies}`);
+  assert.deepEqual(
+    confirmed.filter((body) => !bodies.includes(body)),
+    [],
+    "these are missing",
+  );
+  assert.equal(new Set(bodies).size, bodies.length, `there are duplicates: ${bodies}`);
 }
 
 async function nodeLost({ queue }: Task): Promise<void> {
-  const { profile } = await ask("cluster");
+  const { profile } = await askHost("cluster");
   const client = await Client.connect({ ...loadProfile(String(profile)), transport: "http2" });
   await client.ensureQueue(queue);
   const subscription = client.subscribe(queue, { leaseDurationMs: TEN_MINUTES });
@@ -351,7 +395,7 @@ async function nodeLost({ queue }: Task): Promise<void> {
     const [delivery] = await take(subscription, 1);
     assert.equal(delivery?.text(), body);
     await delivery?.ack();
-    if (body === "before") await ask("end-node");
+    if (body === "before") await askHost("end-node");
   }
   await client.close();
 }
@@ -369,24 +413,24 @@ async function idle({ client, queue, subscriptions: count }: Task): Promise<void
   await untilCounts(client, queue, 0, 0, 0);
 }
 
-/** A worker until SIGTERM: each message says what becomes of it. */
+/** Works until SIGTERM. Each message's body selects the handler's behaviour. */
 export async function work({ client, queue }: Task): Promise<void> {
   await client.work(queue, async (job) => {
-    const [number = "", what] = job.text().split(" ").reverse();
-    if (what === "fail" && job.attempt === 1) throw new Error("the first attempt fails");
-    if (what === "permanent") throw new Permanent("it will never work");
-    if (what === "crash") process.kill(process.pid, "SIGKILL");
-    if (what === "long") await sleep(3_000, undefined, { signal: job.signal });
+    const [number = "", kind] = job.text().split(" ").reverse();
+    if (kind === "fail" && job.attempt === 1) throw new Error("the first attempt fails");
+    if (kind === "permanent") throw new Permanent("it will never work");
+    if (kind === "crash") process.kill(process.pid, "SIGKILL");
+    if (kind === "long") await sleep(3_000, undefined, { signal: job.signal });
     await job.ackAndPublish(`${queue}-results`, number);
   });
 }
 
-/** Every scenario by its name. */
+/** The scenarios by name. */
 export const SCENARIOS: Record<string, (task: Task) => Promise<void>> = {
   "publish-consume": publishConsume,
   cancel,
-  restart: (task) => comesBack(task, "restart"),
-  kill: (task) => comesBack(task, "kill"),
+  restart: (task) => survives(task, "restart"),
+  kill: (task) => survives(task, "kill"),
   "lease-expiry": leaseExpiry,
   "lease-extension": leaseExtension,
   "stale-receipt": staleReceipt,

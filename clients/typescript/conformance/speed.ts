@@ -1,4 +1,4 @@
-// Drains a queue of 1 KiB messages in each way to consume, with default options. Prints the rate and this process's CPU time.
+// Drains a queue of 1 KiB messages in each consumption mode. Prints the rate and the client's CPU time.
 //
 // Usage: speed [--messages 2000] [--only receive]
 
@@ -9,10 +9,12 @@ import { Client, type Handler } from "../src/index.js";
 
 type Drain = (queue: string, count: number) => Promise<void>;
 
-const { values } = parseArgs({ options: { messages: { type: "string", default: "2000" }, only: { type: "string", default: "" } } });
+const { values } = parseArgs({
+  options: { messages: { type: "string", default: "2000" }, only: { type: "string", default: "" } },
+});
 const client = await Client.connect();
 
-const ways: Record<string, Drain> = {
+const modes: Record<string, Drain> = {
   async receive(queue, count) {
     while (count > 0) {
       for (const job of await client.receive(queue, { waitMs: 10_000 })) {
@@ -33,7 +35,8 @@ const ways: Record<string, Drain> = {
       if (--count === 0) return await acked;
     }
   },
-  "work-publish": (queue, count) => work(queue, count, (job) => job.ackAndPublish(`${queue}-results`, "done")),
+  "work-publish": (queue, count) =>
+    work(queue, count, (job) => job.ackAndPublish(`${queue}-results`, "done")),
   work: (queue, count) => work(queue, count, () => {}),
 };
 
@@ -51,20 +54,22 @@ async function measure(drain: Drain, count: number): Promise<string> {
   const names = [queue, `${queue}-results`];
   for (const name of names) await client.ensureQueue(name);
   try {
-    for (let at = 0; at < count; at += 1000) await client.publishAll(queue, Array(Math.min(count - at, 1000)).fill(randomBytes(1024)));
-    const [began, cpu] = [performance.now(), process.cpuUsage()];
+    for (let at = 0; at < count; at += 1000)
+      await client.publishAll(queue, Array(Math.min(count - at, 1000)).fill(randomBytes(1024)));
+    const [started, cpu] = [performance.now(), process.cpuUsage()];
     await drain(queue, count);
-    const rate = (count * 1000) / (performance.now() - began);
+    const rate = (count * 1000) / (performance.now() - started);
     const { user, system } = process.cpuUsage(cpu);
-    return `${rate.toFixed().padStart(7)} messages/s ${((user + system) / count).toFixed().padStart(6)} µs CPU/message`;
+    const cost = (user + system) / count;
+    return `${rate.toFixed().padStart(7)} messages/s ${cost.toFixed().padStart(6)} µs CPU/message`;
   } finally {
     for (const name of names) await client.admin.deleteQueue({ name });
   }
 }
 
-for (const [name, drain] of Object.entries(ways)) {
+for (const [name, drain] of Object.entries(modes)) {
   if (!name.includes(values.only)) continue;
-  // The first round would measure the JIT compiler.
+  // Warm up the JIT compiler.
   await measure(drain, Number(values.messages));
   console.log(name.padEnd(16), await measure(drain, Number(values.messages)));
 }

@@ -1,28 +1,169 @@
-// The control plane: the generated client of AdminService, its calls made as all others are.
+// The control plane: the generated AdminService client, and `ensureQueue` on top of it.
+//
+// Its unary calls get the same deadlines, retries and errors as all other calls of the client.
 
+import { create, type DescField, equals, type MessageInitShape } from "@bufbuild/protobuf";
 import { type CallOptions, type Client, createClient, makeAnyClient } from "@connectrpc/connect";
 
 import type { Connection } from "./connection.js";
+import { BbqError, rootMessage, invalidArgument } from "./error.js";
 import { AdminService, type WatchStatsResponse } from "./gen/bbq/v1/admin_service_pb.js";
+import {
+  DeliveryMode,
+  Durability,
+  Ordering,
+  Overflow,
+  type QueueSettings as WireSettings,
+  QueueSettingsSchema,
+} from "./gen/bbq/v1/queue_pb.js";
+import { duration } from "./time.js";
 
-/** Every call of the control plane, as it is generated. */
+/** All calls of AdminService, as generated. */
 export type AdminClient = Client<typeof AdminService>;
 
-/** The generated client on this connection. Its streams have no deadline. */
+/** Creates the AdminService client for a connection. Its streams have no deadline. */
 export function adminClient(connection: Connection, deadlineMs: number): AdminClient {
   const generated = createClient(AdminService, connection.transport);
   const calls = makeAnyClient(AdminService, (method) => {
-    if (method.methodKind === "unary") return (request: never) => connection.unary(method, request, { deadlineMs });
+    if (method.methodKind === "unary")
+      return (request: never) => connection.unary(method, request, { deadlineMs });
     const stream = generated[method.localName as "watchStats"];
-    const answers = (request: never, options?: CallOptions) =>
-      connection.answers((signal) => stream(request, { ...options, signal }), options?.signal);
-    if (method !== AdminService.method.watchStats) return answers;
-    return (request: never, options?: CallOptions) => reports(answers(request, options));
+    const responses = (request: never, options?: CallOptions) =>
+      connection.runStream((signal) => stream(request, { ...options, signal }), options?.signal);
+    if (method !== AdminService.method.watchStats) return responses;
+    return (request: never, options?: CallOptions) => withoutHeartbeats(responses(request, options));
   });
   return calls as AdminClient;
 }
 
-/** Without the empty ones, which only keep the stream open. */
-async function* reports(answers: AsyncIterable<WatchStatsResponse>): AsyncIterable<WatchStatsResponse> {
-  for await (const answer of answers) if (answer.at !== undefined) yield answer;
+/** Drops the heartbeats, which have no timestamp. */
+async function* withoutHeartbeats(
+  responses: AsyncIterable<WatchStatsResponse>,
+): AsyncIterable<WatchStatsResponse> {
+  for await (const response of responses) if (response.at !== undefined) yield response;
+}
+
+/** The longest allowed delay between attempts, and the default of `maxMs`. */
+const BACKOFF_MAX_MS = 12 * 3_600_000;
+/** How often `ensureQueue` starts over if the queue is deleted concurrently. */
+const ENSURE_ATTEMPTS = 5;
+
+/**
+ * A queue's settings. An omitted one keeps its value, or has its default in a new queue. `null` resets it.
+ */
+export interface QueueSettings {
+  /** The delivery order. Default: `unordered`. It can change only while the queue is empty. */
+  ordering?: "unordered" | "fifo" | "by-key" | null;
+  /** The delivery guarantee. Default: `at-least-once`. It can change only while the queue is empty. */
+  delivery?: "at-least-once" | "at-most-once" | null;
+  /** What a confirmed message survives: a power failure (`synced`, the default) or only a server crash. */
+  durability?: "synced" | "buffered" | null;
+  /** The lease duration: 1 s to 12 h. Default: 30 s. */
+  leaseDurationMs?: number | null;
+  /** A message is dead-lettered or dropped after this many attempts. Default: no limit. */
+  maxAttempts?: number | null;
+  /** The delay before a retry, multiplied by `multiplier` (default 1) up to `maxMs`. Default: none. */
+  retryBackoff?: { initialMs: number; multiplier?: number; maxMs?: number } | null;
+  /** The queue that receives dead letters. Default: none. */
+  deadLetterQueue?: string | null;
+  /** How long a message may wait for delivery. Default: no limit. */
+  timeToLiveMs?: number | null;
+  /** The maximum number of messages in the queue. Default: no limit. */
+  maxMessages?: number | null;
+  /** The maximum size of the queue. Default: no limit. */
+  maxBytes?: number | null;
+  /** Whether a full queue rejects publishes (the default) or drops its oldest messages. */
+  overflow?: "reject" | "drop-oldest" | null;
+  /** How long deduplication ids are remembered, at most 24 h. Default: no deduplication. */
+  deduplicationWindowMs?: number | null;
+  /** Whether only one consumer at a time gets messages, while the others stand by. */
+  singleActiveConsumer?: boolean | null;
+  /** A paused queue accepts publishes but delivers nothing. */
+  paused?: boolean | null;
+  /** Free text, at most 256 bytes. */
+  description?: string | null;
+}
+
+const ORDERING = { unordered: Ordering.UNORDERED, fifo: Ordering.FIFO, "by-key": Ordering.BY_KEY };
+const DELIVERY = { "at-least-once": DeliveryMode.AT_LEAST_ONCE, "at-most-once": DeliveryMode.AT_MOST_ONCE };
+const DURABILITY = { synced: Durability.SYNCED, buffered: Durability.BUFFERED };
+const OVERFLOW = { reject: Overflow.REJECT, "drop-oldest": Overflow.DROP_OLDEST };
+
+type Init = MessageInitShape<typeof QueueSettingsSchema>;
+
+/** Converts each setting. The protobuf field has the same name without the `Ms` suffix. */
+const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSettings[Name]>) => Init } = {
+  ordering: (value) => ({ ordering: oneOf(ORDERING, value) }),
+  delivery: (value) => ({ delivery: oneOf(DELIVERY, value) }),
+  durability: (value) => ({ durability: oneOf(DURABILITY, value) }),
+  leaseDurationMs: (value) => ({ leaseDuration: duration(value) }),
+  maxAttempts: (value) => ({ maxAttempts: value }),
+  retryBackoff: ({ initialMs, multiplier = 1, maxMs = BACKOFF_MAX_MS }) => ({
+    retryBackoff: { initial: duration(initialMs), multiplier, max: duration(maxMs) },
+  }),
+  deadLetterQueue: (value) => ({ deadLetterQueue: value }),
+  timeToLiveMs: (value) => ({ timeToLive: duration(value) }),
+  maxMessages: (value) => ({ maxMessages: BigInt(value) }),
+  maxBytes: (value) => ({ maxBytes: BigInt(value) }),
+  overflow: (value) => ({ overflow: oneOf(OVERFLOW, value) }),
+  deduplicationWindowMs: (value) => ({ deduplicationWindow: duration(value) }),
+  singleActiveConsumer: (value) => ({ singleActiveConsumer: value }),
+  paused: (value) => ({ paused: value }),
+  description: (value) => ({ description: value }),
+};
+
+/** Creates the queue, or updates those of the given settings that differ. */
+export async function ensureQueue(admin: AdminClient, name: string, settings: QueueSettings): Promise<void> {
+  const { wire, given } = wireSettings(settings);
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      await admin.createQueue({ name, settings: wire });
+      return;
+    } catch (error) {
+      if (!(error instanceof BbqError && error.reason === "QUEUE_EXISTS")) throw error;
+    }
+    try {
+      const current = (await admin.getQueue({ name })).queue?.settings ?? create(QueueSettingsSchema);
+      const paths = given.filter(
+        (field) => !equals(QueueSettingsSchema, onlyField(field, wire), onlyField(field, current)),
+      );
+      const updateMask = { paths: paths.map((field) => field.name) };
+      if (paths.length > 0) await admin.updateQueue({ name, settings: wire, updateMask });
+      return;
+    } catch (error) {
+      const wasDeleted = error instanceof BbqError && error.reason === "QUEUE_NOT_FOUND";
+      if (!wasDeleted || attempt === ENSURE_ATTEMPTS) throw error;
+    }
+  }
+}
+
+/** Converts to protobuf, and lists the fields that were given. */
+function wireSettings(settings: QueueSettings): { wire: WireSettings; given: DescField[] } {
+  const wire: Init = {};
+  const given: DescField[] = [];
+  for (const [name, value] of Object.entries(settings)) {
+    if (value === undefined) continue;
+    const field = QueueSettingsSchema.fields.find((field) => field.localName === name.replace(/Ms$/, ""));
+    const convert = SETTINGS[name as keyof QueueSettings] as ((value: unknown) => Init) | undefined;
+    if (field === undefined || convert === undefined) throw invalidArgument(`unknown setting \`${name}\``);
+    given.push(field);
+    try {
+      if (value !== null) Object.assign(wire, convert(value));
+    } catch (error) {
+      throw invalidArgument(`\`${name}\`: ${rootMessage(error)}`);
+    }
+  }
+  return { wire: create(QueueSettingsSchema, wire), given };
+}
+
+/** A copy of `settings` with only one field, for comparing that field. */
+function onlyField(field: DescField, settings: WireSettings): WireSettings {
+  return create(QueueSettingsSchema, { [field.localName]: settings[field.localName as keyof WireSettings] });
+}
+
+function oneOf<Value>(values: Record<string, Value>, name: string): Value {
+  const value = Object.hasOwn(values, name) ? values[name] : undefined;
+  if (value === undefined)
+    throw new Error(`unknown value \`${name}\`; it must be one of ${Object.keys(values).join(", ")}`);
+  return value;
 }

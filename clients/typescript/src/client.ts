@@ -1,68 +1,51 @@
-// The client: what an application calls.
+// The client: the entry point of the public API.
 //
-// It decides the shape of the calls; how they are made and repeated is the connection's.
+// It creates publishers, subscriptions and workers, and tracks the first two so that `close` can shut them
+// down in order. They call the server through a `QueueStub` and never refer back to the client.
 
-import { randomBytes } from "node:crypto";
-
-import { type AdminClient, adminClient } from "./admin.js";
+import { type AdminClient, adminClient, ensureQueue, type QueueSettings } from "./admin.js";
 import { Connection } from "./connection.js";
 import { Delivery } from "./delivery.js";
-import { BbqError, type ReceiptFailure } from "./error.js";
-import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
+import type { ReceiptFailure } from "./error.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
-import { checkTarget, type Publishable, type Published, published, type Target, wireMessages, wireTarget } from "./message.js";
-import { Producer } from "./producer.js";
+import { checkTarget, type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { findProfile, type Profile } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
-import { ensureQueue, type QueueSettings } from "./queue.js";
-import { inParts } from "./receipts.js";
-import { checkNack, type Nack, Settler, type Settling } from "./settler.js";
+import { Settler } from "./settler.js";
+import { checkNack, type Nack, QueueStub, type Transaction } from "./stub.js";
 import { type SubscribeOptions, Subscription } from "./subscription.js";
-import { duration, within } from "./time.js";
+import { duration, waitUpTo } from "./time.js";
 import * as tracing from "./tracing.js";
-import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
+import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
 import { type Handler, work, type WorkOptions } from "./worker.js";
 
 const { method } = QueueService;
 
-/** How long a call may take unless the client is told otherwise. */
+/** The default deadline of a call, including retries. */
 export const DEADLINE_MS = 30_000;
-/** For how long the server knows a publish when it comes again, and a transaction; a little less. */
-const PUBLISH_KNOWN_MS = 9 * 60_000;
-const TRANSACTION_KNOWN_MS = 55 * 60_000;
-/** How long `close` waits for what publishers took: losing that loses messages. */
-const CLOSE_PUBLISHERS_MS = 10_000;
-/** How long `close` waits for settlements: losing one only brings its message again. */
-const CLOSE_SETTLERS_MS = 5_000;
+/** How long `close` waits for publishers, whose pending messages would otherwise be lost. */
+const PUBLISHER_FLUSH_TIMEOUT_MS = 10_000;
+/** How long `close` waits for settlements. Shorter, because losing one only causes a redelivery. */
+const SETTLEMENT_FLUSH_TIMEOUT_MS = 5_000;
 
-/** What a Receive may differ in from the defaults. */
+/** Options of `Client.receive`. */
 export interface ReceiveOptions {
-  /** The most messages to return: 1, the default, to 1,000. */
+  /** The maximum number of messages to return: 1 to 1,000. Default: 1. */
   maxMessages?: number;
-  /** How long to wait for the first message, at most 60 s; none by default. */
+  /** How long to wait for the first message, at most 60 s. Default: 0. */
   waitMs?: number;
-  /** How long each lease lasts: 1 s to 12 h; the queue's setting by default. */
+  /** The lease duration: 1 s to 12 h. Default: the queue's setting. */
   leaseDurationMs?: number;
-  /** What `bbq leases` shows; at most 128 bytes. */
+  /** The name that `bbq leases` shows, at most 128 bytes. */
   consumerName?: string;
 }
 
-/** Which of a topic's messages a queue takes. */
+/** Selects which of a topic's messages a queue gets. */
 export interface Binding {
-  /** Matches the routing key: words joined by dots, `*` for one word, `#` for any number. Without it, all match. */
+  /** Matches routing keys: words joined by dots, `*` for one word, `#` for any number. Default: all. */
   pattern?: string;
-  /** Attributes that must be equal. */
+  /** Attributes that a message must have, with these values. */
   attributes?: Record<string, string>;
-}
-
-/** What happens in one step, or not at all. */
-export interface Transaction {
-  /** What to settle; one stale receipt aborts all. */
-  acks?: { queue: string; receipts: string[] }[];
-  /** What to publish. */
-  publishes?: { to: Target; messages: Publishable[] }[];
-  /** Drawn at random unless you give one, to repeat the same transaction within an hour. At most 256 bytes. */
-  transactionId?: string;
 }
 
 const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
@@ -72,125 +55,113 @@ const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
   consumerName: "a string",
 };
 const BINDING: Shape<Binding> = { pattern: "a string", attributes: "an object with string values" };
-const TRANSACTION: Shape<Transaction> = { acks: "an array", publishes: "an array", transactionId: "a string" };
 
-function checkTransaction(transaction: Transaction): void {
-  checkShape("the transaction", transaction, TRANSACTION);
-  for (const ack of transaction.acks ?? []) {
-    checkShape("an entry of `acks`", ack, { queue: "a string", receipts: "an array" }, ["queue", "receipts"]);
-    checkReceipts(ack.receipts);
-  }
-  for (const publish of transaction.publishes ?? []) {
-    checkShape("an entry of `publishes`", publish, { to: "checked by the caller", messages: "an array" });
-  }
-}
-
-/** What all clients of one connection share: the numbers of their publishes, and what has to be finished before it is closed. */
+/** What `close` has to wait for. Shared by all clients of a connection. */
 class Shared {
-  readonly producer = new Producer();
   readonly settlers = new Set<Settler>();
   readonly publishers = new Set<Publisher>();
   readonly subscriptions = new Set<Subscription>();
 }
 
 /**
- * A client of one server.
+ * A client of one server or cluster. Create it with `Client.connect()`.
  *
- * Each call may take 30 s, or what `withDeadline` says. Within that time it is made again, with backoff and jitter, when the server was
- * not reached or is restarting. That stores no message twice.
+ * A call that fails with a transient error is retried with backoff and jitter until its deadline: 30 s, or
+ * the value of `withDeadline`. The server deduplicates retried publishes. A failed call throws a `BbqError`.
  */
 export class Client implements AsyncDisposable {
   #admin: AdminClient | undefined;
-  /** By queue. A settlement takes the deadline of the client that its message was delivered to. */
+  /** By queue. Not shared, so that a settlement has the deadline of the client that received its message. */
   readonly #settlers = new Map<string, Settler>();
-  /** Each settlement has a span already. */
-  readonly #settling: Settling = {
-    ack: (queue, receipts) => this.#ack(queue, receipts),
-    nack: (queue, receipts, how) => this.#nack(queue, receipts, how),
-  };
-  /** By target: what `publish` has under way. */
-  readonly #together = new Map<string, Publisher>();
+  /** By target: the publishers that batch concurrent calls of `publish`. */
+  readonly #coalescers = new Map<string, Publisher>();
 
   private constructor(
-    private readonly connection: Connection,
-    private readonly deadlineMs: number,
+    private readonly stub: QueueStub,
     private readonly shared: Shared,
   ) {}
 
   /**
-   * Connects to the server that the profile names, `findProfile()` by default; a URL alone is a profile too. Waits up to 30 s, or
-   * `waitMs`, for a server that is not there yet.
+   * Connects with a profile or a URL, by default `findProfile()`. Waits up to `waitMs` (default 30 s) for
+   * the server to come up, then throws UNAVAILABLE.
    */
   static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
     checkShape("the connect options", options, { waitMs: "a number" });
     const client = Client.connectLazily(profile);
-    await client.connection.reach(options.waitMs ?? DEADLINE_MS);
+    await client.stub.connection.connectWithRetries(options.waitMs ?? DEADLINE_MS);
     return client;
   }
 
-  /** The same, but connects with the first call. */
+  /** Like `connect`, but returns immediately and connects on the first call. */
   static connectLazily(profile: Profile | string = findProfile()): Client {
     const connection = new Connection(typeof profile === "string" ? { url: profile } : profile);
-    return new Client(connection, DEADLINE_MS, new Shared());
+    return new Client(new QueueStub(connection, DEADLINE_MS), new Shared());
   }
 
-  /** A client on the same connection whose calls may take so long. */
+  /** Returns a client that shares this connection and has another deadline for its calls. */
   withDeadline(deadlineMs: number): Client {
-    return new Client(this.connection, deadlineMs, this.shared);
+    return new Client(this.stub.withDeadline(deadlineMs), this.shared);
   }
 
-  /** Where this client connects to, as the profile has it. */
+  /** The profile's URL. */
   get url(): string {
-    return this.connection.url;
+    return this.stub.connection.url;
   }
 
-  /** Every call of the control plane, as it is generated; its types are in `bbq-client/proto`. */
+  /** All calls of AdminService, as generated. Their types are in `bbq-client/proto`. */
   get admin(): AdminClient {
-    this.#admin ??= adminClient(this.connection, this.deadlineMs);
+    this.#admin ??= adminClient(this.stub.connection, this.stub.deadlineMs);
     return this.#admin;
   }
 
-  /** Publishes one message. It is safe once this resolves. Messages that are published in the same turn of the loop share a call. */
+  /**
+   * Publishes one message and resolves when it is confirmed. Publishes in the same tick share a call.
+   * Throws INVALID_ARGUMENT, before sending anything, for a value that is not a `Publishable`.
+   */
   async publish(to: Target, message: Publishable): Promise<Published> {
     checkArgumentCount(arguments, 2);
     checkTarget(to);
     const key = typeof to === "string" ? to : JSON.stringify([to.topic, to.routingKey]);
-    const busy = { add: (publisher: Publisher) => this.#together.set(key, publisher), delete: () => this.#together.delete(key) };
-    const publisher = this.#together.get(key) ?? new Publisher(this, busy, to, { callsInFlight: Infinity });
+    const active = {
+      add: (publisher: Publisher) => this.#coalescers.set(key, publisher),
+      delete: () => this.#coalescers.delete(key),
+    };
+    const publisher =
+      this.#coalescers.get(key) ?? new Publisher(this.stub, active, to, { callsInFlight: Infinity });
     return publisher.publish(message);
   }
 
-  /** Publishes messages, all or none, in order: at most 10,000, and what fits the server's `limits.request_bytes`. */
+  /** Publishes atomically and in order: up to 10,000 messages, within the server's `limits.request_bytes`. */
   async publishAll(to: Target, messages: Publishable[]): Promise<Published[]> {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
     const span = tracing.send(to, wires, true);
-    return span.endsWith(span.run(() => this.publishWire(to, wires)));
+    return span.endWith(span.run(() => this.stub.publish(to, wires)));
   }
 
-  /** Many messages to one queue or topic, few calls. */
+  /** Creates a publisher that batches automatically. */
   publisher(to: Target, options?: PublisherOptions): Publisher {
-    return new Publisher(this, this.shared.publishers, to, options);
+    return new Publisher(this.stub, this.shared.publishers, to, options);
   }
 
   /**
-   * Handles messages, 8 at a time, until the process gets SIGTERM or SIGINT. Then it takes no more, lets handlers finish, and returns.
+   * Calls `handler` for each message, 8 at a time by default, until SIGTERM or SIGINT. Then it lets the
+   * running handlers finish and resolves.
    *
-   * A message is acked when its handler returns. If the handler throws, the message comes again after the queue's backoff, or as
-   * `Permanent` and `RetryAfter` say. `job.signal` aborts when its lease is lost.
+   * A message is acked when its handler returns and its promise resolves. If the handler throws, the message
+   * is retried after the queue's backoff; see also `Permanent` and `RetryAfter`. `job.signal` aborts when
+   * the lease is lost.
    */
   work(queue: string, handler: Handler, options: WorkOptions = {}): Promise<void> {
-    return work(this, queue, handler, options);
+    return work((subscribeOptions) => this.subscribe(queue, subscribeOptions), queue, handler, options);
   }
 
-  /** Messages as they come, to loop over with `for await`. */
+  /** Returns the queue's deliveries as an async iterator, for `for await`. */
   subscribe(queue: string, options: SubscribeOptions = {}): Subscription {
-    const { connection, deadlineMs } = this;
-    const open = this.shared.subscriptions;
-    return new Subscription({ client: this, connection, settler: this.#settler(queue), open, deadlineMs }, options);
+    return new Subscription(this.#settler(queue), this.shared.subscriptions, options);
   }
 
-  /** Waits for messages and returns them, none if none came; leased by deadline alone, and extended by nobody. */
+  /** Long-polls for messages, and may return none. Their leases are not extended automatically. */
   async receive(queue: string, options: ReceiveOptions = {}): Promise<Delivery[]> {
     checkShape("the receive options", options, RECEIVE_OPTIONS);
     const { maxMessages = 1, waitMs = 0, consumerName = "", leaseDurationMs } = options;
@@ -198,92 +169,67 @@ export class Client implements AsyncDisposable {
     const request = { queue, maxMessages, wait: duration(waitMs), consumerName, ...lease };
     const span = tracing.receive(queue);
     const receive = async () => {
-      const response = await this.connection.unary(method.receive, request, { deadlineMs: this.deadlineMs + waitMs });
+      const { connection, deadlineMs } = this.stub;
+      const response = await connection.unary(method.receive, request, { deadlineMs: deadlineMs + waitMs });
       const settler = this.#settler(queue);
-      const deliveries = response.deliveries.map((delivery) => new Delivery(delivery, this, settler));
-      span.has(deliveries);
+      const deliveries = response.deliveries.map((delivery) => new Delivery(delivery, settler));
+      span.recordDeliveries(deliveries);
       return deliveries;
     };
-    return span.endsWith(span.run(receive));
+    return span.endWith(span.run(receive));
   }
 
-  /** Settles messages for good. Returns the receipts that settled nothing; the others did. */
+  /** Acks messages by receipt. Returns the receipts that the server rejected. */
   ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
     const span = tracing.settleAll("ack", queue, receipts.length);
-    return span.endsWith(span.run(() => this.#ack(queue, receipts)));
+    return span.endWith(span.run(() => this.stub.ack(queue, receipts)));
   }
 
-  #ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
-    const terms = { deadlineMs: this.deadlineMs };
-    return inParts(receipts, (part) => this.connection.unary(method.ack, { queue, receipts: part }, terms));
-  }
-
-  /** Gives messages back for another attempt. Returns the receipts that gave nothing back; the others did. */
-  async nack(queue: string, receipts: string[], how: Nack = {}): Promise<ReceiptFailure[]> {
-    checkNack(how);
+  /** Nacks messages by receipt. Returns the receipts that the server rejected. */
+  async nack(queue: string, receipts: string[], options: Nack = {}): Promise<ReceiptFailure[]> {
+    checkNack(options);
     const span = tracing.settleAll("nack", queue, receipts.length);
-    return span.endsWith(span.run(() => this.#nack(queue, receipts, how)));
+    return span.endWith(span.run(() => this.stub.nack(queue, receipts, options)));
   }
 
-  #nack(queue: string, receipts: string[], how: Nack): Promise<ReceiptFailure[]> {
-    const { deadLetter = false, reason = "", unstarted = false, delayMs } = how;
-    const rest = { deadLetter, reason, unstarted, ...(delayMs === undefined ? {} : { delay: duration(delayMs) }) };
-    const terms = { deadlineMs: this.deadlineMs };
-    return inParts(receipts, (part) => this.connection.unary(method.nack, { queue, receipts: part, ...rest }, terms));
-  }
-
-  /** Moves the end of leases to so long from now, or to what the queue says. Returns the receipts that extended nothing. */
+  /** Extends leases from now, by default by the queue's lease duration. Returns the rejected receipts. */
   extend(queue: string, receipts: string[], leaseDurationMs?: number): Promise<ReceiptFailure[]> {
-    const rest = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
-    const terms = { deadlineMs: this.deadlineMs };
-    return inParts(receipts, (part) => this.connection.unary(method.extend, { queue, receipts: part, ...rest }, terms));
+    return this.stub.extend(queue, receipts, leaseDurationMs);
   }
 
-  /** Settles and publishes over several queues of one namespace, all of it or nothing. Returns what became of each publish. */
-  async transact(transaction: Transaction): Promise<Published[][]> {
-    checkTransaction(transaction);
-    const { acks = [], publishes = [], transactionId } = transaction;
-    const sent = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
-    const spans = sent.map(({ to, messages }) => tracing.send(to, messages, true));
-    const request = {
-      acks,
-      publishes: sent.map(({ to, messages }) => ({ ...wireTarget(to), messages })),
-      transactionId: transactionId || randomBytes(16).toString("hex"),
-    };
-    const terms = { deadlineMs: this.deadlineMs, knownMs: TRANSACTION_KNOWN_MS };
-    const call = () => this.connection.unary(method.transact, request, terms);
-    const answer = spans[0]?.run(call) ?? call();
-    for (const span of spans) void span.endsWith(answer);
-    const response = await answer;
-    return response.publishes.map((publish) => published(publish.results));
+  /** Acks and publishes atomically across the queues of one namespace. Returns each publish's results. */
+  transact(transaction: Transaction): Promise<Published[][]> {
+    return this.stub.transact(transaction);
   }
 
-  /** Makes the queue, or changes those of these settings that differ. Afterwards it is as asked. */
+  /** Creates the queue, or updates those of the given settings that differ. */
   ensureQueue(name: string, settings: QueueSettings = {}): Promise<void> {
     return ensureQueue(this.admin, name, settings);
   }
 
-  /** Makes a topic, unless it is there. */
+  /** Creates a topic unless it exists. */
   async createTopic(name: string): Promise<void> {
     await this.admin.createTopic({ name });
   }
 
-  /** Lets a queue take what is published to a topic, all of it or what the binding says. */
+  /** Binds a queue to a topic. Without `binding`, the queue gets all of the topic's messages. */
   async createBinding(topic: string, queue: string, binding: Binding = {}): Promise<void> {
     checkShape("the binding", binding, BINDING);
     await this.admin.createBinding({ topic, binding: { queue, ...binding } });
   }
 
-  /** Takes a binding back: the one that was made with the same arguments. */
+  /** Deletes the binding that was created with the same arguments. */
   async deleteBinding(topic: string, queue: string, binding: Binding = {}): Promise<void> {
     checkShape("the binding", binding, BINDING);
     await this.admin.deleteBinding({ topic, binding: { queue, ...binding } });
   }
 
   /**
-   * Waits for what publishers took, for 10 s at most, and for settlements on their way, for 5 s; then ends every call and subscription
-   * of this connection and closes it. The server gives back what was held. Calls after it, also on other clients of the connection,
-   * fail with `CANCELLED`. Throws, when all is closed, if a message that a publisher had taken was not confirmed.
+   * Shuts down this client and all clients that share its connection.
+   *
+   * Waits up to 10 s for publishers and 5 s for settlements, then cancels all calls. The server requeues the
+   * messages that are still leased to subscriptions. Later calls fail with CANCELLED. Throws, after closing,
+   * if a message that was pending in a publisher failed.
    */
   async close(): Promise<void> {
     const { publishers, settlers, subscriptions } = this.shared;
@@ -292,10 +238,13 @@ export class Client implements AsyncDisposable {
       ...[...subscriptions].map((subscription) => subscription.close()),
       ...[...settlers].map((settler) => settler.flush()),
     ]);
-    await Promise.all([within(published, CLOSE_PUBLISHERS_MS), within(settled, CLOSE_SETTLERS_MS)]);
+    await Promise.all([
+      waitUpTo(published, PUBLISHER_FLUSH_TIMEOUT_MS),
+      waitUpTo(settled, SETTLEMENT_FLUSH_TIMEOUT_MS),
+    ]);
     for (const subscription of subscriptions) subscription.end();
-    this.connection.close();
-    // What was still in flight fails now.
+    this.stub.connection.close();
+    // Closing the connection has failed all messages that were still pending.
     const failed = (await published).find((error) => error !== undefined);
     if (failed !== undefined) throw failed;
   }
@@ -304,25 +253,8 @@ export class Client implements AsyncDisposable {
     await this.close();
   }
 
-  /** @internal Publishes messages that are in their wire form already. */
-  async publishWire(to: Target, messages: WireMessage[], begun = performance.now()): Promise<Published[]> {
-    if (messages.length === 0) return [];
-    const { producer } = this.shared;
-    const end = begun + this.deadlineMs;
-    const call = await producer.begin(end - performance.now());
-    try {
-      const numbers = { producerId: producer.id, requestSequence: BigInt(call), firstUnconfirmedSequence: BigInt(producer.firstOpen) };
-      const terms = { deadlineMs: end - performance.now(), knownMs: PUBLISH_KNOWN_MS };
-      const { results } = await this.connection.unary(method.publish, { ...wireTarget(to), messages, ...numbers }, terms);
-      if (results.length === messages.length) return published(results);
-    } finally {
-      producer.end(call);
-    }
-    throw new BbqError("INTERNAL", "the server's answer to a publish does not have one result for each message");
-  }
-
   #settler(queue: string): Settler {
-    const settler = this.#settlers.get(queue) ?? new Settler(this.#settling, this.shared.settlers, queue);
+    const settler = this.#settlers.get(queue) ?? new Settler(this.stub, this.shared.settlers, queue);
     this.#settlers.set(queue, settler);
     return settler;
   }

@@ -1,8 +1,9 @@
-// The connection, which is made again when it is lost, and the way that every call is made.
+// The connection, and calls on it with deadlines, retries and backoff.
 //
-// It decides deadlines, and which calls are repeated after which failures: all that may be, until their deadline.
+// A failed call is retried until its deadline where that is safe. Its error says whether it had an effect.
 //
-// Always true: a call that would do its work twice is repeated only if the server certainly did nothing, or still knows the call.
+// Invariant: a call that is not idempotent is retried only if the server certainly did not process it, or
+// still recognizes the retry by its sequence number or transaction id.
 
 import {
   create,
@@ -18,43 +19,46 @@ import type { Interceptor, Transport } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Backoff } from "./backoff.js";
-import { tokens } from "./credentials.js";
-import { BbqError, closed, cutByClosing, deadlineExceeded, unsendable, unsent } from "./error.js";
+import {
+  BbqError,
+  closed,
+  closedDuringCall,
+  deadlineExceeded,
+  invalidArgument,
+  deadlineBeforeSend,
+} from "./error.js";
 import { Nodes } from "./nodes.js";
-import type { Profile } from "./profile.js";
-import { sign } from "./tracing.js";
+import { type Profile, tokenSource } from "./profile.js";
+import { Backoff } from "./time.js";
+import { injectHeaders } from "./tracing.js";
 import { RESPONSE_MAX, UnaryCall } from "./unary.js";
 
-/** How a call is made. */
-export interface Terms {
-  /** How long all tries of it may take together. */
+/** How long a call may be retried. */
+export interface CallLimits {
+  /** The time for all attempts together. */
   deadlineMs: number;
-  /**
-   * Given if the server knows the call when it comes again: for how long it does. Without it, `proto/` says whether twice is the same as
-   * once.
-   */
-  knownMs?: number;
+  /** How long the server deduplicates retries. Without it, the method's `idempotency_level` decides. */
+  retryWindowMs?: number;
 }
 
-/** The longest that a timer waits. */
-const WAIT_MAX_MS = 2 ** 31 - 1;
+/** The longest delay that `setTimeout` supports. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
 
-/** The connection to a server, or to a node of a cluster. */
+/** A client's connection to a server or cluster. It reconnects on demand. */
 export class Connection {
   readonly url: string;
-  /** For streams. */
+  /** Used for streams only; see unary.ts. */
   readonly transport: Transport;
   readonly #nodes: Nodes;
   readonly #closing = new AbortController();
-  /** Ends each wait of `#bounded`. A listener on `#closing` would cost much more for each call. */
+  /** Ends each running `#withTimeout`. A listener on `#closing` per call would be much slower. */
   readonly #waits = new Set<() => void>();
   readonly #token: () => string | undefined;
 
   constructor(profile: Profile) {
     this.url = profile.url;
     this.#nodes = new Nodes(profile);
-    this.#token = tokens(profile);
+    this.#token = tokenSource(profile);
     const authorize: Interceptor = (next) => (request) => {
       const token = this.#token();
       if (token !== undefined) request.header.set("authorization", `Bearer ${token}`);
@@ -65,26 +69,26 @@ export class Connection {
       sessionManager: this.#nodes,
       interceptors: [authorize],
       readMaxBytes: RESPONSE_MAX,
-      // Small messages cost more to unpack than to send, and large ones are what they are.
+      // Compression costs small messages more than it saves.
       acceptCompression: [],
     });
   }
 
-  /** Connects, if there is no connection: one attempt, which all who wait for it share. Waits for it no longer than `withinMs`. */
-  async connect(withinMs = WAIT_MAX_MS): Promise<void> {
-    const failed = await this.#bounded(this.#nodes.connect(), withinMs);
-    this.#check();
-    if (failed === "late") throw unsent(`no connection to ${this.url}`);
+  /** Connects if necessary, waiting up to `timeoutMs`. Concurrent callers share one attempt. */
+  async connect(timeoutMs = TIMER_MAX_MS): Promise<void> {
+    const failed = await this.#withTimeout(this.#nodes.connect(), timeoutMs);
+    this.#checkOpen();
+    if (failed === "timeout") throw deadlineBeforeSend(`no connection to ${this.url}`);
     if (failed !== undefined) throw failed;
   }
 
-  /** Waits for `work`, but no longer than `ms`, and not after the connection is closed. */
-  #bounded<T>(work: Promise<T>, ms: number): Promise<T | "late"> {
+  /** Waits for `work`, until `ms` have passed or the connection is closed. */
+  #withTimeout<T>(work: Promise<T>, ms: number): Promise<T | "timeout"> {
     return new Promise((resolve, reject) => {
       const end = () => {
         clearTimeout(timer);
         this.#waits.delete(end);
-        resolve("late");
+        resolve("timeout");
       };
       const timer = setTimeout(end, Math.ceil(ms));
       this.#waits.add(end);
@@ -93,8 +97,8 @@ export class Connection {
     });
   }
 
-  /** Connects, and begins another attempt for `waitMs`, if need be: the server may only be starting. */
-  async reach(waitMs: number): Promise<void> {
+  /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
+  async connectWithRetries(waitMs: number): Promise<void> {
     const end = performance.now() + waitMs;
     const backoff = new Backoff();
     for (;;) {
@@ -103,136 +107,151 @@ export class Connection {
         return;
       } catch (reason) {
         const error = BbqError.from(reason);
-        const delay = backoff.within(end - performance.now(), error);
-        if (!error.passes || delay === undefined) throw error;
-        await this.#pause(delay);
+        const delay = backoff.delayWithin(end - performance.now(), error);
+        if (!error.transient || delay === undefined) throw error;
+        await this.#sleep(delay);
       }
     }
   }
 
-  /** Makes a call, again and again where that is safe, within its deadline. */
+  /** Makes a unary call, with retries until its deadline where they are safe. */
   async unary<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
-    { deadlineMs, knownMs }: Terms,
+    { deadlineMs, retryWindowMs }: CallLimits,
   ): Promise<MessageShape<O>> {
     const end = performance.now() + deadlineMs;
-    const safeMs = knownMs ?? (method.idempotency === Idempotency.IDEMPOTENCY_UNKNOWN ? 0 : Infinity);
+    const windowMs = retryWindowMs ?? (method.idempotency === Idempotency.IDEMPOTENCY_UNKNOWN ? 0 : Infinity);
     const backoff = new Backoff();
-    // When the first try began that may have had its effect, although it failed.
-    let doubtful: number | undefined;
+    // The start of the first failed attempt that may have been processed.
+    let uncertainSince: number | undefined;
     for (;;) {
-      const begun = performance.now();
+      const started = performance.now();
       try {
-        this.#check();
+        this.#checkOpen();
         await this.connect(Math.max(end - performance.now(), 0));
         const left = Math.max(Math.ceil(end - performance.now()), 1);
-        return await this.#try(method, request, left);
+        return await this.#attempt(method, request, left);
       } catch (reason) {
-        const error = this.#error(reason, method.input, request);
-        if (!error.unprocessed) doubtful ??= begun;
-        const delay = backoff.within(end - performance.now(), error);
-        if (!error.passes || delay === undefined || (doubtful !== undefined && performance.now() + delay - doubtful >= safeMs)) {
+        const error = this.#convertError(reason, method.input, request);
+        if (!error.unprocessed) uncertainSince ??= started;
+        const delay = backoff.delayWithin(end - performance.now(), error);
+        if (
+          !error.transient ||
+          delay === undefined ||
+          (uncertainSince !== undefined && performance.now() + delay - uncertainSince >= windowMs)
+        ) {
           if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw error;
-          throw error.concluded(knownMs === undefined ? "changed" : "stored", doubtful !== undefined);
+          throw error.withOutcome(
+            retryWindowMs === undefined ? "changed" : "stored",
+            uncertainSince !== undefined,
+          );
         }
-        await this.#pause(delay);
+        await this.#sleep(delay);
       }
     }
   }
 
-  async #try<I extends DescMessage, O extends DescMessage>(
+  async #attempt<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
-    withinMs: number,
+    timeoutMs: number,
   ): Promise<MessageShape<O>> {
-    const headers: Record<string, string> = { "grpc-timeout": `${withinMs}m` };
+    const headers: Record<string, string> = { "grpc-timeout": `${timeoutMs}m` };
     const token = this.#token();
     if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
-    sign(headers);
+    injectHeaders(headers);
     const call = new UnaryCall(this.#nodes, method);
     try {
-      const answer = await this.#bounded(call.send(request, headers), withinMs);
-      if (answer === "late") throw deadlineExceeded();
-      return answer;
+      const response = await this.#withTimeout(call.send(request, headers), timeoutMs);
+      if (response === "timeout") throw deadlineExceeded();
+      return response;
     } catch (error) {
       call.cancel();
       throw error;
     }
   }
 
-  /** Waits so long, or until the connection is closed. */
-  async #pause(delayMs: number): Promise<void> {
+  /** Sleeps before a retry. Returns early when the connection is closed. */
+  async #sleep(delayMs: number): Promise<void> {
     await sleep(delayMs, undefined, { signal: this.#closing.signal }).catch(() => {});
   }
 
-  /** Opens a stream of answers, waiting for its beginning no longer than `deadlineMs`; it goes on until `signal`. */
+  /** Opens a server stream within `deadlineMs`. The stream then runs until `signal` aborts. */
   async open<I extends DescMessage, O extends DescMessage>(
     method: DescMethodServerStreaming<I, O>,
     request: MessageInitShape<I>,
     signal: AbortSignal,
     deadlineMs: number,
   ): Promise<AsyncIterable<MessageShape<O>>> {
-    const late = new AbortController();
-    const timer = setTimeout(() => late.abort(deadlineExceeded()), deadlineMs);
-    const ends = AbortSignal.any([signal, this.#closing.signal, late.signal]);
+    const timeout = new AbortController();
+    const timer = setTimeout(() => timeout.abort(deadlineExceeded()), deadlineMs);
+    const combined = AbortSignal.any([signal, this.#closing.signal, timeout.signal]);
     try {
-      this.#check();
+      this.#checkOpen();
       await this.connect(deadlineMs);
-      const answer = await this.transport.stream(method, ends, undefined, undefined, only(request));
-      return this.#converted(answer.message);
+      const response = await this.transport.stream(method, combined, undefined, undefined, only(request));
+      return this.#convertErrors(response.message);
     } catch (reason) {
-      const error = this.#error(reason, method.input, request);
-      throw late.signal.aborted && !error.unprocessed ? deadlineExceeded(reason) : error;
+      const error = this.#convertError(reason, method.input, request);
+      throw timeout.signal.aborted && !error.unprocessed ? deadlineExceeded(reason) : error;
     } finally {
       clearTimeout(timer);
     }
   }
 
-  /** Cancels every call and closes; the server gives back what subscriptions held. */
+  /** Cancels all calls and closes. The server requeues the messages that subscriptions held. */
   close(): void {
-    this.#closing.abort(cutByClosing());
+    this.#closing.abort(closedDuringCall());
     for (const end of this.#waits) end();
     this.#nodes.close();
   }
 
-  /** The answers of a stream of the generated clients, until `signal` or the end of this connection. */
-  async *answers<T>(start: (signal: AbortSignal) => AsyncIterable<T>, signal?: AbortSignal): AsyncIterable<T> {
-    this.#check();
+  /** Runs a stream of a generated client until `signal` aborts or the connection is closed. */
+  async *runStream<T>(
+    start: (signal: AbortSignal) => AsyncIterable<T>,
+    signal?: AbortSignal,
+  ): AsyncIterable<T> {
+    this.#checkOpen();
     await this.connect();
-    const ends = signal === undefined ? this.#closing.signal : AbortSignal.any([signal, this.#closing.signal]);
-    yield* this.#converted(start(ends));
+    const combined =
+      signal === undefined ? this.#closing.signal : AbortSignal.any([signal, this.#closing.signal]);
+    yield* this.#convertErrors(start(combined));
   }
 
-  async *#converted<T>(answers: AsyncIterable<T>): AsyncIterable<T> {
+  async *#convertErrors<T>(responses: AsyncIterable<T>): AsyncIterable<T> {
     try {
-      yield* answers;
+      yield* responses;
     } catch (reason) {
-      throw this.#error(reason);
+      throw this.#convertError(reason);
     }
   }
 
-  /** What a call failed with, as the caller sees it; given the request, whether it could be sent at all. */
-  #error<I extends DescMessage>(reason: unknown, input?: I, request?: MessageInitShape<I>): BbqError {
+  /** Converts a failure for the caller. With the request, it also detects one that cannot be encoded. */
+  #convertError<I extends DescMessage>(reason: unknown, input?: I, request?: MessageInitShape<I>): BbqError {
     const error = BbqError.from(reason);
-    if (this.#closing.signal.aborted) return error.unprocessed ? closed("client", reason) : cutByClosing(reason);
-    // Connect reports what it cannot encode as it does a broken connection; looking is for calls that failed here, and so it is rare.
-    const ours = error.code === "UNAVAILABLE" || error.code === "INTERNAL";
-    return (ours && input !== undefined && request !== undefined && notSendable(input, request)) || error;
+    if (this.#closing.signal.aborted)
+      return error.unprocessed ? closed("client", reason) : closedDuringCall(reason);
+    // Connect reports an encoding error like a broken connection, so encode again to tell them apart.
+    const mayBeEncoding = error.code === "UNAVAILABLE" || error.code === "INTERNAL";
+    return (
+      (mayBeEncoding && input !== undefined && request !== undefined && encodingError(input, request)) ||
+      error
+    );
   }
 
-  #check(): void {
+  #checkOpen(): void {
     if (this.#closing.signal.aborted) throw closed("client");
   }
 }
 
-/** Why a request cannot be encoded; none if it can. */
-function notSendable<I extends DescMessage>(input: I, request: MessageInitShape<I>): BbqError | undefined {
+/** The error from encoding the request, if any. */
+function encodingError<I extends DescMessage>(input: I, request: MessageInitShape<I>): BbqError | undefined {
   try {
     toBinary(input, create(input, request));
     return undefined;
   } catch (error) {
-    return unsendable(error);
+    return invalidArgument(error);
   }
 }
 

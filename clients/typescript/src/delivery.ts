@@ -1,22 +1,22 @@
-// Deliveries: messages in this consumer's hands.
+// Deliveries: received messages that can be acked, nacked or extended.
 //
-// It decides what settling one means. It never calls the server itself.
+// Invariant: a delivery is settled once. Later acks and nacks report the outcome of the first.
 
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 
-import type { Client } from "./client.js";
 import { type BbqError, ReceiptError } from "./error.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { type Publishable, type Target, wireMessages } from "./message.js";
-import { checkNack, type Nack, type Settler } from "./settler.js";
+import type { Settler } from "./settler.js";
+import { checkNack, type Nack } from "./stub.js";
 import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 
 /**
- * A message, leased to this consumer until it is settled or the lease ends.
+ * A message that is leased to this consumer until it is settled or the lease expires.
  *
- * The lease of one from a subscription is extended until it is settled, unless that was switched off. So each has to be settled some
- * time. One of an at-most-once queue is settled already: acking it does nothing.
+ * A subscription extends the lease indefinitely unless `autoExtend` is false, so settle every delivery.
+ * A delivery from an at-most-once queue is already settled, and acking it does nothing.
  */
 export class Delivery {
   readonly body: Uint8Array;
@@ -24,27 +24,29 @@ export class Delivery {
   readonly orderingKey: string;
   readonly priority: number;
   readonly deduplicationId: string;
-  /** The right to settle this delivery, from anywhere; opaque text. Empty in an at-most-once queue. */
+  /** The opaque token that settles this delivery, from any client. Empty in an at-most-once queue. */
   readonly receipt: string;
-  /** The message's number in its queue. */
+  /** The message's sequence number in its queue. */
   readonly sequence: bigint;
-  /** 1 for the first attempt, one more for each after it in which work began. */
+  /** The attempt number, from 1. Deliveries on which work never started do not count. */
   readonly attempt: number;
-  /** Whether there is no attempt after this one. */
+  /** Whether this is the last attempt that the queue's `maxAttempts` allows. */
   readonly lastAttempt: boolean;
   /** When the message was published, by the server's clock. */
   readonly publishedAt: Date | undefined;
-  /** When the lease ends unless it is extended, by the server's clock; as of the delivery. */
+  /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
   #settlement: Promise<void> | undefined;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
   #lost = false;
 
-  /** @internal `release` is told when the lease need not be kept any more. `pause` holds back other messages until a settlement ends. */
+  /**
+   * @internal `release` is called when the lease no longer needs extending. `pause` holds back further
+   * deliveries until a settlement completes.
+   */
   constructor(
     wire: WireDelivery,
-    private readonly client: Client,
     private readonly settler: Settler,
     private readonly release?: (receipt: string) => void,
     private readonly pause?: (settlement: Promise<void>) => void,
@@ -62,7 +64,7 @@ export class Delivery {
     this.leaseExpiresAt = wire.leaseExpiresAt && timestampDate(wire.leaseExpiresAt);
   }
 
-  /** The queue it came from. */
+  /** The name of the message's queue. */
   get queue(): string {
     return this.settler.queue;
   }
@@ -73,8 +75,8 @@ export class Delivery {
   }
 
   /**
-   * Aborted when work on the message should stop: its lease was lost, so that another consumer may have it, or the worker's grace time is
-   * over. Pass it on to what takes long: `fetch(url, { signal: job.signal })`.
+   * Aborts when work on the message should stop: the lease was lost, or the worker's grace period has ended.
+   * Pass it to long operations: `fetch(url, { signal: job.signal })`.
    */
   get signal(): AbortSignal {
     if (this.#aborter === undefined) {
@@ -85,90 +87,92 @@ export class Delivery {
   }
 
   /**
-   * Settles the message for good. It is on its way when this returns; awaiting it tells what became of it.
+   * Removes the message from the queue. The ack is sent whether or not the promise is awaited. It rejects
+   * with a `ReceiptError` if another consumer has received the message since.
    *
-   * The first settlement of a delivery counts: any further one has the outcome of the first. After one that failed another may be tried.
+   * Only the first settlement counts: a later one has the same outcome. After a failure other than a
+   * rejected receipt, the delivery can be settled again.
    */
   ack(): Promise<void> {
     return this.#settle("ack", (span) => this.settler.settle(this.receipt, undefined, span));
   }
 
-  /** Gives the message back for another attempt, after the queue's backoff or a delay of its own. See `ack`. */
-  nack(how: Nack = {}): Promise<void> {
-    checkNack(how);
-    return this.#settle("nack", (span) => this.settler.settle(this.receipt, how, span));
+  /** Requeues the message after `delayMs`, by default the queue's backoff. See `ack`. */
+  nack(options: Nack = {}): Promise<void> {
+    checkNack(options);
+    return this.#settle("nack", (span) => this.settler.settle(this.receipt, options, span));
   }
 
-  /** Gives the message up: it goes to the queue's dead-letter queue, with the reason. See `ack`. */
+  /** Dead-letters the message immediately, without further attempts. See `ack`. */
   deadLetter(reason = ""): Promise<void> {
     return this.nack({ deadLetter: true, reason });
   }
 
-  /** Acks the message and publishes others in one step: all of it happens, once, or nothing. See `ack`. */
+  /** Atomically acks this message and publishes others. Throws at once for an invalid message. See `ack`. */
   ackAndPublish(to: Target, messages: Publishable | Publishable[]): Promise<void> {
     const batch = Array.isArray(messages) ? messages : [messages];
-    // Throws synchronously: a handler that does not await this call must fail too, or its job would be acked.
+    // A handler that does not await this call must fail too, or its job would be acked without a result.
     checkArgumentCount(arguments, 2);
     wireMessages(to, batch);
     const publishes = [{ to, messages: batch }];
-    if (this.receipt === "") return this.client.transact({ publishes }).then(() => {});
+    if (this.receipt === "") return this.settler.stub.transact({ publishes }).then(() => {});
     const acks = [{ queue: this.queue, receipts: [this.receipt] }];
-    return this.#settle("ack", () => this.client.transact({ acks, publishes }).then(() => {}));
+    return this.#settle("ack", () => this.settler.stub.transact({ acks, publishes }).then(() => {}));
   }
 
-  /** Moves the end of the lease to `leaseDurationMs` from now: 1 s to 12 h. */
+  /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it has ended. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
-    const [failure] = await this.client.extend(this.queue, [this.receipt], leaseDurationMs);
+    const [failure] = await this.settler.stub.extend(this.queue, [this.receipt], leaseDurationMs);
     if (failure !== undefined) throw new ReceiptError(failure);
   }
 
-  /** Whether it was settled here, or is about to be. */
+  /** Whether an ack or nack is pending or complete. */
   get settled(): boolean {
     return this.#settlement !== undefined;
   }
 
-  /** @internal What became of the settlement; nothing if there was none. */
+  /** @internal The pending or completed settlement, if any. */
   get settlement(): Promise<void> | undefined {
     return this.#settlement;
   }
 
-  /** @internal Why work on it should stop. */
+  /** @internal The reason with which `signal` aborted, if it did. */
   get cancelled(): BbqError | undefined {
     return this.#cancelled;
   }
 
-  /** @internal Whether the consumer no longer holds it. */
+  /** @internal Whether this consumer no longer holds the lease. */
   get lost(): boolean {
     return this.#lost;
   }
 
-  /** @internal Asks to stop working on it. */
-  cancel(why: BbqError): void {
+  /** @internal Aborts `signal`. */
+  cancel(reason: BbqError): void {
     if (this.#cancelled !== undefined) return;
-    this.#cancelled = why;
-    this.#aborter?.abort(why);
+    this.#cancelled = reason;
+    this.#aborter?.abort(reason);
   }
 
-  /** @internal The consumer no longer holds it. */
-  lose(why: BbqError): void {
+  /** @internal Marks the lease as lost and aborts `signal`. */
+  lose(reason: BbqError): void {
     this.#lost = true;
-    this.cancel(why);
+    this.cancel(reason);
   }
 
-  /** @internal Lets the lease run out: nobody will settle it any more. */
+  /** @internal Stops extending the lease. */
   abandon(): void {
     this.release?.(this.receipt);
   }
 
-  #settle(how: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {
+  #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {
     if (this.receipt === "") return Promise.resolve();
     if (this.#settlement !== undefined) return this.#settlement;
-    const span = settle(how, this);
-    const settlement = span.endsWith(begin(span));
+    const span = settle(operation, this);
+    const settlement = span.endWith(begin(span));
     this.#settlement = settlement;
     if (this.attempt > 1 || this.lastAttempt) this.pause?.(settlement);
-    // The lease is kept until the settlement is answered, and after one that failed.
+    // The lease is extended until the settlement succeeds or the receipt turns out to be stale.
     settlement.then(
       () => this.abandon(),
       (error: BbqError) => {

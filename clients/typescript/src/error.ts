@@ -1,13 +1,13 @@
-// What can go wrong, in one class with a code.
+// Errors: one class, `BbqError`, with a code.
 //
-// It decides how a status, a lost connection or a refused receipt looks to the caller. It never retries.
+// This module converts gRPC statuses, connection failures and rejected receipts into it. Every error says
+// whether the call may have had an effect.
 
 import { Code, ConnectError } from "@connectrpc/connect";
 
-import { durationMs } from "./time.js";
 import { ErrorInfoSchema, RetryInfoSchema } from "./gen/google/rpc/error_details_pb.js";
 
-/** gRPC's codes by their names; `PROFILE` is a profile that cannot be used, `RECEIPT` a receipt that changed nothing. */
+/** The gRPC status codes, plus `PROFILE` for an unusable profile and `RECEIPT` for a rejected receipt. */
 export type ErrorCode =
   | "CANCELLED"
   | "UNKNOWN"
@@ -47,8 +47,8 @@ const NAMES: Record<Code, ErrorCode> = {
   [Code.Unauthenticated]: "UNAUTHENTICATED",
 };
 
-/** The server says these before it does anything, or instead of it. */
-const REFUSALS = new Set<ErrorCode>([
+/** The codes that imply that the server did not process the call. */
+const UNPROCESSED_CODES = new Set<ErrorCode>([
   "INVALID_ARGUMENT",
   "NOT_FOUND",
   "ALREADY_EXISTS",
@@ -61,8 +61,8 @@ const REFUSALS = new Set<ErrorCode>([
   "UNAUTHENTICATED",
 ]);
 
-/** Refusals that are about some messages of a publish, or about how large it is, under a code that may be about anything. */
-const OF_ONE_MESSAGE = new Set([
+/** Error reasons that a single message of a batch, or the batch's size, can cause. */
+const PER_MESSAGE_REASONS = new Set([
   "PRIORITY_NOT_SUPPORTED",
   "ORDERING_KEY_NOT_SUPPORTED",
   "DEDUPLICATION_DISABLED",
@@ -72,12 +72,12 @@ const OF_ONE_MESSAGE = new Set([
   "TOO_MANY_DEDUPLICATION_IDS",
 ]);
 
-/** What an error says besides its code and message. */
-export interface ErrorFacts {
+/** The optional fields of a `BbqError`. */
+export interface ErrorDetails {
   reason?: string | undefined;
   retryAfterMs?: number | undefined;
   unprocessed?: boolean | undefined;
-  final?: boolean | undefined;
+  permanent?: boolean | undefined;
   cause?: unknown;
 }
 
@@ -85,26 +85,22 @@ export interface ErrorFacts {
 export class BbqError extends Error {
   override readonly name: string = "BbqError";
   readonly code: ErrorCode;
-  /** A word for programs, from `google.rpc.ErrorInfo`: `QUEUE_NOT_FOUND`, for example. */
+  /** The server's machine-readable reason, such as `QUEUE_NOT_FOUND`, from `google.rpc.ErrorInfo`. */
   readonly reason: string | undefined;
-  /** How long the server asks to wait before another try, from `google.rpc.RetryInfo`. */
+  /** How long the server asks the client to wait before a retry, from `google.rpc.RetryInfo`. */
   readonly retryAfterMs: number | undefined;
-  /** Whether it is certain that nothing was stored or changed. */
+  /** True if the call certainly had no effect; false if it may have had one. */
   readonly unprocessed: boolean;
-  /**
-   * Whether another try would come to the same, whatever the code says.
-   *
-   * @internal
-   */
-  readonly final: boolean;
+  /** @internal Whether a retry would fail in the same way, regardless of the code. */
+  readonly permanent: boolean;
 
-  constructor(code: ErrorCode, message: string, facts: ErrorFacts = {}) {
-    super(message, facts.cause === undefined ? undefined : { cause: facts.cause });
+  constructor(code: ErrorCode, message: string, details: ErrorDetails = {}) {
+    super(message, details.cause === undefined ? undefined : { cause: details.cause });
     this.code = code;
-    this.reason = facts.reason;
-    this.retryAfterMs = facts.retryAfterMs;
-    this.unprocessed = facts.unprocessed ?? false;
-    this.final = facts.final ?? false;
+    this.reason = details.reason;
+    this.retryAfterMs = details.retryAfterMs;
+    this.unprocessed = details.unprocessed ?? false;
+    this.permanent = details.permanent ?? false;
   }
 
   /** Whether the same call may succeed later. */
@@ -112,149 +108,176 @@ export class BbqError extends Error {
     return ["UNAVAILABLE", "DEADLINE_EXCEEDED", "ABORTED", "RESOURCE_EXHAUSTED"].includes(this.code);
   }
 
-  /**
-   * Whether it passes by itself, so that it is worth another try at once.
-   *
-   * @internal
-   */
-  get passes(): boolean {
-    return !this.final && (this.code === "UNAVAILABLE" || this.retryAfterMs !== undefined);
+  /** @internal Whether the client should retry automatically. */
+  get transient(): boolean {
+    return !this.permanent && (this.code === "UNAVAILABLE" || this.retryAfterMs !== undefined);
+  }
+
+  /** @internal Whether some messages of the batch may have caused this, so that bisecting it can help. */
+  get mayBePerMessage(): boolean {
+    return this.code === "INVALID_ARGUMENT" || PER_MESSAGE_REASONS.has(this.reason ?? "");
   }
 
   /**
-   * Whether what was refused is one message, or are some, rather than the whole call, so that the others may be sent without it.
-   *
-   * @internal
+   * @internal The call's final error, whose message says whether the call had an effect. `uncertain` is
+   * true if any attempt may have been processed.
    */
-  get ofOneMessage(): boolean {
-    return this.code === "INVALID_ARGUMENT" || OF_ONE_MESSAGE.has(this.reason ?? "");
-  }
-
-  /**
-   * What a call failed with in the end: says whether anything was stored or changed. `doubtful` if an earlier try of it may have
-   * succeeded.
-   *
-   * @internal
-   */
-  concluded(done: "stored" | "changed", doubtful: boolean): BbqError {
-    // The server gives the outcome of the first try again, so its refusal is that of all; but not what it says before it looks.
-    const isOutcome = !this.passes && !["UNAUTHENTICATED", "PERMISSION_DENIED"].includes(this.code) && REFUSALS.has(this.code);
-    const unprocessed = this.unprocessed && (isOutcome || !doubtful);
+  withOutcome(done: "stored" | "changed", uncertain: boolean): BbqError {
+    // The server replays the outcome of a processed attempt, so a rejection covers all attempts. The
+    // exception
+    // is an error that arises before the check for duplicates.
+    const coversAllAttempts =
+      !this.transient &&
+      !["UNAUTHENTICATED", "PERMISSION_DENIED"].includes(this.code) &&
+      UNPROCESSED_CODES.has(this.code);
+    const unprocessed = this.unprocessed && (coversAllAttempts || !uncertain);
     const effect = unprocessed ? `nothing was ${done}` : `it is not known whether anything was ${done}`;
-    const { code, reason, retryAfterMs, final, cause } = this;
-    return new BbqError(code, `${this.message}; ${effect}`, { reason, retryAfterMs, unprocessed, final, cause });
+    const { code, reason, retryAfterMs, permanent, cause } = this;
+    return new BbqError(code, `${this.message}; ${effect}`, {
+      reason,
+      retryAfterMs,
+      unprocessed,
+      permanent,
+      cause,
+    });
   }
 
-  /** The error that a call of the generated clients ended with, as one of these. */
+  /** Converts any thrown value, such as an error of the generated clients. */
   static from(error: unknown): BbqError {
     if (error instanceof BbqError) return error;
-    if (!(error instanceof ConnectError)) return new BbqError("INTERNAL", text(error), { cause: error });
+    if (!(error instanceof ConnectError))
+      return new BbqError("INTERNAL", rootMessage(error), { cause: error });
     const code = NAMES[error.code];
     const message = error.rawMessage || code;
     if (error.metadata.has("grpc-status")) {
       const reason = error.findDetails(ErrorInfoSchema)[0]?.reason;
       const delay = error.findDetails(RetryInfoSchema)[0]?.retryDelay;
-      const unprocessed = REFUSALS.has(code) || ["DRAINING", "NO_LEADER"].includes(reason ?? "");
-      return new BbqError(code, message, { reason, retryAfterMs: delay && durationMs(delay), unprocessed, cause: error });
+      const unprocessed = UNPROCESSED_CODES.has(code) || ["DRAINING", "NO_LEADER"].includes(reason ?? "");
+      const retryAfterMs = delay && Number(delay.seconds) * 1000 + delay.nanos / 1e6;
+      return new BbqError(code, message, { reason, retryAfterMs, unprocessed, cause: error });
     }
-    // No word of the server's: this was made on this side of the wire.
+    // Without a gRPC status, the error originated on the client's side.
     if (error.code === Code.DeadlineExceeded) return deadlineExceeded(error);
     if (message.includes("REFUSED_STREAM")) {
-      return new BbqError("UNAVAILABLE", "the server did not take the call", { unprocessed: true, cause: error });
+      return new BbqError("UNAVAILABLE", "the server refused the stream", {
+        unprocessed: true,
+        cause: error,
+      });
     }
-    // Node.js closes the streams of a connection that broke as if they had been cancelled; our own cancels read otherwise.
+    // Node.js reports the streams of a broken connection as cancelled. Only the message tells them apart.
     const reset = error.code === Code.Canceled && message.startsWith("http/2 stream closed");
     const broken = error.code !== Code.Canceled && error.cause !== undefined;
     if (reset || broken || message.includes("missing status")) {
-      const why = text(error.cause ?? message);
-      return new BbqError("UNAVAILABLE", `the connection was lost: ${why}`, { final: ofCertificate(why), cause: error });
+      const detail = rootMessage(error.cause ?? message);
+      return new BbqError("UNAVAILABLE", `the connection was lost: ${detail}`, {
+        permanent: isCertificateFailure(detail),
+        cause: error,
+      });
     }
     return new BbqError(code, message, { cause: error });
   }
 }
 
 /**
- * Why a receipt changed nothing: a later attempt at the message holds, or held, it; its lease ended, and the message waits for its next
- * delivery; the message has been settled, dead-lettered, purged or dropped; it is not a receipt of this queue.
+ * Why the server rejected a receipt.
+ *
+ * - `SUPERSEDED`: the message has been delivered again since.
+ * - `EXPIRED`: the lease has ended, and the message is waiting for its next delivery.
+ * - `GONE`: the message was acked, dead-lettered, purged or dropped.
+ * - `INVALID`: it is not a receipt of this queue.
  */
 export type ReceiptFailureReason = "SUPERSEDED" | "EXPIRED" | "GONE" | "INVALID";
 
-/** One receipt that changed nothing, and why. */
+/** A receipt that the server rejected. */
 export interface ReceiptFailure {
   receipt: string;
   reason: ReceiptFailureReason;
 }
 
-const WHY: Record<ReceiptFailureReason, string> = {
+const RECEIPT_FAILURES: Record<ReceiptFailureReason, string> = {
   SUPERSEDED: "another consumer got the message",
-  EXPIRED: "its lease has run out",
-  GONE: "the message is no longer there",
+  EXPIRED: "its lease has expired",
+  GONE: "the message is no longer in the queue",
   INVALID: "it is not a receipt of this queue",
 };
 
-/** A receipt settled, or extended, nothing. */
+/** The server rejected a receipt. `reason` is a `ReceiptFailureReason`. */
 export class ReceiptError extends BbqError {
   override readonly name = "ReceiptError";
   /** The receipt as it was sent. */
   readonly receipt: string;
 
   constructor({ receipt, reason }: ReceiptFailure) {
-    const why = WHY[reason] ?? "the server does not say why";
-    super("RECEIPT", `receipt ${receipt} changed nothing: ${why}`, { reason, unprocessed: true, final: true });
+    const detail = RECEIPT_FAILURES[reason] ?? "unknown reason";
+    super("RECEIPT", `receipt ${receipt} was rejected: ${detail}`, {
+      reason,
+      unprocessed: true,
+      permanent: true,
+    });
     this.receipt = receipt;
   }
 }
 
-/** The consumer no longer holds a message that it works on. */
+/** The consumer has lost the lease of a message. */
 export function leaseLost({ reason }: ReceiptFailure): BbqError {
-  return new BbqError("ABORTED", `the lease was lost: ${WHY[reason] ?? "the server does not say why"}`, { reason, final: true });
+  return new BbqError("ABORTED", `the lease was lost: ${RECEIPT_FAILURES[reason] ?? "unknown reason"}`, {
+    reason,
+    permanent: true,
+  });
 }
 
-/** No connection could be made; the server did nothing. */
-export function unreachable(url: string, cause: unknown): BbqError {
-  const why = text(cause);
+/** A connection attempt failed. The message includes a remedy where one is known. */
+export function connectError(url: string, cause: unknown): BbqError {
+  const detail = rootMessage(cause);
   let hint = "";
-  if (/ECONNREFUSED|ENOENT/.test(why)) hint = "; is the server running? start it with `bbq serve`";
-  if (why.startsWith("no answer")) hint = "; is the server running there?";
-  const final = ofCertificate(why);
-  if (final) hint = "; the profile's `ca` is not what signed this server's certificate, or the host is not in it";
-  return new BbqError("UNAVAILABLE", `cannot reach ${url}: ${why}${hint}`, { unprocessed: true, final, cause });
+  if (/ECONNREFUSED|ENOENT/.test(detail)) hint = "; is the server running? start it with `bbq serve`";
+  if (detail.startsWith("no response")) hint = "; is the server running there?";
+  const permanent = isCertificateFailure(detail);
+  if (permanent)
+    hint = "; the profile's `ca` did not sign the server's certificate, or it is for another host";
+  return new BbqError("UNAVAILABLE", `cannot reach ${url}: ${detail}${hint}`, {
+    unprocessed: true,
+    permanent,
+    cause,
+  });
 }
 
-/** The caller's time was over before anything was sent. */
-export function unsent(what: string): BbqError {
+/** The deadline passed before anything was sent. */
+export function deadlineBeforeSend(what: string): BbqError {
   return new BbqError("DEADLINE_EXCEEDED", `${what} before the deadline`, { unprocessed: true });
 }
 
-/** What was to be sent is no message of the protocol: a priority of 1.5, for example. Nothing was sent. */
-export function unsendable(cause: unknown): BbqError {
-  return new BbqError("INVALID_ARGUMENT", `this cannot be sent: ${text(cause)}`, { unprocessed: true, final: true, cause });
+/** An argument is invalid or cannot be encoded, such as a priority of 1.5. Nothing was sent. */
+export function invalidArgument(cause: unknown): BbqError {
+  return new BbqError("INVALID_ARGUMENT", `invalid argument: ${rootMessage(cause)}`, {
+    unprocessed: true,
+    permanent: true,
+    cause,
+  });
 }
 
-/** A client, or a publisher, takes nothing any more; nothing was sent. */
+/** The client or publisher was closed before the call. Nothing was sent. */
 export function closed(what: "client" | "publisher", cause?: unknown): BbqError {
-  return new BbqError("CANCELLED", `the ${what} was closed`, { unprocessed: true, final: true, cause });
+  return new BbqError("CANCELLED", `the ${what} was closed`, { unprocessed: true, permanent: true, cause });
 }
 
-/** The client was closed while the call was under way. */
-export function cutByClosing(cause?: unknown): BbqError {
-  return new BbqError("CANCELLED", "the client was closed during the call", { final: true, cause });
+export function closedDuringCall(cause?: unknown): BbqError {
+  return new BbqError("CANCELLED", "the client was closed during the call", { permanent: true, cause });
 }
 
-/** No answer in time. */
 export function deadlineExceeded(cause?: unknown): BbqError {
-  return new BbqError("DEADLINE_EXCEEDED", "no answer before the deadline", { cause });
+  return new BbqError("DEADLINE_EXCEEDED", "no response before the deadline", { cause });
 }
 
-/** Whether the server's certificate, or the client's own, was not accepted: nor will it be the next time. */
-function ofCertificate(why: string): boolean {
-  return /certificate|altname/i.test(why);
+/** Whether the cause is a rejected certificate, of either side. Retrying does not help then. */
+function isCertificateFailure(detail: string): boolean {
+  return /certificate|altname/i.test(detail);
 }
 
-/** The deepest cause, which is the one that names the trouble, in one line. */
-export function text(error: unknown): string {
-  let deepest = error;
-  while (deepest instanceof Error && deepest.cause instanceof Error) deepest = deepest.cause;
-  const message = deepest instanceof Error ? deepest.message : String(deepest);
+/** The message of the root cause, on one line. */
+export function rootMessage(error: unknown): string {
+  let root = error;
+  while (root instanceof Error && root.cause instanceof Error) root = root.cause;
+  const message = root instanceof Error ? root.message : String(root);
   return message.replace(/\s+/g, " ").trim();
 }

@@ -1,14 +1,20 @@
-/** The TypeScript client of BBQ, a durable message queue. `Client` is where to begin. */
+/** The TypeScript client of BBQ, a durable message queue. Start with `Client.connect()`. */
 
 /// <reference lib="esnext.disposable" preserve="true" />
 
-export { type Binding, Client, DEADLINE_MS, type ReceiveOptions, type Transaction } from "./client.js";
+export type { QueueSettings } from "./admin.js";
+export { type Binding, Client, DEADLINE_MS, type ReceiveOptions } from "./client.js";
 export type { Delivery } from "./delivery.js";
-export { BbqError, type ErrorCode, ReceiptError, type ReceiptFailure, type ReceiptFailureReason } from "./error.js";
+export {
+  BbqError,
+  type ErrorCode,
+  ReceiptError,
+  type ReceiptFailure,
+  type ReceiptFailureReason,
+} from "./error.js";
 export type { Message, Publishable, Published, Target } from "./message.js";
 export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE } from "./profile.js";
 export type { Publisher, PublisherOptions } from "./publisher.js";
-export type { QueueSettings } from "./queue.js";
-export type { Nack } from "./settler.js";
+export type { Nack, Transaction } from "./stub.js";
 export type { SubscribeOptions, Subscription } from "./subscription.js";
 export { type Handler, Permanent, RetryAfter, type WorkOptions } from "./worker.js";

@@ -1,9 +1,9 @@
-// Leases: those of messages that a consumer holds are extended at half their time.
+// Tracks a consumer's leases and extends them when half their time has passed.
 //
-// It decides when, by the monotonic clock alone: the server's wall clock may be another.
+// It uses only the monotonic clock, because the server's wall clock may differ.
 //
-// Always true: only the server says that a lease is lost. While it can't be reached nobody else gets the message, and a consumer that
-// comes back keeps it.
+// Invariant: a lease counts as lost only when the server says so. A consumer that reconnects after an outage
+// usually keeps its leases.
 
 import type { ReceiptFailure } from "./error.js";
 
@@ -11,30 +11,29 @@ const LEASE_MIN_MS = 1_000;
 
 interface Lease<T> {
   item: T;
-  /** When it is extended next. */
-  due: number;
-  /** When it runs out unless it is extended. */
-  ends: number;
+  /** When to extend it next. */
+  extendAt: number;
+  /** When it expires unless it is extended. */
+  expiresAt: number;
 }
 
-/** What the leases of one consumer need. */
-export interface LeaseCalls<T> {
-  /** Makes the call that extends; none if nothing is to be extended. */
+export interface LeaseCallbacks<T> {
+  /** Sends an Extend. Undefined disables extension. */
   extend?: ((receipts: string[], lengthMs: number) => Promise<ReceiptFailure[]>) | undefined;
-  /** Told what the consumer no longer holds. */
+  /** Called for each lease that the server reports as lost. */
   lost: (item: T, failure: ReceiptFailure) => void;
 }
 
-/** The leases of one consumer, each with what it is for. */
+/** One consumer's leases by receipt, each with an item of the caller. */
 export class Leases<T> {
   readonly #held = new Map<string, Lease<T>>();
   #timer: NodeJS.Timeout | undefined;
-  #rings = Infinity;
+  #timerAt = Infinity;
   #lengthMs: number;
 
-  /** Leases last as long as was asked for, or as the longest that came. */
+  /** Extensions request `lengthMs`, or the longest lease that was delivered if that is longer. */
   constructor(
-    private readonly calls: LeaseCalls<T>,
+    private readonly callbacks: LeaseCallbacks<T>,
     lengthMs = LEASE_MIN_MS,
   ) {
     this.#lengthMs = lengthMs;
@@ -44,32 +43,32 @@ export class Leases<T> {
     return this.#held.size;
   }
 
-  /** The receipts, the longest held first. */
+  /** The receipts, oldest first. */
   get receipts(): string[] {
     return [...this.#held.keys()];
   }
 
-  /** Keeps a lease that lasts so long from now, or as long as others, until it is released. */
+  /** Tracks a lease that expires in `remainingMs`, until it is released. */
   hold(receipt: string, item: T, remainingMs = this.#lengthMs): void {
     this.#lengthMs = Math.max(this.#lengthMs, remainingMs);
     const now = performance.now();
-    const due = now + remainingMs / 2;
-    this.#held.set(receipt, { item, due, ends: now + remainingMs });
-    this.#ring(due);
+    const extendAt = now + remainingMs / 2;
+    this.#held.set(receipt, { item, extendAt, expiresAt: now + remainingMs });
+    this.#schedule(extendAt);
   }
 
-  /** Whether it has run out, or is not held any more. */
-  isOver(receipt: string): boolean {
+  /** Whether the lease has expired by the local clock, or is not tracked. */
+  hasExpired(receipt: string): boolean {
     const lease = this.#held.get(receipt);
-    return lease === undefined || lease.ends <= performance.now();
+    return lease === undefined || lease.expiresAt <= performance.now();
   }
 
-  /** Keeps it no longer. */
+  /** Stops tracking a lease. */
   release(receipt: string): void {
     this.#held.delete(receipt);
   }
 
-  /** The server began these anew, now. */
+  /** Records that the server has just renewed these leases. */
   renew(receipts: string[]): void {
     for (const receipt of receipts) {
       const lease = this.#held.get(receipt);
@@ -77,51 +76,56 @@ export class Leases<T> {
     }
   }
 
-  /** The server says that these are not held any more. */
+  /** Records that the server has reported these leases as lost. */
   lose(failures: ReceiptFailure[]): void {
     for (const failure of failures) {
       const lease = this.#held.get(failure.receipt);
       if (lease === undefined) continue;
       this.#held.delete(failure.receipt);
-      this.calls.lost(lease.item, failure);
+      this.callbacks.lost(lease.item, failure);
     }
   }
 
-  /** Keeps none any longer; returns what they were for. */
+  /** Stops tracking all leases and returns their items. */
   clear(): T[] {
     const items = [...this.#held.values()].map((lease) => lease.item);
     this.#held.clear();
     clearTimeout(this.#timer);
-    this.#rings = Infinity;
+    this.#timerAt = Infinity;
     return items;
   }
 
-  #ring(at: number): void {
-    if (this.calls.extend === undefined || at >= this.#rings) return;
+  #schedule(at: number): void {
+    if (this.callbacks.extend === undefined || at >= this.#timerAt) return;
     clearTimeout(this.#timer);
-    this.#rings = at;
+    this.#timerAt = at;
     this.#timer = setTimeout(() => void this.#extendDue(), Math.max(at - performance.now(), 0));
   }
 
-  /** One call for all that is due now, or nearly. */
+  /** Extends all leases that are due or nearly due, in one call. */
   async #extendDue(): Promise<void> {
-    this.#rings = Infinity;
+    this.#timerAt = Infinity;
     const lengthMs = this.#lengthMs;
     const now = performance.now();
-    const due = [...this.#held].filter(([, lease]) => lease.due <= now + lengthMs / 8);
-    for (const [, lease] of due) lease.due = Infinity;
+    const due = [...this.#held].filter(([, lease]) => lease.extendAt <= now + lengthMs / 8);
+    for (const [, lease] of due) lease.extendAt = Infinity;
     if (due.length > 0) {
-      // The server counts from some moment after this one.
+      // Counting from `now` is safe: the server starts counting later.
       let next = now + lengthMs / 2;
       try {
-        this.lose(await this.calls.extend!(due.map(([receipt]) => receipt), lengthMs));
-        for (const [, lease] of due) lease.ends = Math.max(lease.ends, now + lengthMs);
+        this.lose(
+          await this.callbacks.extend!(
+            due.map(([receipt]) => receipt),
+            lengthMs,
+          ),
+        );
+        for (const [, lease] of due) lease.expiresAt = Math.max(lease.expiresAt, now + lengthMs);
       } catch {
         next = performance.now() + lengthMs / 8;
       }
-      for (const [, lease] of due) lease.due = next;
+      for (const [, lease] of due) lease.extendAt = next;
     }
-    const next = Math.min(...[...this.#held.values()].map((lease) => lease.due));
-    if (next < Infinity) this.#ring(next);
+    const next = Math.min(...[...this.#held.values()].map((lease) => lease.extendAt));
+    if (next < Infinity) this.#schedule(next);
   }
 }

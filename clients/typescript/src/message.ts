@@ -1,34 +1,34 @@
-// Messages, as a producer hands them over, and where they go.
+// Messages to publish, their targets, and their conversion to protobuf.
 //
-// Types are checked here; the server checks limits.
+// Types are checked here, before anything is sent. The server checks limits.
 
 import { create, toBinary } from "@bufbuild/protobuf";
 import { types } from "node:util";
 
-import { unsendable } from "./error.js";
+import { invalidArgument } from "./error.js";
 import { type Message as WireMessage, MessageSchema } from "./gen/bbq/v1/message_pb.js";
 import type { PublishRequest, PublishResult } from "./gen/bbq/v1/queue_service_pb.js";
 import { duration } from "./time.js";
 import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validation.js";
 
-/** The most that the tags and lengths of a message and its body take. */
+/** An upper bound on the bytes that the tags and lengths of a message and its body add to a request. */
 const FRAME_BYTES = 12;
 
-/** A message: a body and what goes with it. */
+/** A message to publish. */
 export interface Message {
-  /** The payload, opaque to the server; text goes as UTF-8. At most 4 MiB unless the server says otherwise. */
+  /** The payload, opaque to the server. A string is sent as UTF-8. At most 4 MiB by default. */
   body: string | Uint8Array;
-  /** Small facts: at most 64 entries and 64 KiB in all. Keys that begin with `bbq-` are the server's. */
+  /** Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved. */
   attributes?: Record<string, string>;
   /** Messages of one key keep their order in a `by-key` queue. At most 256 bytes. */
   orderingKey?: string;
-  /** 0 to 9; higher goes first. */
+  /** 0 (the default) to 9; higher is delivered first. */
   priority?: number;
-  /** How long the message waits before it can be delivered. */
+  /** The time before the message becomes deliverable. Default: none. */
   delayMs?: number;
-  /** How long the message may wait to be delivered. */
+  /** How long the message may wait for delivery. Default: the queue's setting. */
   timeToLiveMs?: number;
-  /** The same id within the queue's deduplication window is stored once. At most 256 bytes. */
+  /** Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes. */
   deduplicationId?: string;
 }
 
@@ -45,23 +45,24 @@ const MESSAGE: Shape<Message> = {
 /** A whole message, or its body alone. */
 export type Publishable = Message | string | Uint8Array;
 
-/** Where messages go: a queue, by its name, or a topic, whose bindings match the routing key. */
+/** A queue name, or a topic whose bindings match the routing key. */
 export type Target = string | { topic: string; routingKey?: string };
 
-/** What became of one published message. */
+/** A publish confirmation. */
 export interface Published {
-  /** The message's number in its queue; 0 for a topic. */
+  /** The message's sequence number in its queue; 0 for a topic. */
   sequence: bigint;
-  /** A message with the same deduplication id was there before; `sequence` is its number. */
+  /** Whether an earlier message had the same deduplication id. `sequence` is then that message's. */
   duplicate: boolean;
-  /** For a topic: the queues that took the message, with its number there. Empty if no binding matches. */
+  /** For a topic: the queues that got the message, with its sequence there. Empty if no binding matches. */
   routed: { queue: string; sequence: bigint }[];
 }
 
 /** Throws INVALID_ARGUMENT unless `to` is a queue name or a topic. */
 export function checkTarget(to: Target): void {
   if (typeof to === "string") return;
-  if (!isRecord(to)) throw unsendable(`the target must be a queue name or { topic }, got ${typeName(to)}`);
+  if (!isRecord(to))
+    throw invalidArgument(`the target must be a queue name or { topic }, got ${typeName(to)}`);
   checkShape("the topic target", to, { topic: "a string", routingKey: "a string" }, ["topic"]);
 }
 
@@ -70,15 +71,17 @@ export function checkMessage(publishable: Publishable): Message {
   if (isBody(publishable)) return { body: publishable };
   if (!isRecord(publishable)) {
     const expected = "a message must be a string, a Uint8Array or { body }";
-    throw unsendable(`${expected}, got ${typeName(publishable)}; ${bodyHint(publishable)}`);
+    throw invalidArgument(`${expected}, got ${typeName(publishable)}; ${bodyHint(publishable)}`);
   }
   const { body } = publishable;
   if (body === undefined) {
     const keys = Object.keys(publishable).slice(0, 8).join(", ") || "none";
-    throw unsendable(`the message has no \`body\` (its keys: ${keys}); ${bodyHint(publishable)}`);
+    throw invalidArgument(`the message has no \`body\` (its keys: ${keys}); ${bodyHint(publishable)}`);
   }
   if (!isBody(body)) {
-    throw unsendable(`\`body\` must be a string or a Uint8Array, got ${typeName(body)}; ${bodyHint(body)}`);
+    throw invalidArgument(
+      `\`body\` must be a string or a Uint8Array, got ${typeName(body)}; ${bodyHint(body)}`,
+    );
   }
   checkShape<Message>("the message", publishable, MESSAGE);
   return publishable;
@@ -92,18 +95,18 @@ function isBody(value: unknown): value is string | Uint8Array {
 /** Checks the target and converts a batch. Throws INVALID_ARGUMENT if any part is invalid. */
 export function wireMessages(to: Target, messages: Publishable[]): WireMessage[] {
   checkTarget(to);
-  if (!Array.isArray(messages)) throw unsendable(`expected an array of messages, got ${typeName(messages)}`);
+  if (!Array.isArray(messages))
+    throw invalidArgument(`expected an array of messages, got ${typeName(messages)}`);
   // Unlike `map`, this visits the holes of a sparse array.
   return Array.from(messages, wireMessage);
 }
 
-/** A target for the wire. */
 export function wireTarget(to: Target): Pick<PublishRequest, "target" | "routingKey"> {
   if (typeof to === "string") return { target: { case: "queue", value: to }, routingKey: "" };
   return { target: { case: "topic", value: to.topic }, routingKey: to.routingKey ?? "" };
 }
 
-/** What the server says of a publish, in plain objects. */
+/** Converts the results of a publish to plain objects. */
 export function published(results: PublishResult[]): Published[] {
   return results.map(({ sequence, duplicate, routed }) => ({
     sequence,
@@ -112,7 +115,7 @@ export function published(results: PublishResult[]): Published[] {
   }));
 }
 
-/** A message for the wire. */
+/** Checks a message and converts it to protobuf. */
 export function wireMessage(publishable: Publishable): WireMessage {
   const message = checkMessage(publishable);
   const wire = create(MessageSchema, {
@@ -127,13 +130,13 @@ export function wireMessage(publishable: Publishable): WireMessage {
   return wire;
 }
 
-/** What a message takes in a request, its frame included. Throws for what is no message of the protocol. */
+/** The message's size in a request, including framing. Throws INVALID_ARGUMENT if it cannot be encoded. */
 export function encodedBytes(message: WireMessage): number {
   const { body, ...rest } = message;
   try {
-    // Without the body, which would only be copied.
+    // Encode without the body, to avoid copying it.
     return toBinary(MessageSchema, { ...rest, body: new Uint8Array() }).length + body.length + FRAME_BYTES;
   } catch (error) {
-    throw unsendable(error);
+    throw invalidArgument(error);
   }
 }

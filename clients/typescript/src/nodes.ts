@@ -1,32 +1,37 @@
-// Nodes: the HTTP/2 connections to the addresses of a profile, and which of them calls use.
+// The HTTP/2 sessions to a server or to the nodes of a cluster, and the choice of node.
 //
-// It decides which node of a cluster gets the next call. It never repeats a call.
+// Retries are left to connection.ts.
 //
-// Always true: a node stays in use until it is lost, is silent, or reaches no leader.
+// Invariant: a node stays in use until its connection is lost, it stops responding, or it has no leader.
 
 import { type createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
-import type { Http2Session } from "node:http2";
+import type { Http2Session, SecureClientSessionOptions } from "node:http2";
+import { connect as connectSocket, isIP, type Socket } from "node:net";
+import { connect as connectSecurely } from "node:tls";
 
-import { type Certificates, certificates } from "./credentials.js";
-import { type BbqError, unreachable } from "./error.js";
-import type { Profile } from "./profile.js";
-import { type Target, targets } from "./target.js";
-import { within } from "./time.js";
+import { BbqError, connectError } from "./error.js";
+import { type Certificates, certificateSource, type Profile } from "./profile.js";
+import { waitUpTo } from "./time.js";
 
-/** A silent connection is checked so often, and lost if the answer takes longer than the second figure. */
-const PING = { pingIntervalMs: 3_000, pingTimeoutMs: 7_000, pingIdleConnection: true };
-/** The same where other nodes take over. */
-const PING_OF_SEVERAL = { pingIntervalMs: 450, pingTimeoutMs: 1_000, pingIdleConnection: true };
-/** How long a node may take to connect before the next one is tried beside it. */
+/** The keepalive for a single server. */
+const KEEPALIVE = { pingIntervalMs: 3_000, pingTimeoutMs: 7_000, pingIdleConnection: true };
+/** Shorter in a cluster, where the client can fail over. */
+const CLUSTER_KEEPALIVE = { pingIntervalMs: 450, pingTimeoutMs: 1_000, pingIdleConnection: true };
+/** How long a node may take to connect before the next one is tried in parallel. */
 const HEAD_START_MS = 300;
-/** What all streams may have unread. */
+/** Flow-control windows, in bytes. */
+const STREAM_WINDOW = 4 * 1024 * 1024;
 const CONNECTION_WINDOW = 32 * 1024 * 1024;
-/** The header in which a node of a cluster says who leads; empty if it reaches nobody who does. */
-const LEADER = "bbq-leader";
-/** The header in which it says where all nodes are: host and port of each, with commas between them. */
-const NODES = "bbq-nodes";
-/** The most addresses that are taken from it. */
-const LEARNED_MAX = 16;
+/** Megabytes that Node.js may buffer per session before it refuses new streams. Its default is 10. */
+const SESSION_MEMORY_MAX = 256;
+/** Per connection attempt. */
+const CONNECT_TIMEOUT_MS = 5_000;
+/** The response header in which a node names the cluster's leader. It is empty if the node has none. */
+const LEADER_HEADER = "bbq-leader";
+/** The response header that lists all nodes, as comma-separated host:port. */
+const NODES_HEADER = "bbq-nodes";
+/** The maximum number of addresses taken from that header. */
+const DISCOVERED_MAX = 16;
 
 type SessionManager = NonNullable<Parameters<typeof createGrpcTransport>[0]["sessionManager"]>;
 
@@ -34,24 +39,24 @@ type SessionManager = NonNullable<Parameters<typeof createGrpcTransport>[0]["ses
 interface Node {
   url: string;
   sessions: Http2SessionManager;
-  /** The last one. */
+  /** The most recent session. */
   session?: Http2Session;
 }
 
-/** The nodes of a cluster, or the one server. */
+/** Connect's session manager, extended to several nodes. */
 export class Nodes implements SessionManager {
-  /** Connect compares it with the URL of each call, whichever node gets that. */
+  /** Connect checks each call's URL against this, whichever node gets the call. */
   readonly authority: string;
   readonly #profile: Profile;
   readonly #certificates: Certificates;
-  /** Those of the profile, and then those that a node told. */
+  /** The profile's nodes, followed by the discovered ones. */
   #all: Node[];
-  readonly #given: number;
-  #told = "";
-  /** Earlier ones that may still have calls under way. */
+  readonly #configuredCount: number;
+  #nodesHeader = "";
+  /** Removed nodes that may still have running calls. */
   #replaced: Node[] = [];
-  #inUse: Node;
-  /** Where to begin when the one in use is lost. */
+  #current: Node;
+  /** The node to try first when the current one is lost. */
   #next: Node;
   #attempt: Promise<BbqError | undefined> | undefined;
   #isClosed = false;
@@ -59,19 +64,19 @@ export class Nodes implements SessionManager {
 
   constructor(profile: Profile) {
     this.#profile = profile;
-    this.#certificates = certificates(profile);
-    const [first, ...others] = targets(profile, this.#certificates);
-    const ping = others.length > 0 ? PING_OF_SEVERAL : PING;
-    this.#inUse = this.#next = nodeAt(first, ping);
-    this.#all = [this.#inUse, ...others.map((target) => nodeAt(target, ping))];
-    this.#given = this.#all.length;
-    this.authority = this.#inUse.sessions.authority;
+    this.#certificates = certificateSource(profile);
+    const [first, ...others] = endpoints(profile, this.#certificates);
+    const ping = others.length > 0 ? CLUSTER_KEEPALIVE : KEEPALIVE;
+    this.#current = this.#next = nodeAt(first, ping);
+    this.#all = [this.#current, ...others.map((endpoint) => nodeAt(endpoint, ping))];
+    this.#configuredCount = this.#all.length;
+    this.authority = this.#current.sessions.authority;
   }
 
-  /** Connects, if there is no connection: one attempt, which all who wait for it share. Returns why there is none. */
+  /** Connects if necessary; concurrent callers share one attempt. Resolves to the error if it fails. */
   connect(): Promise<BbqError | undefined> {
-    const isLost = ["closed", "error"].includes(this.#inUse.sessions.state());
-    this.#attempt ??= this.#reach(this.#from(isLost ? this.#next : this.#inUse))
+    const isLost = ["closed", "error"].includes(this.#current.sessions.state());
+    this.#attempt ??= this.#connectAny(this.#startingAt(isLost ? this.#next : this.#current))
       .then(
         (node) => this.#use(node),
         (error: BbqError) => error,
@@ -81,11 +86,11 @@ export class Nodes implements SessionManager {
   }
 
   async request(...args: Parameters<SessionManager["request"]>): ReturnType<SessionManager["request"]> {
-    const node = this.#inUse;
+    const node = this.#current;
     const stream = await node.sessions.request(...args);
-    stream.once("response", ({ [NODES]: told, [LEADER]: leader }) => {
-      if (typeof told === "string") this.#learn(told);
-      if (leader === "") this.#leave(node);
+    stream.once("response", ({ [NODES_HEADER]: header, [LEADER_HEADER]: leader }) => {
+      if (typeof header === "string") this.#updateNodes(header);
+      if (leader === "") this.#failOver(node);
     });
     const { session } = stream;
     if (session !== undefined && !this.#prepared.has(session)) {
@@ -100,88 +105,164 @@ export class Nodes implements SessionManager {
     for (const { sessions } of [...this.#all, ...this.#replaced]) sessions.notifyResponseByteRead(stream);
   }
 
-  /** Closes all connections, with the calls on them. */
+  /** Closes all connections and aborts their calls. */
   close(): void {
     this.#isClosed = true;
     for (const { sessions } of [...this.#all, ...this.#replaced]) sessions.abort();
   }
 
-  /** Tries the first of these, and the others when it has failed, or beside it when it takes long. Fails with the error of the first. */
-  async #reach([first = this.#inUse, ...others]: Node[]): Promise<Node> {
+  /** Tries the nodes in order, each with a head start over the next. Fails with the first node's error. */
+  async #connectAny([first = this.#current, ...others]: Node[]): Promise<Node> {
     const attempt = connected(first);
     if (others.length === 0) return attempt;
     try {
-      if (await within(attempt, HEAD_START_MS)) return await attempt;
+      if (await waitUpTo(attempt, HEAD_START_MS)) return await attempt;
     } catch {
       if (this.#isClosed) return attempt;
     }
-    return Promise.any([attempt, this.#reach(others)]).catch(() => attempt);
+    return Promise.any([attempt, this.#connectAny(others)]).catch(() => attempt);
   }
 
   #use(node: Node): undefined {
-    const [, next = node] = this.#from(node);
-    this.#inUse = node;
+    const [, next = node] = this.#startingAt(node);
+    this.#current = node;
     this.#next = next;
   }
 
-  /** The next call goes to another node, unless one that failed before has seen to that. */
-  #leave(node: Node): void {
-    if (node === this.#inUse) this.#inUse = this.#next;
+  /** Moves on to the next node, unless an earlier failure already has. */
+  #failOver(node: Node): void {
+    if (node === this.#current) this.#current = this.#next;
   }
 
-  /** Puts the addresses that a node tells in the place of those that one told before. */
-  #learn(told: string): void {
-    if (told === this.#told || this.#isClosed || !this.#profile.url.startsWith("https:")) return;
-    this.#told = told;
-    const all = this.#all.slice(0, this.#given);
-    for (const address of told.split(",").slice(0, LEARNED_MAX)) {
-      const learned = this.#nodeAt(`https://${address.trim()}`);
-      const isKnown = ({ sessions }: Node) => sessions.authority === learned?.sessions.authority;
-      if (learned !== undefined && !all.some(isKnown)) all.push(this.#all.find(isKnown) ?? learned);
+  /** Replaces the discovered nodes with those of a `bbq-nodes` header. */
+  #updateNodes(header: string): void {
+    if (header === this.#nodesHeader || this.#isClosed || !this.#profile.url.startsWith("https:")) return;
+    this.#nodesHeader = header;
+    const all = this.#all.slice(0, this.#configuredCount);
+    for (const address of header.split(",").slice(0, DISCOVERED_MAX)) {
+      const discovered = this.#nodeAt(`https://${address.trim()}`);
+      const isKnown = ({ sessions }: Node) => sessions.authority === discovered?.sessions.authority;
+      if (discovered !== undefined && !all.some(isKnown)) all.push(this.#all.find(isKnown) ?? discovered);
     }
     if (this.#all.length === 1 && all.length > 1) {
-      // Others can take its place now, so it may be silent only briefly: the next call makes a connection for that.
-      const again = this.#nodeAt(this.#profile.url);
-      if (again !== undefined) this.#inUse = this.#next = all[0] = again;
+      // Failover is possible now, so reconnect with the shorter keepalive of a cluster.
+      const replacement = this.#nodeAt(this.#profile.url);
+      if (replacement !== undefined) this.#current = this.#next = all[0] = replacement;
     }
-    const gone = this.#all.filter((node) => !all.includes(node));
-    for (const { session } of gone) session?.close();
-    this.#replaced = [...this.#replaced, ...gone].filter(({ session }) => session?.destroyed === false);
+    const removed = this.#all.filter((node) => !all.includes(node));
+    for (const { session } of removed) session?.close();
+    this.#replaced = [...this.#replaced, ...removed].filter(({ session }) => session?.destroyed === false);
     this.#all = all;
   }
 
-  /** One of several nodes; none if that is no address. */
+  /** A cluster node; undefined if the URL is invalid. */
   #nodeAt(url: string): Node | undefined {
     try {
-      return nodeAt(targets({ ...this.#profile, url }, this.#certificates)[0], PING_OF_SEVERAL);
+      return nodeAt(endpoints({ ...this.#profile, url }, this.#certificates)[0], CLUSTER_KEEPALIVE);
     } catch {
       return undefined;
     }
   }
 
-  /** All nodes in their order, this one first. */
-  #from(node: Node): Node[] {
-    const place = this.#all.indexOf(node);
-    return [...this.#all.slice(place), ...this.#all.slice(0, place)];
+  /** All nodes in order, starting with this one. */
+  #startingAt(node: Node): Node[] {
+    const index = this.#all.indexOf(node);
+    return [...this.#all.slice(index), ...this.#all.slice(0, index)];
   }
 }
 
-function nodeAt({ url, baseUrl, options }: Target, ping: typeof PING): Node {
+function nodeAt({ url, baseUrl, options }: Endpoint, ping: typeof KEEPALIVE): Node {
   return { url, sessions: new Http2SessionManager(baseUrl, ping, options) };
 }
 
 async function connected(node: Node): Promise<Node> {
-  if ((await node.sessions.connect()) === "error") throw unreachable(node.url, node.sessions.error());
+  if ((await node.sessions.connect()) === "error") throw connectError(node.url, node.sessions.error());
   return node;
 }
 
-/** Gives a session room for what streams have not read yet, so that a slow one does not stop the others, and makes its end harmless. */
+/** Enlarges the window, so that a slow stream cannot block the others. Works around two connect-node bugs. */
 function prepare(session: Http2Session): void {
   session.setLocalWindowSize(CONNECTION_WINDOW);
-  // connect-node stops listening when a call comes right after a ping went unanswered. The error that follows would end the process.
+  // connect-node removes its listener when a call follows a ping timeout. The next error would end the
+  // process.
   session.on("error", () => {});
-  // connect-node also pings sessions that are gone, when their last stream ends after them: from a timer, where what Node.js
-  // throws then would end the process.
+  // connect-node pings a destroyed session if its last stream ends later. Node.js would then throw from a
+  // timer, which ends the process.
   const ping = session.ping.bind(session) as (...args: unknown[]) => boolean;
   session.ping = (...args: unknown[]) => !session.destroyed && ping(...args);
+}
+
+/** One validated address of a profile. */
+interface Endpoint {
+  /** As written in the profile. */
+  url: string;
+  baseUrl: string;
+  options: SecureClientSessionOptions;
+}
+
+/** Parses all of a profile's addresses. Throws PROFILE if one is unusable. */
+function endpoints(profile: Profile, certificateSource: Certificates): [Endpoint, ...Endpoint[]] {
+  const parse = (url: string) => ({ url, ...endpoint({ ...profile, url }, certificateSource) });
+  const [first = "", ...others] = profile.url.split(",").map((url) => url.trim());
+  return [parse(first), ...others.map(parse)];
+}
+
+function endpoint(profile: Profile, certificateSource: Certificates): Omit<Endpoint, "url"> {
+  const invalid = (problem: string) => new BbqError("PROFILE", `the profile for ${profile.url}: ${problem}`);
+  if (profile.transport === "http3")
+    throw invalid('Node.js has no HTTP/3; use transport = "auto" or "http2"');
+  if ((profile.clientCertificate === undefined) !== (profile.clientKey === undefined)) {
+    throw invalid("it needs both `client_certificate` and `client_key`, or neither");
+  }
+  if (/[^\x21-\x7e]/.test(profile.token ?? ""))
+    throw invalid("`token` has characters other than printable ASCII");
+  const options: SecureClientSessionOptions = {
+    settings: { initialWindowSize: STREAM_WINDOW, enablePush: false },
+    maxSessionMemory: SESSION_MEMORY_MAX,
+  };
+  if (profile.url.startsWith("unix:")) {
+    const path = profile.url.replace(/^unix:(\/\/)?/, "");
+    return {
+      baseUrl: "http://localhost",
+      options: { ...options, createConnection: () => withConnectTimeout(connectSocket(path)) },
+    };
+  }
+  const url = URL.canParse(profile.url) ? new URL(profile.url) : undefined;
+  if (url === undefined || !["https:", "http:"].includes(url.protocol)) {
+    throw invalid("`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
+  }
+  const loopback = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])$/.test(url.hostname);
+  if (url.protocol === "http:" && !loopback)
+    throw invalid("http would send everything in the clear; it is for loopback only");
+  // `URL` drops an explicit 80 or 443, which must not turn into the default of 6789.
+  const port = url.port || (/:(80|443)\/?$/.exec(profile.url)?.[1] ?? "6789");
+  const baseUrl = `${url.protocol}//${url.hostname}:${port}`;
+  const address = { host: url.hostname.replace(/^\[|\]$/g, ""), port: Number(port) };
+  if (url.protocol === "http:")
+    return {
+      baseUrl,
+      options: { ...options, createConnection: () => withConnectTimeout(connectSocket(address)) },
+    };
+  const secure = () => ({
+    ...address,
+    ...(isIP(address.host) === 0 ? { servername: address.host } : {}),
+    secureContext: certificateSource(),
+    ALPNProtocols: ["h2"],
+  });
+  return {
+    baseUrl,
+    options: {
+      ...options,
+      createConnection: () => withConnectTimeout(connectSecurely(secure()), "secureConnect"),
+    },
+  };
+}
+
+/** Destroys the socket unless it connects within CONNECT_TIMEOUT_MS. */
+function withConnectTimeout(socket: Socket, connected: "connect" | "secureConnect" = "connect"): Socket {
+  const onTimeout = () => socket.destroy(new Error(`no response within ${CONNECT_TIMEOUT_MS / 1_000} s`));
+  const timer = setTimeout(onTimeout, CONNECT_TIMEOUT_MS);
+  socket.once(connected, () => clearTimeout(timer));
+  socket.once("close", () => clearTimeout(timer));
+  return socket;
 }

@@ -1,14 +1,18 @@
-// Profiles: where the server is and how to prove who is asking.
+// Connection profiles: the server's address and the client's credentials.
 //
-// It decides where a profile is looked for and what makes one valid. It never opens a connection.
+// This module finds and parses `client.toml`, and reloads the token and certificates when they are rotated.
+//
+// Invariant: an unusable file is an error at startup. Later, the client keeps the last valid content.
 
+import { createPrivateKey, X509Certificate } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
+import { createSecureContext, type SecureContext } from "node:tls";
 import { parse } from "smol-toml";
 
-import { BbqError } from "./error.js";
+import { BbqError, rootMessage } from "./error.js";
 
-/** Where `findProfile` looks when nothing else is given: what `bbq serve` writes into its data directory. */
+/** The default profile path: the file that `bbq serve` writes into its data directory. */
 export const PROFILE_PATH = "bbq-data/client.toml";
 
 /** The environment variable that names a profile file. */
@@ -16,26 +20,26 @@ export const PROFILE_VARIABLE = "BBQ_PROFILE";
 
 const TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
 
-export const TWO_TOKENS = "the profile has both `token` and `token_file`; remove one";
+const TWO_TOKENS = "the profile has both `token` and `token_file`; remove one";
 
-/** How to reach a server. Certificates and keys are PEM, in place or the name of a file. */
+/** How to reach a server. Certificates and keys are inline PEM or file paths. */
 export interface Profile {
   /**
-   * `https://host:port` for TLS, `http://127.0.0.1:port` without it on loopback, `unix:/path` on a Unix socket. The port is 6789
-   * unless given. The nodes of a cluster are separated by commas: the client uses one that answers.
+   * `https://host:port` for TLS, or without TLS `http://127.0.0.1:port` or `unix:/path`. The port defaults
+   * to 6789. For a cluster, separate the nodes' URLs with commas.
    */
   url: string;
-  /** The authority that signed the server's certificate; without it those that Node.js knows. */
+  /** The CA that signed the server's certificate. Default: the CAs built into Node.js. */
   ca?: string;
   /** Sent with each call as `authorization: Bearer`. */
   token?: string;
   /** A file with the token, instead of `token`. All files may be replaced while a client runs. */
   tokenFile?: string;
-  /** The client's own certificate chain, where the server asks for one; goes with `clientKey`. */
+  /** The client's certificate chain, for mutual TLS. Requires `clientKey`. */
   clientCertificate?: string;
   /** The key of `clientCertificate`. */
   clientKey?: string;
-  /** This client speaks HTTP/2, which `auto` falls back to; it refuses `http3`. */
+  /** This client speaks only HTTP/2, so `auto` means `http2` and `http3` is an error. */
   transport?: "auto" | "http2" | "http3";
 }
 
@@ -49,34 +53,40 @@ const KEYS: Record<string, keyof Profile> = {
   transport: "transport",
 };
 
-/** Reads a profile from a TOML file. Names of files in it are relative to it. */
+/** Reads a profile from a TOML file. Paths in it are relative to the file. Throws PROFILE if invalid. */
 export function loadProfile(path: string): Profile {
-  const wrong = (why: string) => new BbqError("PROFILE", `${path}: ${why}`);
+  const invalid = (problem: string) => new BbqError("PROFILE", `${path}: ${problem}`);
   let table: Record<string, unknown>;
   try {
     table = parse(readFileSync(path, "utf8"));
   } catch (error) {
-    throw wrong(`${(error as Error).message.split("\n")[0]}; \`bbq serve\` writes a profile into its data directory`);
+    throw invalid(
+      `${(error as Error).message.split("\n")[0]}; \`bbq serve\` writes a profile into its data directory`,
+    );
   }
   const profile: Record<string, string> = {};
   for (const [key, value] of Object.entries(table)) {
     const name = KEYS[key];
-    if (name === undefined) throw wrong(`there is no key \`${key}\``);
-    if (typeof value !== "string") throw wrong(`\`${key}\` must be a string`);
-    const isFile = name !== "url" && name !== "token" && name !== "transport" && !value.includes("-----BEGIN");
+    if (name === undefined) throw invalid(`unknown key \`${key}\``);
+    if (typeof value !== "string") throw invalid(`\`${key}\` must be a string`);
+    const isFile =
+      name !== "url" && name !== "token" && name !== "transport" && !value.includes("-----BEGIN");
     profile[name] = isFile ? resolve(dirname(path), value) : value;
   }
-  if (profile["url"] === undefined) throw wrong("`url` is missing");
-  if ("token" in profile && "tokenFile" in profile) throw wrong(TWO_TOKENS);
+  if (profile["url"] === undefined) throw invalid("`url` is missing");
+  if ("token" in profile && "tokenFile" in profile) throw invalid(TWO_TOKENS);
   return profile as unknown as Profile;
 }
 
-/** Loads the profile at `path`, else the one that `BBQ_PROFILE` names, else `./bbq-data/client.toml`. `BBQ_TOKEN_FILE` replaces its token. */
+/**
+ * Loads the profile at `path`, else the one in `BBQ_PROFILE`, else `./bbq-data/client.toml`.
+ * `BBQ_TOKEN_FILE` overrides its token.
+ */
 export function findProfile(path?: string): Profile {
   const chosen = path ?? (process.env[PROFILE_VARIABLE] || undefined);
   if (chosen === undefined && !existsSync(PROFILE_PATH)) {
-    const message = `there is no profile at ./${PROFILE_PATH}; start a server here with \`bbq serve\`, or name a profile with ${PROFILE_VARIABLE}`;
-    throw new BbqError("PROFILE", message);
+    const remedy = `start a server here with \`bbq serve\`, or name a profile with ${PROFILE_VARIABLE}`;
+    throw new BbqError("PROFILE", `there is no profile at ./${PROFILE_PATH}; ${remedy}`);
   }
   const profile = loadProfile(chosen ?? PROFILE_PATH);
   const tokenFile = process.env[TOKEN_FILE_VARIABLE];
@@ -85,12 +95,81 @@ export function findProfile(path?: string): Profile {
   return { ...profile, tokenFile: resolve(tokenFile) };
 }
 
-/** The text of a certificate or a key, read from its file if it is in one. */
-export function pem(value: string): string {
+/** Returns inline PEM, or reads it from the path in `value`. */
+function pem(value: string): string {
   if (value.includes("-----BEGIN")) return value;
   try {
     return readFileSync(value, "utf8");
   } catch (error) {
-    throw new BbqError("PROFILE", `cannot read a certificate or key of the profile: ${(error as Error).message}`);
+    throw new BbqError(
+      "PROFILE",
+      `cannot read a certificate or key of the profile: ${(error as Error).message}`,
+    );
+  }
+}
+
+/** How long a token is cached before its file is read again. */
+const TOKEN_AGE_MAX_MS = 1_000;
+
+/** Returns a function that yields the current token. */
+export function tokenSource({ token, tokenFile }: Profile): () => string | undefined {
+  if (tokenFile === undefined) return () => token;
+  if (token !== undefined) throw new BbqError("PROFILE", TWO_TOKENS);
+  return cached(() => readToken(tokenFile), TOKEN_AGE_MAX_MS);
+}
+
+/** Yields the current certificates, for a new connection. */
+export type Certificates = () => SecureContext | undefined;
+
+export function certificateSource(profile: Profile): Certificates {
+  return /https:/i.test(profile.url) ? cached(() => readCertificates(profile), 0) : () => undefined;
+}
+
+/** Caches `read` for `ageMaxMs`. The first read may throw; after that a failure keeps the last value. */
+function cached<T>(read: () => T, ageMaxMs: number): () => T {
+  let value = read();
+  let readAt = performance.now();
+  return () => {
+    if (performance.now() - readAt < ageMaxMs) return value;
+    readAt = performance.now();
+    try {
+      value = read();
+    } catch {
+      // A rotation may be half done.
+    }
+    return value;
+  };
+}
+
+function readToken(path: string): string {
+  try {
+    const token = readFileSync(path, "utf8").trim();
+    if (!/^[!-~]+$/.test(token)) throw new Error("it is empty, or has characters other than printable ASCII");
+    return token;
+  } catch (error) {
+    throw new BbqError("PROFILE", `cannot use the token file ${path}: ${rootMessage(error)}`);
+  }
+}
+
+function readCertificates(profile: Profile): SecureContext {
+  const [ca, cert, key] = [profile.ca, profile.clientCertificate, profile.clientKey].map(
+    (value) => value && pem(value),
+  );
+  try {
+    // Node.js does not validate `ca`, and falls back to its built-in CAs if the file is empty.
+    if (ca !== undefined) new X509Certificate(ca);
+    if (
+      cert !== undefined &&
+      key !== undefined &&
+      !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))
+    ) {
+      throw new Error("`client_key` is not the key of `client_certificate`");
+    }
+    return createSecureContext({ ca, cert, key });
+  } catch (error) {
+    throw new BbqError(
+      "PROFILE",
+      `a certificate or key of the profile cannot be used: ${rootMessage(error)}`,
+    );
   }
 }

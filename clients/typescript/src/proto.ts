@@ -1,4 +1,4 @@
-/** The code generated from the protobuf API: for `client.admin`, and for clients of your own. */
+/** The code generated from the protobuf API, for `client.admin` and for custom clients. */
 
 export * from "./gen/bbq/v1/admin_service_pb.js";
 export * from "./gen/bbq/v1/cluster_service_pb.js";

@@ -1,27 +1,35 @@
-// The publisher: many messages, few calls.
+// Batched publishing. There is no linger timer: a batch is sent as soon as a call is allowed, and the next
+// one fills meanwhile.
 //
-// It decides which messages share a call. It never waits for a call to fill: what is there goes as soon as a call may be made, and
-// while it is in flight the next one fills.
-//
-// Always true: with one call in flight messages are stored in the order of `publish`; the error of a call reaches the messages that it
-// is about, as a call that is refused because of one message is split until that one is alone; what was taken before a close is
-// answered before it is.
+// Invariants:
+// - With one call in flight, messages are stored in the order of `publish`.
+// - An invalid message fails alone: a rejected batch is bisected until that message is isolated.
+// - `close` returns only after every accepted message has been confirmed or has failed.
 
 import { BbqError, closed } from "./error.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
-import { checkMessage, checkTarget, encodedBytes, type Publishable, type Published, type Target, wireMessage } from "./message.js";
+import {
+  checkMessage,
+  checkTarget,
+  encodedBytes,
+  type Publishable,
+  type Published,
+  type Target,
+  wireMessage,
+} from "./message.js";
+import type { QueueStub } from "./stub.js";
 import { send, type Span, withContextOf } from "./tracing.js";
 import { checkArgumentCount, checkShape, type Shape } from "./validation.js";
 
-/** What a publisher may do at once. */
+/** Options of `Client.publisher`. */
 export interface PublisherOptions {
-  /** The most messages of one call: 1 to 10,000, 1,000 by default. */
+  /** The maximum number of messages per call: 1 to 10,000. Default: 1,000. */
   callMessagesMax?: number;
-  /** The most bytes of one call, 1 MiB by default; a larger message goes alone. */
+  /** The maximum size of a call. Default: 1 MiB. A larger message is sent alone. */
   callBytesMax?: number;
-  /** How many calls are in flight, 1 by default. More than one hides the round trip, and gives up the order between calls. */
+  /** Concurrent calls. Default: 1. More hide the round trip, but calls may overtake each other. */
   callsInFlight?: number;
-  /** How many messages may be unconfirmed before `send` waits, 10,000 by default. */
+  /** `send` waits while this many messages are unconfirmed. Default: 10,000. */
   unconfirmedMax?: number;
 }
 
@@ -32,13 +40,8 @@ const OPTIONS: Shape<PublisherOptions> = {
   unconfirmedMax: "a number",
 };
 
-/** The call that publishes. */
-export interface Publishing {
-  publishWire(to: Target, messages: WireMessage[], begun?: number): Promise<Published[]>;
-}
-
-/** Told which publishers have something unconfirmed. */
-export interface Busy {
+/** The set of publishers that have unconfirmed messages. */
+export interface ActiveSet {
   add(publisher: Publisher): unknown;
   delete(publisher: Publisher): unknown;
 }
@@ -50,22 +53,22 @@ interface Entry {
   reject: (error: BbqError) => void;
 }
 
-/** Publishes many messages to one queue or topic; made by `Client.publisher`. */
+/** Publishes to one queue or topic in batches. Create it with `Client.publisher`. */
 export class Publisher implements AsyncDisposable {
   readonly #options: Required<PublisherOptions>;
   #waiting: Entry[] = [];
   #calls = 0;
   #unconfirmed = 0;
-  #failed: BbqError | undefined;
-  /** What the last message that failed did so with. */
-  #last: BbqError | undefined;
+  #firstError: BbqError | undefined;
+  /** The error of the most recent failed call. */
+  #lastError: BbqError | undefined;
   #closed: "publisher" | "client" | undefined;
-  #answered: (() => void)[] = [];
+  #waiters: (() => void)[] = [];
 
-  /** @internal `busy` has it while anything is unconfirmed. */
+  /** @internal The publisher is in `active` while it has unconfirmed messages. */
   constructor(
-    private readonly client: Publishing,
-    private readonly busy: Busy,
+    private readonly stub: QueueStub,
+    private readonly active: ActiveSet,
     private readonly to: Target,
     options: PublisherOptions = {},
   ) {
@@ -76,49 +79,52 @@ export class Publisher implements AsyncDisposable {
     this.#options = { callMessagesMax, callBytesMax, callsInFlight, unconfirmedMax };
   }
 
-  /** Takes the message at once; resolves when it is confirmed. Awaiting each is slow, awaiting none unbounded: see `send`. */
+  /** Enqueues a message and resolves when it is confirmed. Applies no backpressure; for that, use `send`. */
   publish(message: Publishable): Promise<Published> {
     let entry: Pick<Entry, "message" | "bytes">;
     let span: Span | undefined;
     try {
-      this.#check();
+      this.#checkOpen();
       checkArgumentCount(arguments, 1);
       const wire = wireMessage(message);
       span = send(this.to, [wire], false);
       entry = { message: wire, bytes: encodedBytes(wire) };
     } catch (reason) {
       const error = BbqError.from(reason);
-      this.#failed ??= error;
+      this.#firstError ??= error;
       span?.end(error);
-      return unobserved(Promise.reject<Published>(error));
+      return markHandled(Promise.reject<Published>(error));
     }
     const published = new Promise<Published>((resolve, reject) => {
       this.#waiting.push({ ...entry, resolve, reject });
     });
     this.#unconfirmed += 1;
-    this.busy.add(this);
-    // What is published in the same turn of the loop shares the first call.
+    this.active.add(this);
+    // Deferred, so that the publishes of one tick share the first call.
     queueMicrotask(() => this.#start());
-    return unobserved(span.endsWith(published, ({ sequence }) => sequence));
+    return markHandled(span.endWith(published, ({ sequence }) => sequence));
   }
 
-  /** Takes the message; resolves when there is room for the next one. Errors are left to `flush`, but for an invalid message and a closed publisher. */
+  /**
+   * Enqueues a message and resolves when fewer than `unconfirmedMax` are pending. Throws for an invalid
+   * message or a closed publisher; `flush` reports all other errors.
+   */
   async send(message: Publishable): Promise<void> {
-    this.#check();
+    this.#checkOpen();
     checkArgumentCount(arguments, 1);
     void this.publish(checkMessage(message));
-    while (this.#unconfirmed >= this.#options.unconfirmedMax) await this.#answer();
+    while (this.#unconfirmed >= this.#options.unconfirmedMax) await this.#nextCompletion();
   }
 
-  /** Waits until all that was taken is answered. Throws the first error since the last flush. */
+  /** Waits for all enqueued messages, then throws the first error since the last flush. */
   async flush(): Promise<void> {
-    while (this.#unconfirmed > 0) await this.#answer();
-    const failed = this.#failed;
-    this.#failed = undefined;
+    while (this.#unconfirmed > 0) await this.#nextCompletion();
+    const failed = this.#firstError;
+    this.#firstError = undefined;
     if (failed !== undefined) throw failed;
   }
 
-  /** Takes nothing any more, and flushes. */
+  /** Stops accepting messages, and flushes. */
   async close(): Promise<void> {
     this.#closed ??= "publisher";
     await this.flush();
@@ -128,30 +134,32 @@ export class Publisher implements AsyncDisposable {
     await this.close();
   }
 
-  /** @internal Takes nothing any more, as its client is closing; waits for what was taken, and returns an error of that. */
+  /**
+   * @internal Closes along with the client. Waits for the pending messages and returns an error of theirs.
+   */
   async drain(): Promise<BbqError | undefined> {
     this.#closed ??= "client";
-    const before = this.#last;
-    while (this.#unconfirmed > 0) await this.#answer();
-    return this.#last === before ? undefined : this.#last;
+    const before = this.#lastError;
+    while (this.#unconfirmed > 0) await this.#nextCompletion();
+    return this.#lastError === before ? undefined : this.#lastError;
   }
 
-  #check(): void {
+  #checkOpen(): void {
     if (this.#closed !== undefined) throw closed(this.#closed);
   }
 
   #start(): void {
     while (this.#calls < this.#options.callsInFlight && this.#waiting.length > 0) {
       this.#calls += 1;
-      void this.#call(this.#batch()).finally(() => {
+      void this.#call(this.#nextBatch()).finally(() => {
         this.#calls -= 1;
         this.#start();
       });
     }
   }
 
-  /** The next call's messages: at least one. */
-  #batch(): Entry[] {
+  /** Removes the messages for the next call, at least one. */
+  #nextBatch(): Entry[] {
     let bytes = 0;
     let count = 0;
     for (const entry of this.#waiting) {
@@ -162,40 +170,44 @@ export class Publisher implements AsyncDisposable {
     return this.#waiting.splice(0, count);
   }
 
-  /** One call, or several if one message of many is refused. They have the time of one. */
-  async #call(batch: Entry[], begun = performance.now()): Promise<void> {
+  /**
+   * Publishes a batch, bisecting it if one message may have caused a rejection. The halves share a deadline.
+   */
+  async #call(batch: Entry[], started = performance.now()): Promise<void> {
     try {
       const messages = batch.map((entry) => entry.message);
-      const published = await withContextOf(messages[0]!, () => this.client.publishWire(this.to, messages, begun));
+      const published = await withContextOf(messages[0]!, () =>
+        this.stub.publish(this.to, messages, started),
+      );
       batch.forEach((entry, index) => entry.resolve(published[index]!));
     } catch (reason) {
       const error = BbqError.from(reason);
-      // Where messages share a call by chance, a queue that is nearly full takes those that it would have taken one by one.
+      // The messages of `Client.publish` are independent, so a nearly full queue should take those that fit.
       const isShared = this.#options.callsInFlight === Infinity;
-      if ((error.ofOneMessage || (isShared && error.reason === "QUEUE_FULL")) && batch.length > 1) {
-        // All or none: nothing of it was stored, so the halves may be sent, the first one first.
+      if ((error.mayBePerMessage || (isShared && error.reason === "QUEUE_FULL")) && batch.length > 1) {
+        // A publish is atomic, so nothing was stored. Sending the halves in turn keeps the order.
         const half = batch.length >> 1;
-        await this.#call(batch.slice(0, half), begun);
-        return this.#call(batch.slice(half), begun);
+        await this.#call(batch.slice(0, half), started);
+        return this.#call(batch.slice(half), started);
       }
-      this.#failed ??= error;
-      this.#last = error;
+      this.#firstError ??= error;
+      this.#lastError = error;
       for (const entry of batch) entry.reject(error);
     }
     this.#unconfirmed -= batch.length;
-    if (this.#unconfirmed === 0) this.busy.delete(this);
-    const answered = this.#answered;
-    this.#answered = [];
-    for (const resolve of answered) resolve();
+    if (this.#unconfirmed === 0) this.active.delete(this);
+    const waiters = this.#waiters;
+    this.#waiters = [];
+    for (const resolve of waiters) resolve();
   }
 
-  #answer(): Promise<void> {
-    return new Promise((resolve) => this.#answered.push(resolve));
+  #nextCompletion(): Promise<void> {
+    return new Promise((resolve) => this.#waiters.push(resolve));
   }
 }
 
-/** Whoever awaits it sees the error, and so does `flush`; it is no unhandled one if nobody does. */
-function unobserved<T>(promise: Promise<T>): Promise<T> {
+/** Prevents an unhandled rejection. Callers that await the promise still see the error, as does `flush`. */
+function markHandled<T>(promise: Promise<T>): Promise<T> {
   promise.catch(() => {});
   return promise;
 }

@@ -1,31 +1,63 @@
-// Times: durations of the wire as milliseconds, and waiting with a bound.
+// Time: conversion of protobuf durations, waiting with a timeout, and backoff between retries.
+//
+// All times are milliseconds.
 
 import { create } from "@bufbuild/protobuf";
 import { type Duration, DurationSchema } from "@bufbuild/protobuf/wkt";
 
-import { unsendable } from "./error.js";
+import { type BbqError, invalidArgument } from "./error.js";
 
-/** A duration for the wire. */
+/** Converts to a protobuf Duration. Throws INVALID_ARGUMENT unless `ms` is a finite number. */
 export function duration(ms: number): Duration {
-  if (!Number.isFinite(ms)) throw unsendable(`${ms} is no time`);
+  if (!Number.isFinite(ms))
+    throw invalidArgument(`${ms} is not a duration; pass a finite number of milliseconds`);
   const seconds = Math.floor(ms / 1000);
   return create(DurationSchema, { seconds: BigInt(seconds), nanos: Math.round((ms - seconds * 1000) * 1e6) });
 }
 
-/** A duration of the wire in milliseconds. */
 export function durationMs(duration: Duration): number {
   return Number(duration.seconds) * 1000 + duration.nanos / 1e6;
 }
 
-/** Waits until it is settled, but no longer; says whether it is. */
-export function within(what: Promise<unknown>, ms: number): Promise<boolean> {
-  // Every call to a cluster comes here, and aborting a timer by a signal builds two errors with their stacks.
+/** Waits up to `ms` for the promise to resolve or reject. Returns whether it did. */
+export function waitUpTo(promise: Promise<unknown>, ms: number): Promise<boolean> {
+  // On the hot path of cluster calls. Aborting a timer by a signal would build two errors with stack traces.
   return new Promise((resolve) => {
     const timer = setTimeout(resolve, Math.max(ms, 0), false);
     const settled = () => {
       clearTimeout(timer);
       resolve(true);
     };
-    what.then(settled, settled);
+    promise.then(settled, settled);
   });
+}
+
+const INITIAL_MS = 100;
+const MAX_MS = 2_000;
+/** A call is not retried with less time left than this. */
+const ATTEMPT_TIME_MIN_MS = 50;
+
+/**
+ * Exponential backoff with full jitter, as docs/protocol.md specifies: the bound doubles from 0.1 s to 2 s.
+ */
+export class Backoff {
+  #bound = INITIAL_MS;
+
+  /** The next delay in milliseconds, including the server's `retryAfterMs`. */
+  delay(error: BbqError): number {
+    const jittered = Math.random() * this.#bound;
+    this.#bound = Math.min(this.#bound * 2, MAX_MS);
+    return (error.retryAfterMs ?? 0) + jittered;
+  }
+
+  /** Like `delay`, but leaves time for a retry within `leftMs`; undefined if there is too little. */
+  delayWithin(leftMs: number, error: BbqError): number | undefined {
+    const retryAfterMs = error.retryAfterMs ?? 0;
+    const delay = Math.min(this.delay(error), (leftMs + retryAfterMs) / 2);
+    return leftMs - retryAfterMs > ATTEMPT_TIME_MIN_MS ? delay : undefined;
+  }
+
+  reset(): void {
+    this.#bound = INITIAL_MS;
+  }
 }

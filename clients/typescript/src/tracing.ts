@@ -1,23 +1,22 @@
-// Spans of OpenTelemetry, and the context that travels with messages: see "Tracing" in docs/protocol.md.
+// OpenTelemetry spans and context propagation; see "Tracing" in docs/protocol.md.
 //
-// Without the package `@opentelemetry/api` all of it does nothing. What the client does by itself, such as extending leases, has no span.
+// Everything here is a no-op unless `@opentelemetry/api` is installed. Background work, such as extending
+// leases, has no spans.
 
 import { createRequire } from "node:module";
 
 import type { Attributes, Context, Link, SpanContext, SpanKind } from "@opentelemetry/api";
 
-/** What a message may have, by the server's limits. */
+/** The server's limits per message. */
 const ATTRIBUTES_MAX = 64;
 const ATTRIBUTE_BYTES_MAX = 64 * 1024;
 
 type Carrier = Record<string, string>;
 
-/** A message that goes out. */
 interface Outgoing {
   attributes: Carrier;
 }
 
-/** A message that came. */
 interface Incoming {
   readonly attributes: Readonly<Carrier>;
   readonly queue: string;
@@ -26,7 +25,7 @@ interface Incoming {
 
 const api = load();
 
-/** By `require`, because an `import` that may fail would keep CommonJS from loading this package. */
+/** Uses `require`, because an optional `import` needs top-level await, which CommonJS cannot load. */
 function load(): typeof import("@opentelemetry/api") | undefined {
   try {
     return createRequire(import.meta.url)("@opentelemetry/api") as typeof import("@opentelemetry/api");
@@ -37,7 +36,7 @@ function load(): typeof import("@opentelemetry/api") | undefined {
 
 const tracer = api?.trace.getTracer("bbq-client");
 
-/** What one operation does, and how it ends. */
+/** A span, or a no-op without a context. */
 export class Span {
   readonly #context: Context | undefined;
 
@@ -45,13 +44,13 @@ export class Span {
     this.#context = context as Context | undefined;
   }
 
-  /** Works with this span as the current one. */
+  /** Calls `work` with this span as the current one. */
   run<T>(work: () => T): T {
     return api === undefined || this.#context === undefined ? work() : api.context.with(this.#context, work);
   }
 
-  /** The operation ends as this promise does. It may know the message's number. */
-  endsWith<T>(promise: Promise<T>, sequence: (result: T) => bigint = () => 0n): Promise<T> {
+  /** Ends the span with the promise's outcome. `sequence` extracts the message id from the result. */
+  endWith<T>(promise: Promise<T>, sequence: (result: T) => bigint = () => 0n): Promise<T> {
     if (this.#context !== undefined) {
       const ended = (result: T) => {
         if (sequence(result) > 0n) this.#span?.setAttribute("messaging.message.id", String(sequence(result)));
@@ -62,21 +61,27 @@ export class Span {
     return promise;
   }
 
-  /** What was received. */
-  has(messages: Incoming[]): void {
+  /** Records the number of received messages and links to the spans that sent them. */
+  recordDeliveries(messages: Incoming[]): void {
     this.#span?.setAttribute("messaging.batch.message_count", messages.length);
-    this.#span?.addLinks(messages.flatMap(({ attributes }) => links([creation(attributes)])));
+    this.#span?.addLinks(messages.flatMap(({ attributes }) => links([creationContext(attributes)])));
   }
 
-  /** The operation has failed. */
+  /** Marks the span as failed without ending it. */
   fail(error: unknown): void {
     if (api === undefined || this.#span === undefined) return;
-    const { reason, name } = error instanceof Error ? (error as Error & { reason?: string }) : { reason: undefined, name: typeof error };
+    const { reason, name } =
+      error instanceof Error
+        ? (error as Error & { reason?: string })
+        : { reason: undefined, name: typeof error };
     this.#span.setAttribute("error.type", reason || name);
-    this.#span.setStatus({ code: api.SpanStatusCode.ERROR, message: error instanceof Error ? error.message : "" });
+    this.#span.setStatus({
+      code: api.SpanStatusCode.ERROR,
+      message: error instanceof Error ? error.message : "",
+    });
   }
 
-  /** The operation is over. */
+  /** Ends the span, as failed if there is an `error`. */
   end(error?: unknown): void {
     if (error !== undefined) this.fail(error);
     this.#span?.end();
@@ -87,75 +92,88 @@ export class Span {
   }
 }
 
-const NONE = new Span();
+const NO_SPAN = new Span();
 
-/** Publishing messages. They get the span's context, unless the application gave them one. `isBatch` is about the call, not the number. */
+/**
+ * Starts a send span, and injects its context into each message that does not carry one. `isBatch` is true
+ * for the batch APIs, even with a single message.
+ */
 export function send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
-  if (api === undefined) return NONE;
-  const own = messages.map(({ attributes }) => creation(attributes));
-  const kind = own.length === 0 || own.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
+  if (api === undefined) return NO_SPAN;
+  const existing = messages.map(({ attributes }) => creationContext(attributes));
+  const kind =
+    existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
   const attributes = isBatch ? { "messaging.batch.message_count": messages.length } : {};
   const destination = typeof to === "string" ? to : to.topic;
-  const context = start(kind, "send", "send", destination, attributes, links(own));
-  const carried: Carrier = {};
-  api.propagation.inject(context, carried);
+  const context = start(kind, "send", "send", destination, attributes, links(existing));
+  const carrier: Carrier = {};
+  api.propagation.inject(context, carrier);
   messages.forEach((message, index) => {
-    if (own[index] === undefined) message.attributes = carrying(message.attributes, carried);
+    if (existing[index] === undefined) message.attributes = withContext(message.attributes, carrier);
   });
   return new Span(context);
 }
 
-/** Asking for messages. */
+/** Starts the span of a Receive call. */
 export function receive(queue: string): Span {
-  return api === undefined ? NONE : new Span(start(api.SpanKind.CLIENT, "receive", "receive", queue));
+  return api === undefined ? NO_SPAN : new Span(start(api.SpanKind.CLIENT, "receive", "receive", queue));
 }
 
-/** Settling messages by their receipts. */
-export function settleAll(how: "ack" | "nack", queue: string, count: number): Span {
-  if (api === undefined) return NONE;
-  return new Span(start(api.SpanKind.CLIENT, "settle", how, queue, { "messaging.batch.message_count": count }));
+/** Starts the span of an ack or nack by receipts. */
+export function settleAll(operation: "ack" | "nack", queue: string, count: number): Span {
+  if (api === undefined) return NO_SPAN;
+  return new Span(
+    start(api.SpanKind.CLIENT, "settle", operation, queue, { "messaging.batch.message_count": count }),
+  );
 }
 
-/** A subscription gave a message to the application. */
-export function handedOver(message: Incoming): void {
-  if (api !== undefined) about(api.SpanKind.CLIENT, "receive", "receive", message).end();
+/** Records that a subscription yielded a message to the application. */
+export function recordReceive(message: Incoming): void {
+  if (api !== undefined) messageSpan(api.SpanKind.CLIENT, "receive", "receive", message).end();
 }
 
-/** A worker's handler at work. */
+/** Starts the span of a worker's handler. */
 export function process(message: Incoming): Span {
-  return api === undefined ? NONE : about(api.SpanKind.CONSUMER, "process", "process", message);
+  return api === undefined ? NO_SPAN : messageSpan(api.SpanKind.CONSUMER, "process", "process", message);
 }
 
-/** Settling a message. */
-export function settle(how: "ack" | "nack", message: Incoming): Span {
-  return api === undefined ? NONE : about(api.SpanKind.CLIENT, "settle", how, message);
+/** Starts the span of a delivery's ack or nack. */
+export function settle(operation: "ack" | "nack", message: Incoming): Span {
+  return api === undefined ? NO_SPAN : messageSpan(api.SpanKind.CLIENT, "settle", operation, message);
 }
 
-/** Works with the context that a message has, and no other: a call that messages share belongs to the trace of the first. */
+/** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
 export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
-  return api === undefined ? work() : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
+  return api === undefined
+    ? work()
+    : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
 }
 
 /** Adds the current context to the headers of a call. */
-export function sign(headers: Carrier): void {
+export function injectHeaders(headers: Carrier): void {
   api?.propagation.inject(api.context.active(), headers);
 }
 
-/** A span about one message, linked to the one that sent it. It is a child of the current span, or else of that one. */
-function about(kind: SpanKind, type: string, name: string, message: Incoming): Span {
+/** Starts a span linked to the message's send span, which is also its parent if no span is current. */
+function messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
   const active = api!.context.active();
-  const parent = api!.trace.getSpanContext(active) === undefined ? api!.propagation.extract(active, message.attributes) : active;
+  const parent =
+    api!.trace.getSpanContext(active) === undefined
+      ? api!.propagation.extract(active, message.attributes)
+      : active;
   const attributes = { "messaging.message.id": String(message.sequence) };
-  return new Span(start(kind, type, name, message.queue, attributes, links([creation(message.attributes)]), parent));
+  return new Span(
+    start(kind, type, name, message.queue, attributes, links([creationContext(message.attributes)]), parent),
+  );
 }
 
-/** Starts a span; returns the context that it is current in. */
+/** Starts a span and returns a context in which it is current. */
 function start(
   kind: SpanKind,
   type: string,
   name: string,
   destination: string,
-  more: Attributes = {},
+  extra: Attributes = {},
   links: Link[] = [],
   parent: Context = api!.context.active(),
 ): Context {
@@ -164,13 +182,16 @@ function start(
     "messaging.operation.type": type,
     "messaging.operation.name": name,
     "messaging.destination.name": destination,
-    ...more,
+    ...extra,
   };
-  return api!.trace.setSpan(parent, tracer!.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent));
+  return api!.trace.setSpan(
+    parent,
+    tracer!.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent),
+  );
 }
 
-/** The span that a message was sent with. */
-function creation(attributes: Readonly<Carrier>): SpanContext | undefined {
+/** The context of the span that sent a message, if the attributes carry one. */
+function creationContext(attributes: Readonly<Carrier>): SpanContext | undefined {
   return api!.trace.getSpanContext(api!.propagation.extract(api!.ROOT_CONTEXT, attributes));
 }
 
@@ -178,9 +199,12 @@ function links(contexts: (SpanContext | undefined)[]): Link[] {
   return contexts.flatMap((context) => (context === undefined ? [] : [{ context }]));
 }
 
-/** Adds a context where there is room for it: a message is worth more than its trace. */
-function carrying(attributes: Carrier, carried: Carrier): Carrier {
-  const both = Object.entries({ ...carried, ...attributes });
-  const bytes = both.reduce((sum, [key, value]) => sum + Buffer.byteLength(key) + Buffer.byteLength(value), 0);
+/** Adds the context unless that would exceed the attribute limits and get the message rejected. */
+function withContext(attributes: Carrier, carrier: Carrier): Carrier {
+  const both = Object.entries({ ...carrier, ...attributes });
+  const bytes = both.reduce(
+    (sum, [key, value]) => sum + Buffer.byteLength(key) + Buffer.byteLength(value),
+    0,
+  );
   return both.length > ATTRIBUTES_MAX || bytes > ATTRIBUTE_BYTES_MAX ? attributes : Object.fromEntries(both);
 }

@@ -1,20 +1,29 @@
-// One try of a call with one answer, directly on an HTTP/2 stream.
+// One attempt of a unary call, directly on an HTTP/2 stream.
 //
-// Connect's transport builds abort signals, web headers and a chain of generators for each call. That costs more than the call itself.
-// This file never repeats a call, and has no clock.
+// Connect's transport builds abort signals, web headers and a chain of generators for each call, which costs
+// more than the call itself. Deadlines and retries are left to connection.ts.
 //
-// Always true: a call succeeds only with the status OK and exactly one whole message. It fails with a ConnectError, as streams do.
+// Invariant: a call succeeds only with status OK and exactly one complete message. It fails with a
+// ConnectError, as streams do.
 
-import { create, type DescMessage, type DescMethodUnary, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
+import {
+  create,
+  type DescMessage,
+  type DescMethodUnary,
+  fromBinary,
+  type MessageInitShape,
+  type MessageShape,
+  toBinary,
+} from "@bufbuild/protobuf";
 import { Code, ConnectError } from "@connectrpc/connect";
 import { validateResponse, validateTrailer } from "@connectrpc/connect/protocol-grpc";
 import { type ClientHttp2Stream, constants, type IncomingHttpHeaders } from "node:http2";
 
 import type { Nodes } from "./nodes.js";
 
-/** The largest answer that is read: the server's stay below 4 MiB unless a single message is larger. */
+/** The largest accepted response. The server's stay below 4 MiB unless a single message is larger. */
 export const RESPONSE_MAX = 64 * 1024 * 1024;
-/** Each message follows a flag for compression and four bytes of length. */
+/** gRPC's message prefix: a compression flag and a 4-byte length. */
 const PREFIX = 5;
 
 export class UnaryCall<I extends DescMessage, O extends DescMessage> {
@@ -30,12 +39,14 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> {
     const { input, output, parent, name } = this.method;
     const body = framed(toBinary(input, create(input, request)));
     const all = { "content-type": "application/grpc+proto", te: "trailers", ...headers };
-    const stream = await this.nodes.request("POST", `/${parent.typeName}/${name}`, all, {}).catch((reason) => Promise.reject(broken(reason)));
+    const stream = await this.nodes
+      .request("POST", `/${parent.typeName}/${name}`, all, {})
+      .catch((reason) => Promise.reject(unavailable(reason)));
     this.#stream = stream;
-    const answer = this.#read(stream);
+    const response = this.#read(stream);
     if (this.#isCancelled) this.cancel();
     else stream.end(body);
-    return fromBinary(output, onlyMessage(await answer));
+    return fromBinary(output, onlyMessage(await response));
   }
 
   cancel(): void {
@@ -43,35 +54,41 @@ export class UnaryCall<I extends DescMessage, O extends DescMessage> {
     this.#stream?.close(constants.NGHTTP2_CANCEL);
   }
 
-  #read(stream: ClientHttp2Stream): Promise<Answer> {
+  #read(stream: ClientHttp2Stream): Promise<RawResponse> {
     return new Promise((resolve, reject) => {
-      const answer: Answer = { headers: {}, trailers: {}, chunks: [], length: 0 };
-      let isWhole = false;
+      const response: RawResponse = { headers: {}, trailers: {}, chunks: [], length: 0 };
+      let isComplete = false;
       stream.on("response", (headers) => {
-        answer.headers = headers;
-        // The server may refuse a call before it has read the request, and then reset the stream.
-        if (headers[":status"] !== 200 || "grpc-status" in headers) resolve(answer);
+        response.headers = headers;
+        // The server may reject a call before reading the request, and then reset the stream.
+        if (headers[":status"] !== 200 || "grpc-status" in headers) resolve(response);
       });
-      stream.on("trailers", (trailers) => (answer.trailers = trailers));
+      stream.on("trailers", (trailers) => (response.trailers = trailers));
       stream.on("data", (chunk: Buffer) => {
         this.nodes.notifyResponseByteRead(stream);
-        answer.length += chunk.length;
-        if (answer.length <= PREFIX + RESPONSE_MAX) answer.chunks.push(chunk);
-        else reject(new ConnectError(`the answer is larger than ${RESPONSE_MAX} bytes`, Code.ResourceExhausted));
+        response.length += chunk.length;
+        if (response.length <= PREFIX + RESPONSE_MAX) response.chunks.push(chunk);
+        else
+          reject(
+            new ConnectError(`the response is larger than ${RESPONSE_MAX} bytes`, Code.ResourceExhausted),
+          );
       });
       stream.on("end", () => {
-        isWhole = "grpc-status" in answer.trailers;
-        if (isWhole) resolve(answer);
+        isComplete = "grpc-status" in response.trailers;
+        if (isComplete) resolve(response);
       });
-      stream.on("error", (error) => reject(broken(error)));
+      stream.on("error", (error) => reject(unavailable(error)));
       stream.on("close", () => {
-        if (!isWhole) reject(broken(new Error(`the stream closed without a status, with HTTP/2 code ${stream.rstCode}`)));
+        if (!isComplete)
+          reject(
+            unavailable(new Error(`the stream closed without a status, with HTTP/2 code ${stream.rstCode}`)),
+          );
       });
     });
   }
 }
 
-interface Answer {
+interface RawResponse {
   headers: IncomingHttpHeaders;
   trailers: IncomingHttpHeaders;
   chunks: Buffer[];
@@ -86,26 +103,28 @@ function framed(message: Uint8Array): Buffer {
   return frame;
 }
 
-function onlyMessage({ headers, trailers, chunks, length }: Answer): Uint8Array {
+function onlyMessage({ headers, trailers, chunks, length }: RawResponse): Uint8Array {
   if (trailers["grpc-status"] !== "0") {
-    const { headerError } = validateResponse(Number(headers[":status"]), web(headers));
+    const { headerError } = validateResponse(Number(headers[":status"]), webHeaders(headers));
     if (headerError !== undefined) throw headerError;
-    validateTrailer(web(trailers), web(headers));
+    validateTrailer(webHeaders(trailers), webHeaders(headers));
   }
-  // Message bodies are views of this, so it must not come from the pool that all small Buffers share.
+  // Message bodies are views of this buffer, so it must not come from Node's shared pool.
   const frame = Buffer.allocUnsafeSlow(length);
-  let at = 0;
-  for (const chunk of chunks) at += chunk.copy(frame, at);
+  let offset = 0;
+  for (const chunk of chunks) offset += chunk.copy(frame, offset);
   if (length < PREFIX || frame[0] !== 0 || frame.readUInt32BE(1) !== length - PREFIX) {
-    throw new ConnectError("the answer is not exactly one uncompressed message", Code.Internal);
+    throw new ConnectError("the response is not exactly one uncompressed message", Code.Internal);
   }
   return new Uint8Array(frame.buffer, PREFIX);
 }
 
-function web(headers: IncomingHttpHeaders): Headers {
-  return new Headers(Object.entries(headers).flatMap(([name, value]) => (name.startsWith(":") ? [] : [[name, String(value)]])));
+function webHeaders(headers: IncomingHttpHeaders): Headers {
+  return new Headers(
+    Object.entries(headers).flatMap(([name, value]) => (name.startsWith(":") ? [] : [[name, String(value)]])),
+  );
 }
 
-function broken(reason: unknown): ConnectError {
+function unavailable(reason: unknown): ConnectError {
   return ConnectError.from(reason, Code.Unavailable);
 }

@@ -6,7 +6,7 @@
 
 import { types } from "node:util";
 
-import { unsendable } from "./error.js";
+import { invalidArgument } from "./error.js";
 
 const isString = (value: unknown) => typeof value === "string";
 
@@ -33,33 +33,40 @@ function isThenable(value: unknown): boolean {
   return typeof (value as PromiseLike<unknown> | undefined)?.then === "function";
 }
 
-/** Throws INVALID_ARGUMENT unless `value` has only the keys and types of `shape`. `undefined` means absent. */
-export function checkShape<T>(name: string, value: T, shape: Shape<T>, required: (keyof T & string)[] = []): void {
-  if (!isRecord(value)) throw unsendable(`${name} must be an object, got ${typeName(value)}`);
+/**
+ * Throws INVALID_ARGUMENT unless `value` has only the keys and types of `shape`. `undefined` means absent.
+ */
+export function checkShape<T>(
+  name: string,
+  value: T,
+  shape: Shape<T>,
+  required: (keyof T & string)[] = [],
+): void {
+  if (!isRecord(value)) throw invalidArgument(`${name} must be an object, got ${typeName(value)}`);
   for (const key of Object.keys(value)) {
     if (Object.hasOwn(shape, key)) continue;
-    throw unsendable(`unknown key \`${key}\` in ${name}; the keys are ${Object.keys(shape).join(", ")}`);
+    throw invalidArgument(`unknown key \`${key}\` in ${name}; the keys are ${Object.keys(shape).join(", ")}`);
   }
   for (const key in shape) {
     const field: unknown = value[key];
     if (field === undefined || TYPES[shape[key]](field)) continue;
-    throw unsendable(`\`${key}\` in ${name} must be ${shape[key]}, got ${typeName(field)}`);
+    throw invalidArgument(`\`${key}\` in ${name} must be ${shape[key]}, got ${typeName(field)}`);
   }
   for (const key of required) {
-    if (value[key] === undefined) throw unsendable(`\`${key}\` is missing in ${name}`);
+    if (value[key] === undefined) throw invalidArgument(`\`${key}\` is missing in ${name}`);
   }
 }
 
 /** Throws INVALID_ARGUMENT unless `receipts` is an array of strings. */
 export function checkReceipts(receipts: string[]): void {
   if (Array.isArray(receipts) && receipts.every(isString)) return;
-  throw unsendable(`expected an array of receipts, each a string, got ${typeName(receipts)}`);
+  throw invalidArgument(`expected an array of receipts, each a string, got ${typeName(receipts)}`);
 }
 
 /** Rejects `publish(queue, body, options)` and the like, whose last argument would be ignored. */
 export function checkArgumentCount(args: IArguments, max: number): void {
   if (args.length <= max) return;
-  throw unsendable("too many arguments; options belong in the message: { body, delayMs, ... }");
+  throw invalidArgument("too many arguments; options belong in the message: { body, delayMs, ... }");
 }
 
 /** The type of `value`, for an error message. */

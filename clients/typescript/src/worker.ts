@@ -1,58 +1,56 @@
-// The worker: a handler for the messages of a queue, several at a time, until it is told to stop.
+// Workers: call a handler for each message, with bounded concurrency and graceful shutdown.
 //
-// It decides what becomes of a message by how its handler ended.
-//
-// Always true: every message that was begun is settled by how its handler ended, given back, or known to be lost; no handler fails in
-// silence.
+// Invariants:
+// - A message is acked only after its handler, and the work that the handler returned, has finished.
+// - Every started message is settled by its handler's outcome, requeued, or known to be lost.
+// - Every handler failure is reported to `onError`.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect, types } from "node:util";
 
-import { Backoff } from "./backoff.js";
-import type { Client } from "./client.js";
 import type { Delivery } from "./delivery.js";
-import { BbqError, unsendable } from "./error.js";
-import type { Nack } from "./settler.js";
+import { BbqError, invalidArgument } from "./error.js";
+import type { Nack } from "./stub.js";
 import { SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
-import { within } from "./time.js";
+import { Backoff, waitUpTo } from "./time.js";
 import { process as processing, type Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
 
 const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
-/** How long handlers have to end after they were told to, before their messages go back without them. */
-const CANCELLED_MS = 1_000;
-/** How long to wait for the last answers of the server, even if the grace time is over. */
-const SETTLE_MS = 1_000;
-/** The longest reason of a nack. */
+/** How long cancelled handlers get to return before their messages are requeued anyway. */
+const CLEANUP_TIMEOUT_MS = 1_000;
+/** The minimum wait for the last settlements, even after the grace period. */
+const SETTLE_TIMEOUT_MS = 1_000;
+/** The server's limit on a nack's reason. */
 const REASON_BYTES_MAX = 1_024;
 const IN_FLIGHT_MAX = 10_000;
 
-/** What handles a message: acked when it returns, given back when it throws, unless it settles the message itself. */
+/** Processes a message. It is acked on return and nacked on a throw, unless the handler has settled it. */
 export type Handler = (job: Delivery) => unknown;
 
-/** What a worker may differ in from the defaults. */
+/** Options of `Client.work`. */
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend"> {
-  /** How many messages are worked on at once; 8 by default. */
+  /** How many handlers run at once. Default: 8. */
   concurrency?: number;
-  /** The most messages held, those that wait included; a quarter more than `concurrency` by default. */
+  /** The maximum number of unsettled messages, including buffered ones. Default: 1.25 times `concurrency`. */
   maxInFlight?: number;
-  /** Stops the worker. Without it SIGTERM and SIGINT do. */
+  /** Stops the worker. Default: SIGTERM and SIGINT stop it. */
   signal?: AbortSignal;
-  /** How long handlers may go on once the worker was told to stop; 25 s by default. */
+  /** How long running handlers may take after the worker is stopped. Default: 25 s. */
   graceMs?: number;
-  /** Told what a handler threw, and which message was lost or could not be settled. By default it is a line on standard error. */
+  /** Receives handler errors, lost leases and failed settlements. Default: a line on standard error. */
   onError?: (error: unknown, job: Delivery) => void;
 }
 
 const OPTIONS: Shape<WorkOptions> = { ...SUBSCRIBE_OPTIONS, graceMs: "a number", onError: "a function" };
 
-/** Throw it in a handler to give the message up: it goes to the dead-letter queue at once, with this reason. */
+/** Throw this in a handler to dead-letter the message immediately, with the error's message as the reason. */
 export class Permanent extends Error {
   override readonly name = "Permanent";
 }
 
-/** Throw it in a handler to have the message back after a delay of its own, instead of the queue's backoff. */
+/** Throw this in a handler to retry the message after `delayMs` instead of the queue's backoff. */
 export class RetryAfter extends Error {
   override readonly name = "RetryAfter";
 
@@ -64,39 +62,50 @@ export class RetryAfter extends Error {
   }
 }
 
-/** Works until it is told to stop. Throws what ended the subscription. */
-export async function work(client: Client, queue: string, handler: Handler, options: WorkOptions): Promise<void> {
-  if (typeof handler !== "function") throw unsendable("the handler must be a function; pass it without calling it");
+/** Handles messages until the worker is stopped. Throws the error that ends the subscription, if any. */
+export async function work(
+  subscribe: (options: SubscribeOptions) => Subscription,
+  queue: string,
+  handler: Handler,
+  options: WorkOptions,
+): Promise<void> {
+  if (typeof handler !== "function")
+    throw invalidArgument("the handler must be a function; pass it without calling it");
   if (types.isGeneratorFunction(handler)) {
-    throw unsendable("the handler is a generator function, so a call would not run it; remove the `*`");
+    throw invalidArgument("the handler is a generator function, so a call would not run it; remove the `*`");
   }
   checkShape("the worker options", options, OPTIONS);
   const { signal, graceMs = GRACE_MS, onError = log, ...rest } = options;
   const concurrency = options.concurrency ?? CONCURRENCY;
-  if (!Number.isInteger(concurrency) || concurrency < 1) throw unsendable(`concurrency is ${concurrency}; it must be 1 or more`);
+  if (!Number.isInteger(concurrency) || concurrency < 1)
+    throw invalidArgument(`concurrency is ${concurrency}; it must be 1 or more`);
   const maxInFlight = options.maxInFlight ?? Math.min(concurrency + (concurrency >> 2), IN_FLIGHT_MAX);
-  const stop = new Stop(signal);
-  const subscription = client.subscribe(queue, { ...rest, concurrency, maxInFlight });
-  subscription.waits = (error) => console.error(`bbq: the worker of ${queue} waits for the server: ${describe(error)}`);
+  const stop = new StopRequest(signal);
+  const subscription = subscribe({ ...rest, concurrency, maxInFlight });
+  subscription.onOutage = (error) =>
+    console.error(`bbq: the worker of ${queue} is waiting for the server: ${describe(error)}`);
   const jobs = new Jobs(handler, onError);
   try {
-    const hands = Promise.allSettled(Array.from({ length: concurrency }, () => jobs.take(subscription)));
-    await Promise.race([subscription.over(), stop.asked]);
+    const slots = Promise.allSettled(Array.from({ length: concurrency }, () => jobs.take(subscription)));
+    await Promise.race([subscription.waitUntilClosed(), stop.requested]);
     const end = performance.now() + graceMs;
     const closed = subscription.close();
-    if (!(await within(hands, graceMs))) {
+    if (!(await waitUpTo(slots, graceMs))) {
       jobs.cancel();
-      if (!(await within(hands, CANCELLED_MS))) jobs.giveBack();
+      if (!(await waitUpTo(slots, CLEANUP_TIMEOUT_MS))) jobs.requeue();
     }
-    await within(Promise.all([closed, jobs.settled()]), Math.max(end - performance.now(), SETTLE_MS));
+    await waitUpTo(
+      Promise.all([closed, jobs.settled()]),
+      Math.max(end - performance.now(), SETTLE_TIMEOUT_MS),
+    );
   } finally {
-    stop.forget();
+    stop.dispose();
     subscription.end();
   }
   if (subscription.error !== undefined) throw subscription.error;
 }
 
-/** The messages that are worked on. */
+/** The running handlers of a worker, and their settlements. */
 class Jobs {
   readonly #running = new Set<Delivery>();
   readonly #settling = new Set<Promise<void>>();
@@ -106,74 +115,78 @@ class Jobs {
     private readonly onError: (error: unknown, job: Delivery) => void,
   ) {}
 
-  /** Handles one message after the other. */
+  /** Handles one message at a time until the subscription ends. */
   async take(subscription: Subscription): Promise<void> {
-    for (let next = await subscription.take(); !next.done; next = await subscription.take()) await this.#handle(next.value);
+    for (let next = await subscription.take(); !next.done; next = await subscription.take())
+      await this.#handle(next.value);
   }
 
-  /** Asks handlers to end. */
+  /** Aborts the signals of all running handlers. */
   cancel(): void {
-    const why = new BbqError("CANCELLED", "the worker was told to stop, and its grace time is over");
-    for (const job of this.#running) job.cancel(why);
+    const reason = new BbqError("CANCELLED", "the worker is stopping, and its grace period has ended");
+    for (const job of this.#running) job.cancel(reason);
   }
 
-  /** Lets others have what is still worked on. */
-  giveBack(): void {
+  /** Requeues the messages whose handlers are still running. */
+  requeue(): void {
     for (const job of this.#running) {
-      this.#tell(job.cancelled, job);
+      this.#report(job.cancelled, job);
       this.#settle(job, { unstarted: true });
     }
   }
 
-  /** Waits until all that was settled is answered. */
+  /** Waits for all pending settlements. */
   async settled(): Promise<void> {
     while (this.#settling.size > 0) await Promise.all(this.#settling);
   }
 
   #handle(job: Delivery): Promise<void> {
     const span = processing(job);
-    return span.endsWith(span.run(() => this.#handleWithin(span, job)));
+    return span.endWith(span.run(() => this.#handleInSpan(span, job)));
   }
 
-  async #handleWithin(span: Span, job: Delivery): Promise<void> {
+  async #handleInSpan(span: Span, job: Delivery): Promise<void> {
     this.#running.add(job);
-    let how: Nack | undefined;
+    let nack: Nack | undefined;
     try {
       const result = await this.handler(job);
       if (result !== undefined) await finish(result, job.settlement);
-      // If the handler has settled the message without waiting for the answer, that is part of its work.
+      // A settlement that the handler started without awaiting is part of its work.
       await job.settlement;
     } catch (error) {
       span.fail(error);
-      this.#tell(error, job);
-      how = verdict(error, job);
+      this.#report(error, job);
+      nack = nackFor(error, job);
     }
     this.#running.delete(job);
     if (job.lost) {
-      if (how === undefined) this.#tell(job.cancelled, job);
+      if (nack === undefined) this.#report(job.cancelled, job);
     } else if (!job.settled) {
-      this.#settle(job, how);
+      this.#settle(job, nack);
     }
   }
 
-  /** Settles it while the next one is handled. */
-  #settle(job: Delivery, how: Nack | undefined): void {
-    const settling = this.#untilSettled(job, how);
+  /** Settles in the background, so that the next message can start. */
+  #settle(job: Delivery, nack: Nack | undefined): void {
+    const settling = this.#untilSettled(job, nack);
     this.#settling.add(settling);
     void settling.then(() => this.#settling.delete(settling));
   }
 
-  /** Waits for a server that is away, however long: what was done need not be done again. */
-  async #untilSettled(job: Delivery, how: Nack | undefined): Promise<void> {
+  /** Retries for as long as the server is unavailable, so that finished work is not repeated. */
+  async #untilSettled(job: Delivery, nack: Nack | undefined): Promise<void> {
     const backoff = new Backoff();
     for (;;) {
       try {
-        return await (how === undefined ? job.ack() : job.nack(how));
+        return await (nack === undefined ? job.ack() : job.nack(nack));
       } catch (error) {
-        const isAway = error instanceof BbqError && !error.final && ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code);
-        if (!isAway || job.lost) {
-          this.#tell(error, job);
-          // Nobody else will settle it: it comes again when its lease ends.
+        const isUnavailable =
+          error instanceof BbqError &&
+          !error.permanent &&
+          ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.code);
+        if (!isUnavailable || job.lost) {
+          this.#report(error, job);
+          // Let the lease expire, so that the message is redelivered.
           return job.abandon();
         }
         await sleep(backoff.delay(error));
@@ -181,21 +194,23 @@ class Jobs {
     }
   }
 
-  #tell(error: unknown, job: Delivery): void {
-    const failed = (ofCallback: unknown) => {
+  #report(error: unknown, job: Delivery): void {
+    const failed = (callbackError: unknown) => {
       log(error, job);
-      log(ofCallback, job);
+      log(callbackError, job);
     };
     try {
       // An async callback that rejects would end the process.
       Promise.resolve(this.onError(error, job)).catch(failed);
-    } catch (ofCallback) {
-      failed(ofCallback);
+    } catch (callbackError) {
+      failed(callbackError);
     }
   }
 }
 
-/** Waits for the promises in an array that a handler returned. Throws if it returned code that has not run. */
+/**
+ * Waits for the promises in an array that a handler returned. Throws if it returned code that has not run.
+ */
 async function finish(result: unknown, settlement: Promise<void> | undefined): Promise<void> {
   if (typeof result === "function" || types.isGeneratorObject(result)) {
     const kind = typeof result === "function" ? "a function" : "a generator";
@@ -206,21 +221,22 @@ async function finish(result: unknown, settlement: Promise<void> | undefined): P
   await settlement;
 }
 
-/** What a handler's failure means for its message. */
-function verdict(error: unknown, job: Delivery): Nack {
+/** The nack for a handler's error. */
+function nackFor(error: unknown, job: Delivery): Nack {
   const reason = reasonOf(error);
   if (error instanceof Permanent) return { deadLetter: true, reason };
   if (error instanceof RetryAfter) return { delayMs: error.delayMs, reason };
-  // It ended because it was told to. That is not the message's fault, so the attempt does not count.
+  // The handler was interrupted, which is not the message's fault, so the attempt does not count.
   if (job.cancelled !== undefined) return { unstarted: true };
   return { reason };
 }
 
-/** What was thrown, as a nack may say it: whole characters, within the bound of a reason. */
+/** The thrown value as a nack's reason, truncated to the server's limit at a character boundary. */
 export function reasonOf(thrown: unknown): string {
-  const said = thrown instanceof Permanent || thrown instanceof RetryAfter ? thrown.message : describe(thrown);
-  const bytes = new TextEncoder().encode(said);
-  // A stream keeps back the character that the cut has torn.
+  const text =
+    thrown instanceof Permanent || thrown instanceof RetryAfter ? thrown.message : describe(thrown);
+  const bytes = new TextEncoder().encode(text);
+  // In streaming mode, the decoder holds back a truncated character.
   return new TextDecoder().decode(bytes.subarray(0, REASON_BYTES_MAX), { stream: true });
 }
 
@@ -229,43 +245,45 @@ function describe(thrown: unknown): string {
     if (thrown instanceof Error || typeof thrown === "string") return String(thrown);
     return inspect(thrown, { breakLength: Infinity });
   } catch {
-    return "something that can't be shown was thrown";
+    return "an unprintable value was thrown";
   }
 }
 
 function log(error: unknown, { queue, sequence, attempt }: Delivery): void {
-  console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${describe(error).replace(/\s+/g, " ")}`);
+  console.error(
+    `bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${describe(error).replace(/\s+/g, " ")}`,
+  );
 }
 
-/** Workers that signals of the process stop. */
-const stoppable = new Set<() => void>();
+/** The stop callbacks of the workers that SIGTERM and SIGINT control. */
+const stopCallbacks = new Set<() => void>();
 const stopAll = () => {
-  for (const stop of [...stoppable]) stop();
+  for (const stop of [...stopCallbacks]) stop();
 };
 
-/** What tells a worker to stop: the caller's signal, or else SIGTERM and SIGINT, the first time. */
-class Stop {
-  readonly asked: Promise<void>;
-  forget = () => {};
+/** A worker's stop request: the caller's signal, or else the first SIGTERM or SIGINT. */
+class StopRequest {
+  readonly requested: Promise<void>;
+  dispose = () => {};
 
   constructor(signal?: AbortSignal) {
-    this.asked = new Promise((resolve) => {
+    this.requested = new Promise((resolve) => {
       const stop = () => {
-        this.forget();
+        this.dispose();
         resolve();
       };
       if (signal !== undefined) {
         signal.addEventListener("abort", stop);
-        this.forget = () => signal.removeEventListener("abort", stop);
+        this.dispose = () => signal.removeEventListener("abort", stop);
         if (signal.aborted) stop();
         return;
       }
-      if (stoppable.size === 0) process.on("SIGTERM", stopAll).on("SIGINT", stopAll);
-      stoppable.add(stop);
-      // Without a listener a second signal ends the process.
-      this.forget = () => {
-        stoppable.delete(stop);
-        if (stoppable.size === 0) process.off("SIGTERM", stopAll).off("SIGINT", stopAll);
+      if (stopCallbacks.size === 0) process.on("SIGTERM", stopAll).on("SIGINT", stopAll);
+      stopCallbacks.add(stop);
+      // Removing the listeners lets a second signal end the process.
+      this.dispose = () => {
+        stopCallbacks.delete(stop);
+        if (stopCallbacks.size === 0) process.off("SIGTERM", stopAll).off("SIGINT", stopAll);
       };
     });
   }

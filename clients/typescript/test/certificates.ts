@@ -1,12 +1,12 @@
-// Two servers' certificates for 127.0.0.1, each its own authority, and their keys: for tests alone, and trusted by nobody else.
+// Two self-signed certificates for 127.0.0.1 and their keys, for tests only.
 
-/** What a server of a test shows, and the key of that. */
+/** A certificate and its key. */
 export interface Identity {
   cert: string;
   key: string;
 }
 
-export const OURS: Identity = {
+export const FIRST: Identity = {
   cert: `-----BEGIN CERTIFICATE-----
 MIIBSjCB8aADAgECAgEBMAoGCCqGSM49BAMCMBsxGTAXBgNVBAMMEGJicSB0ZXN0
 OiB0aGVpcnMwIBcNMDAwMTAxMDAwMDAwWhgPMjIwMDAxMDEwMDAwMDBaMBsxGTAX
@@ -25,7 +25,7 @@ h+/i37IoHEbO35+orA9uCe6CIjQJHOh/ug9XIyvHIH4hnPScHgvNkD4x
 `,
 };
 
-export const ANOTHER: Identity = {
+export const SECOND: Identity = {
   cert: `-----BEGIN CERTIFICATE-----
 MIIBSjCB8aADAgECAgECMAoGCCqGSM49BAMCMBsxGTAXBgNVBAMMEGJicSB0ZXN0
 OiBvdGhlcnMwIBcNMDAwMTAxMDAwMDAwWhgPMjIwMDAxMDEwMDAwMDBaMBsxGTAX

@@ -1,4 +1,4 @@
-// Tokens and certificates whose files are replaced while a client runs.
+// Rotation of tokens and certificates while a client runs.
 
 import type { HandlerContext } from "@connectrpc/connect";
 import assert from "node:assert/strict";
@@ -9,7 +9,7 @@ import { test } from "node:test";
 
 import type { PublishRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { Client, findProfile, loadProfile } from "../src/index.js";
-import { ANOTHER, type Identity, OURS } from "./certificates.js";
+import { SECOND, type Identity, FIRST } from "./certificates.js";
 import { connect, published, serve, serveSecurely } from "./server.js";
 
 const directory = mkdtempSync(join(tmpdir(), "bbq-credentials-"));
@@ -20,7 +20,7 @@ function write(name: string, text: string): string {
   return join(directory, name);
 }
 
-function noting(sent: (string | null)[]) {
+function recordTokens(sent: (string | null)[]) {
   return {
     publish(request: PublishRequest, { requestHeader }: HandlerContext) {
       sent.push(requestHeader.get("authorization"));
@@ -30,12 +30,18 @@ function noting(sent: (string | null)[]) {
 }
 
 test("a profile has one usable token", (context) => {
-  assert.throws(() => Client.connectLazily({ url: "https://a", token: "t", tokenFile: "token" }), /both `token` and `token_file`/);
+  assert.throws(
+    () => Client.connectLazily({ url: "https://a", token: "t", tokenFile: "token" }),
+    /both `token` and `token_file`/,
+  );
   const path = write("client.toml", 'url = "https://a"\ntoken = "t"');
   context.after(() => delete process.env["BBQ_TOKEN_FILE"]);
   for (const file of ["missing", write("empty", "\n"), write("long", "two\nlines")]) {
     process.env["BBQ_TOKEN_FILE"] = file;
-    assert.throws(() => Client.connectLazily(findProfile(path)), (error: Error) => error.message.includes(file));
+    assert.throws(
+      () => Client.connectLazily(findProfile(path)),
+      (error: Error) => error.message.includes(file),
+    );
   }
 });
 
@@ -43,9 +49,12 @@ test("a token file is read again after a second", async (context) => {
   let now = 0;
   context.mock.method(performance, "now", () => now);
   const sent: string[] = [];
-  const url = await serve(context, noting(sent));
+  const url = await serve(context, recordTokens(sent));
   write("token", "old\n");
-  const client = await connect(context, loadProfile(write("client.toml", `url = "${url}"\ntoken_file = "token"`)));
+  const client = await connect(
+    context,
+    loadProfile(write("client.toml", `url = "${url}"\ntoken_file = "token"`)),
+  );
   for (const text of ["new", "new", ""]) {
     write("token", text);
     await client.publish("q", "x");
@@ -55,16 +64,20 @@ test("a token file is read again after a second", async (context) => {
 });
 
 test("a new connection has the last good certificates", async (context) => {
-  // One certificate is the server's, the client's and their authority.
+  // One certificate serves as the server's, the client's and their CA.
   const mutual = (identity: Identity) => ({ ...identity, ca: identity.cert, requestCert: true });
-  const files = ({ cert, key }: Identity) => ({ ca: write("ca", cert), clientCertificate: write("chain", cert), clientKey: write("key", key) });
+  const files = ({ cert, key }: Identity) => ({
+    ca: write("ca", cert),
+    clientCertificate: write("chain", cert),
+    clientKey: write("key", key),
+  });
   const sent: string[] = [];
-  const { url, become } = await serveSecurely(context, mutual(OURS), noting(sent));
-  const client = await connect(context, { url, ...files(OURS) });
+  const { url, rotate } = await serveSecurely(context, mutual(FIRST), recordTokens(sent));
+  const client = await connect(context, { url, ...files(FIRST) });
   await client.publish("q", "x");
-  for (const identity of [ANOTHER, { ...ANOTHER, key: OURS.key }, { cert: "", key: "" }]) {
+  for (const identity of [SECOND, { ...SECOND, key: FIRST.key }, { cert: "", key: "" }]) {
     files(identity);
-    become(mutual(ANOTHER));
+    rotate(mutual(SECOND));
     await client.publish("q", "x");
   }
   assert.deepEqual(sent, [null, null, null, null]);

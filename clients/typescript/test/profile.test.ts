@@ -1,4 +1,4 @@
-// What makes a profile valid.
+// Parsing and validation of profiles.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -8,22 +8,27 @@ import { test } from "node:test";
 
 import { Client, loadProfile } from "../src/index.js";
 
-function written(text: string): string {
+function writeProfile(text: string): string {
   const directory = mkdtempSync(join(tmpdir(), "bbq-profile-"));
   process.once("exit", () => rmSync(directory, { recursive: true }));
   writeFileSync(join(directory, "client.toml"), text);
   return join(directory, "client.toml");
 }
 
-test("files are relative to the profile's own, and what is in place stays so", () => {
-  const path = written('url = "https://a"\nca = "ca.pem"\nclient_key = "-----BEGIN X"\ntoken = "t"\n');
+test("paths are relative to the profile, and inline PEM is kept", () => {
+  const path = writeProfile('url = "https://a"\nca = "ca.pem"\nclient_key = "-----BEGIN X"\ntoken = "t"\n');
   const profile = loadProfile(path);
-  assert.deepEqual(profile, { url: "https://a", ca: join(path, "../ca.pem"), clientKey: "-----BEGIN X", token: "t" });
+  assert.deepEqual(profile, {
+    url: "https://a",
+    ca: join(path, "../ca.pem"),
+    clientKey: "-----BEGIN X",
+    token: "t",
+  });
 });
 
-test("what is wrong is named", () => {
-  assert.throws(() => loadProfile(written('url = "https://a"\nport = "1"\n')), /no key `port`/);
-  assert.throws(() => loadProfile(written('token = "t"\n')), /`url` is missing/);
+test("errors name the problem", () => {
+  assert.throws(() => loadProfile(writeProfile('url = "https://a"\nport = "1"\n')), /unknown key `port`/);
+  assert.throws(() => loadProfile(writeProfile('token = "t"\n')), /`url` is missing/);
   assert.throws(() => loadProfile("/nowhere/client.toml"), /bbq serve/);
   assert.throws(() => Client.connectLazily("http://example.org:6789"), /in the clear/);
   assert.throws(() => Client.connectLazily({ url: "https://a", transport: "http3" }), /no HTTP\/3/);
@@ -32,6 +37,9 @@ test("what is wrong is named", () => {
 
 test("each of several addresses is checked", () => {
   assert.equal(Client.connectLazily("https://a, https://b:7001").url, "https://a, https://b:7001");
-  assert.throws(() => Client.connectLazily("https://a,http://example.org"), /the profile for http:\/\/example.org: .*in the clear/);
+  assert.throws(
+    () => Client.connectLazily("https://a,http://example.org"),
+    /the profile for http:\/\/example.org: .*in the clear/,
+  );
   assert.throws(() => Client.connectLazily("https://a,"), /must be https/);
 });

@@ -1,4 +1,4 @@
-// Which messages share a call, whom an error reaches, and what a close waits for.
+// Publishing: batching, isolation of invalid messages, and closing.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -7,12 +7,14 @@ import { Code } from "@connectrpc/connect";
 
 import { Client } from "../src/client.js";
 import { encodedBytes, type Published, wireMessage } from "../src/message.js";
-import { bodies, gate, published, refusal, serve } from "./server.js";
+import { bodies, gate, published, statusError, serve } from "./server.js";
 
-/** What became of each: its number, or the reason or code of its error. */
+/** Each message's sequence number, or the reason or code of its error. */
 async function outcomes(confirmations: Promise<Published>[]): Promise<string[]> {
   const settled = await Promise.allSettled(confirmations);
-  return settled.map((one) => (one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code)));
+  return settled.map((one) =>
+    one.status === "fulfilled" ? String(one.value.sequence) : (one.reason.reason ?? one.reason.code),
+  );
 }
 
 for (const [code, reason] of [
@@ -24,11 +26,11 @@ for (const [code, reason] of [
   [Code.ResourceExhausted, "REQUEST_TOO_LARGE"],
   [Code.ResourceExhausted, "TOO_MANY_DELAYED_MESSAGES"],
 ] as const) {
-  test(`one message that is refused with ${reason} fails alone, and the others keep their order`, async (context) => {
+  test(`a message rejected with ${reason} fails alone, and the others keep their order`, async (context) => {
     const stored: string[] = [];
     const url = await serve(context, {
       publish: (request) => {
-        if (bodies(request).includes("bad")) throw refusal(code, reason);
+        if (bodies(request).includes("bad")) throw statusError(code, reason);
         stored.push(...bodies(request));
         return published(request, stored.length - request.messages.length + 1);
       },
@@ -43,22 +45,25 @@ for (const [code, reason] of [
   });
 }
 
-test("what is about all of a call is not tried message by message", async (context) => {
+test("an error about the whole batch is not bisected", async (context) => {
   let calls = 0;
   const url = await serve(context, {
     publish: () => {
       calls += 1;
-      throw refusal(Code.ResourceExhausted, "QUEUE_FULL");
+      throw statusError(Code.ResourceExhausted, "QUEUE_FULL");
     },
   });
   const client = await Client.connect(url);
   const publisher = client.publisher("q");
-  assert.deepEqual(await outcomes(["a", "b"].map((body) => publisher.publish(body))), ["QUEUE_FULL", "QUEUE_FULL"]);
+  assert.deepEqual(await outcomes(["a", "b"].map((body) => publisher.publish(body))), [
+    "QUEUE_FULL",
+    "QUEUE_FULL",
+  ]);
   assert.equal(calls, 1);
   await client.close();
 });
 
-test("what is no message of the protocol fails by itself and is never sent", async (context) => {
+test("an unencodable message fails alone and is never sent", async (context) => {
   const calls: string[][] = [];
   const url = await serve(context, {
     publish: (request) => {
@@ -76,14 +81,14 @@ test("what is no message of the protocol fails by itself and is never sent", asy
   ];
   assert.deepEqual(await outcomes(confirmations), ["1", "INVALID_ARGUMENT", "INVALID_ARGUMENT", "2"]);
   assert.deepEqual(calls, [["a", "d"]]);
-  const wrong = { code: "INVALID_ARGUMENT", unprocessed: true };
-  await assert.rejects(client.publish("q", { body: "e", priority: -1 }), wrong);
-  await assert.rejects(client.receive("q", { maxMessages: 0.5 }), wrong);
-  await assert.rejects(client.admin.listQueues({ pageSize: -1 }), wrong);
+  const invalid = { code: "INVALID_ARGUMENT", unprocessed: true };
+  await assert.rejects(client.publish("q", { body: "e", priority: -1 }), invalid);
+  await assert.rejects(client.receive("q", { maxMessages: 0.5 }), invalid);
+  await assert.rejects(client.admin.listQueues({ pageSize: -1 }), invalid);
   await client.close();
 });
 
-test("a call ends at its bound of bytes as they are on the wire", async (context) => {
+test("the byte limit counts the encoded message", async (context) => {
   const message = { body: "body", attributes: { ключ: "значение", emoji: "🔥🍖" }, orderingKey: "漢字" };
   const bytes = encodedBytes(wireMessage(message));
   assert(bytes >= 4 + 8 + 16 + 5 + 8 + 6, `${bytes} is less than its texts take in UTF-8`);
@@ -101,8 +106,8 @@ test("a call ends at its bound of bytes as they are on the wire", async (context
   await client.close();
 });
 
-test("closing the client waits until what publishers took is confirmed, and nothing is taken after it", async (context) => {
-  // However long it takes, the time that a close waits is not over.
+test("closing the client flushes publishers and rejects later messages", async (context) => {
+  // With mock timers, the close timeout never fires.
   context.mock.timers.enable({ apis: ["setTimeout"] });
   const { opened, open } = gate();
   const arrived = gate();
@@ -134,39 +139,42 @@ test("closing the client waits until what publishers took is confirmed, and noth
   await assert.rejects(reports.next(), closed);
 });
 
-test("closing the client tells that a message which was taken is not confirmed", async (context) => {
+test("closing the client throws if a pending message fails", async (context) => {
   context.mock.timers.enable({ apis: ["setTimeout"] });
   const url = await serve(context, {
     publish: () => {
-      throw refusal(Code.NotFound, "QUEUE_NOT_FOUND");
+      throw statusError(Code.NotFound, "QUEUE_NOT_FOUND");
     },
   });
   const client = await Client.connect(url);
   const publisher = client.publisher("q");
-  await assert.rejects(publisher.publish("told"), { reason: "QUEUE_NOT_FOUND" });
+  await assert.rejects(publisher.publish("awaited"), { reason: "QUEUE_NOT_FOUND" });
   void publisher.publish("a");
   await assert.rejects(client.close(), { reason: "QUEUE_NOT_FOUND" });
   const other = await Client.connect(url);
-  await assert.rejects(other.publisher("q").publish("told"), { reason: "QUEUE_NOT_FOUND" });
+  await assert.rejects(other.publisher("q").publish("awaited"), { reason: "QUEUE_NOT_FOUND" });
   await other.close();
 });
 
-test("messages that are published one by one share a call if they come together, and each has its own outcome", async (context) => {
+test("concurrent publishes share a call, and each has its own outcome", async (context) => {
   const calls: string[][] = [];
-  let room = 3;
+  let capacity = 3;
   const url = await serve(context, {
     publish: (request) => {
       calls.push(bodies(request));
-      if (request.messages.length > room) throw refusal(Code.ResourceExhausted, "QUEUE_FULL");
-      room -= request.messages.length;
-      return published(request, 3 - room);
+      if (request.messages.length > capacity) throw statusError(Code.ResourceExhausted, "QUEUE_FULL");
+      capacity -= request.messages.length;
+      return published(request, 3 - capacity);
     },
   });
   const client = await Client.connect(url);
   assert.deepEqual(await outcomes(["a", "b"].map((body) => client.publish("q", body))), ["2", "3"]);
   assert.deepEqual(await outcomes(["c", "d"].map((body) => client.publish("q", body))), ["3", "QUEUE_FULL"]);
   assert.deepEqual(calls, [["a", "b"], ["c", "d"], ["c"], ["d"]]);
-  await assert.rejects(client.publish("q", { body: "e", priority: 1.5 }), { code: "INVALID_ARGUMENT", unprocessed: true });
+  await assert.rejects(client.publish("q", { body: "e", priority: 1.5 }), {
+    code: "INVALID_ARGUMENT",
+    unprocessed: true,
+  });
   await client.close();
 });
 
@@ -178,7 +186,11 @@ test("closing a publisher flushes it, and leaves the client open", async (contex
   void publisher.publish("a").then(() => (confirmed = true));
   await publisher.close();
   assert(confirmed);
-  await assert.rejects(publisher.publish("late"), { code: "CANCELLED", message: "the publisher was closed", unprocessed: true });
+  await assert.rejects(publisher.publish("late"), {
+    code: "CANCELLED",
+    message: "the publisher was closed",
+    unprocessed: true,
+  });
   assert.equal((await client.publish("q", "b")).sequence, 1n);
   await client.close();
 });

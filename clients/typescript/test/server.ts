@@ -1,4 +1,4 @@
-// A server whose answers the test writes, over HTTP/2 on loopback.
+// An in-process HTTP/2 server on loopback, whose responses the tests script.
 
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { Code, ConnectError, type ServiceImpl } from "@connectrpc/connect";
@@ -22,8 +22,10 @@ import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import type { Profile } from "../src/profile.js";
 import type { Identity } from "./certificates.js";
 
-type Calls = Partial<ServiceImpl<typeof QueueService>> & { admin?: Partial<ServiceImpl<typeof AdminService>> };
-type Answer = MessageInitShape<typeof SubscribeResponseSchema>;
+type Calls = Partial<ServiceImpl<typeof QueueService>> & {
+  admin?: Partial<ServiceImpl<typeof AdminService>>;
+};
+type Response = MessageInitShape<typeof SubscribeResponseSchema>;
 
 const clients = new WeakMap<TestContext, Client[]>();
 
@@ -35,37 +37,44 @@ export async function connect(context: TestContext, profile: Profile | string): 
 }
 
 /**
- * Serves these calls without TLS until the test ends; returns where. The first `draining` calls meet a server that is going away, and
- * sends these headers.
+ * Serves `calls` without TLS until the test ends, and returns the URL. The first `draining` calls fail with
+ * UNAVAILABLE and the given headers.
  */
 export async function serve(context: TestContext, calls: Calls, draining = 0, headers = {}): Promise<string> {
-  const answer = adapter(calls);
+  const respond = adapter(calls);
   let left = draining;
   const server = createServer((request, response) => {
     left -= 1;
-    // As the server says it: with nothing but the end.
-    const end = { "content-type": "application/grpc", "grpc-status": "14", "grpc-message": "the server is going away", ...headers };
+    // A trailers-only response, as the real server sends it.
+    const end = {
+      "content-type": "application/grpc",
+      "grpc-status": "14",
+      "grpc-message": "the server is going away",
+      ...headers,
+    };
     if (left >= 0) request.stream.respond(end, { endStream: true });
-    else answer(request, response);
+    else respond(request, response);
   });
   const { port } = await listening(context, server);
   return `http://127.0.0.1:${port}`;
 }
 
-/** Serves them with TLS; returns where, what gives the server another certificate and ends all connections, and how many came. */
+/**
+ * Serves with TLS. `rotate` switches the certificate and drops all connections; `connections` counts them.
+ */
 export async function serveSecurely(context: TestContext, identity: Identity, calls: Calls) {
   const server = createSecureServer(identity, adapter(calls));
   let count = 0;
   server.on("connection", () => (count += 1));
-  const { port, cut } = await listening(context, server);
-  const become = (other: Identity) => {
+  const { port, dropConnections } = await listening(context, server);
+  const rotate = (other: Identity) => {
     server.setSecureContext(other);
-    cut();
+    dropConnections();
   };
-  return { url: `https://127.0.0.1:${port}`, become, connections: () => count };
+  return { url: `https://127.0.0.1:${port}`, rotate, connections: () => count };
 }
 
-/** Serves them without TLS. `reset` ends the newest call with RST_STREAM INTERNAL_ERROR. */
+/** Serves without TLS. `reset` ends the newest call with RST_STREAM INTERNAL_ERROR. */
 export async function serveWithResets(context: TestContext, calls: Calls) {
   const server = createServer(adapter(calls));
   let reset = () => {};
@@ -75,28 +84,36 @@ export async function serveWithResets(context: TestContext, calls: Calls) {
 }
 
 /** Serves without TLS, and leaves each stream to the test. */
-export async function serveStreams(context: TestContext, answer: (stream: ServerHttp2Stream) => void): Promise<string> {
-  const server = createServer().on("stream", (stream) => answer(stream.on("error", () => {}).resume()));
+export async function serveStreams(
+  context: TestContext,
+  respond: (stream: ServerHttp2Stream) => void,
+): Promise<string> {
+  const server = createServer().on("stream", (stream) => respond(stream.on("error", () => {}).resume()));
   const { port } = await listening(context, server);
   return `http://127.0.0.1:${port}`;
 }
 
 function adapter({ admin = {}, ...calls }: Calls) {
-  return connectNodeAdapter({ routes: (router) => router.service(QueueService, calls).service(AdminService, admin) });
+  return connectNodeAdapter({
+    routes: (router) => router.service(QueueService, calls).service(AdminService, admin),
+  });
 }
 
-/** Subscribe streams, as the test writes them. */
+/** The Subscribe streams that clients open. */
 export class Streams {
   readonly #opened: Stream[] = [];
   readonly #waiting: ((stream: Stream) => void)[] = [];
 
-  /** What answers the call. */
-  readonly subscribe = (request: SubscribeRequest, { signal }: { signal: AbortSignal }): AsyncIterable<Answer> => {
+  /** The handler of the Subscribe call. */
+  readonly subscribe = (
+    request: SubscribeRequest,
+    { signal }: { signal: AbortSignal },
+  ): AsyncIterable<Response> => {
     const stream = new Stream(request, signal);
     const waiting = this.#waiting.shift();
     if (waiting === undefined) this.#opened.push(stream);
     else waiting(stream);
-    return stream.answers();
+    return stream.responses();
   };
 
   /** The next stream that a client opens. */
@@ -105,68 +122,76 @@ export class Streams {
   }
 }
 
-/** One of them. */
+/** One Subscribe stream, scripted by the test. */
 export class Stream {
-  readonly #answers: (Answer | ConnectError)[] = [];
+  readonly #responses: (Response | ConnectError)[] = [];
   #more = gate();
-  /** Until the client is gone. */
-  readonly left: Promise<void>;
+  /** Resolves when the client cancels the stream. */
+  readonly cancelled: Promise<void>;
 
   constructor(
     readonly request: SubscribeRequest,
     signal: AbortSignal,
   ) {
-    this.left = new Promise((resolve) => signal.addEventListener("abort", () => resolve()));
-    void this.left.then(() => this.#more.open());
+    this.cancelled = new Promise((resolve) => signal.addEventListener("abort", () => resolve()));
+    void this.cancelled.then(() => this.#more.open());
   }
 
-  /** Sends an answer, or ends the stream with an error. */
-  send(answer: Answer | ConnectError): void {
-    this.#answers.push(answer);
+  /** Sends a response, or ends the stream with an error. */
+  send(respond: Response | ConnectError): void {
+    this.#responses.push(respond);
     this.#more.open();
   }
 
   /** Delivers messages with these receipts, which are also their bodies. */
   deliver(...receipts: string[]): void {
-    const delivery = (receipt: string) => ({ receipt, sequence: 1n, attempt: 1, message: { body: new TextEncoder().encode(receipt) } });
+    const delivery = (receipt: string) => ({
+      receipt,
+      sequence: 1n,
+      attempt: 1,
+      message: { body: new TextEncoder().encode(receipt) },
+    });
     this.send({ deliveries: receipts.map(delivery) });
   }
 
-  async *answers(): AsyncIterable<Answer> {
-    // The response begins with its first message, however empty.
+  async *responses(): AsyncIterable<Response> {
+    // Connect sends the headers only with the first message.
     yield {};
-    let isLeft = false;
-    void this.left.then(() => (isLeft = true));
-    while (!isLeft) {
-      const answer = this.#answers.shift();
-      if (answer instanceof ConnectError) throw answer;
-      if (answer !== undefined) yield answer;
+    let isCancelled = false;
+    void this.cancelled.then(() => (isCancelled = true));
+    while (!isCancelled) {
+      const respond = this.#responses.shift();
+      if (respond instanceof ConnectError) throw respond;
+      if (respond !== undefined) yield respond;
       else await this.#more.opened;
-      if (this.#answers.length === 0) this.#more = gate();
+      if (this.#responses.length === 0) this.#more = gate();
     }
   }
 }
 
-async function listening(context: TestContext, server: Http2Server | Http2SecureServer): Promise<{ port: number; cut: () => void }> {
+async function listening(
+  context: TestContext,
+  server: Http2Server | Http2SecureServer,
+): Promise<{ port: number; dropConnections: () => void }> {
   const sessions = new Set<ServerHttp2Session>();
   (server as Http2Server).on("session", (session) => sessions.add(session));
   server.listen(0, "127.0.0.1");
   await once(server, "listening");
-  const cut = () => {
+  const dropConnections = () => {
     for (const session of sessions) session.destroy();
   };
   context.after(async () => {
     await Promise.all((clients.get(context) ?? []).map((client) => client.close()));
-    cut();
+    dropConnections();
     server.close();
   });
-  return { port: (server.address() as AddressInfo).port, cut };
+  return { port: (server.address() as AddressInfo).port, dropConnections };
 }
 
-/** What the server says when it refuses for this reason. */
-export function refusal(code: Code, reason: string): ConnectError {
+/** A gRPC status with this `ErrorInfo` reason. */
+export function statusError(code: Code, reason: string): ConnectError {
   const detail = { desc: ErrorInfoSchema, value: { reason, domain: "bbq.v1" } };
-  return new ConnectError(`refused: ${reason}`, code, undefined, [detail]);
+  return new ConnectError(`rejected: ${reason}`, code, undefined, [detail]);
 }
 
 /** The bodies of a publish. */
@@ -174,12 +199,17 @@ export function bodies(request: PublishRequest): string[] {
   return request.messages.map((message) => new TextDecoder().decode(message.body));
 }
 
-/** The answer to a publish whose first message gets the number `first`. */
-export function published(request: PublishRequest, first = 1): MessageInitShape<typeof PublishResponseSchema> {
-  return create(PublishResponseSchema, { results: request.messages.map((_, index) => ({ sequence: BigInt(first + index) })) });
+/** The response to a publish, with sequence numbers from `first`. */
+export function published(
+  request: PublishRequest,
+  first = 1,
+): MessageInitShape<typeof PublishResponseSchema> {
+  return create(PublishResponseSchema, {
+    results: request.messages.map((_, index) => ({ sequence: BigInt(first + index) })),
+  });
 }
 
-/** A promise, and what resolves it. */
+/** A promise and its resolver. */
 export function gate(): { opened: Promise<void>; open: () => void } {
   let open = () => {};
   const opened = new Promise<void>((resolve) => (open = resolve));

@@ -1,4 +1,4 @@
-// What settling a delivery more than once comes to.
+// Settlement: repeated acks and nacks, failures, and deadlines.
 
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
@@ -6,20 +6,26 @@ import { setTimeout } from "node:timers/promises";
 
 import { Code, ConnectError } from "@connectrpc/connect";
 
+import { Client } from "../src/client.js";
 import { ReceiptFailureReason } from "../src/gen/bbq/v1/message_pb.js";
 import type { AckRequest, NackRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { connect, serve } from "./server.js";
 
-/** One delivery, whose settlements `answer` answers; tells those that it let through. */
-async function delivered(context: TestContext, answer: (receipts: string[]) => ReceiptFailureReason | undefined) {
+/** Receives one delivery. `respond` decides each settlement's outcome; `settled` logs those that arrive. */
+async function delivered(
+  context: TestContext,
+  respond: (receipts: string[]) => ReceiptFailureReason | undefined,
+) {
   const settled: string[] = [];
   const answers = (kind: string) => (request: AckRequest | NackRequest) => {
-    const reason = answer(request.receipts);
+    const reason = respond(request.receipts);
     settled.push(kind);
     return { failures: reason === undefined ? [] : request.receipts.map((receipt) => ({ receipt, reason })) };
   };
   const url = await serve(context, {
-    receive: () => ({ deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1, message: { body: new Uint8Array() } }] }),
+    receive: () => ({
+      deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1, message: { body: new Uint8Array() } }],
+    }),
     ack: answers("ack"),
     nack: answers("nack"),
   });
@@ -38,7 +44,7 @@ test("the first settlement of a delivery counts", async (context) => {
   assert.deepEqual(settled, ["nack"]);
 });
 
-test("a failed ack that nobody waits for does not end the process", async (context) => {
+test("a failed ack that is not awaited does not end the process", async (context) => {
   const { delivery } = await delivered(context, () => {
     throw new ConnectError("not allowed", Code.PermissionDenied);
   });
@@ -49,24 +55,55 @@ test("a failed ack that nobody waits for does not end the process", async (conte
   await setTimeout(1);
 });
 
-test("after a settlement that failed another one may be tried", async (context) => {
-  let refusing = true;
+test("a delivery can be settled again after a failed settlement", async (context) => {
+  let failing = true;
   const { delivery, settled } = await delivered(context, () => {
-    if (refusing) throw new ConnectError("not now", Code.Internal);
+    if (failing) throw new ConnectError("not now", Code.Internal);
     return undefined;
   });
-  const refused = { code: "INTERNAL", message: "not now; it is not known whether anything was changed" };
-  await assert.rejects(delivery.nack({ delayMs: 7 }), refused);
+  const expected = { code: "INTERNAL", message: "not now; it is not known whether anything was changed" };
+  await assert.rejects(delivery.nack({ delayMs: 7 }), expected);
   assert(!delivery.settled);
-  refusing = false;
+  failing = false;
   await delivery.ack();
   await delivery.nack({ delayMs: 7 });
   assert.deepEqual(settled, ["ack"]);
 });
 
-test("a settlement that the server says changed nothing is not tried again", async (context) => {
+test("a settlement with a rejected receipt is not retried", async (context) => {
   const { delivery, settled } = await delivered(context, () => ReceiptFailureReason.GONE);
   await assert.rejects(delivery.ack(), { code: "RECEIPT", reason: "GONE" });
   await assert.rejects(delivery.ack(), { code: "RECEIPT", reason: "GONE" });
   assert.deepEqual(settled, ["ack"]);
+});
+
+test("a settlement takes the deadline of the client that its message was delivered to", async (context) => {
+  const timeouts: number[] = [];
+  const url = await serve(context, {
+    receive: () => ({
+      deliveries: [{ receipt: "r1", sequence: 1n, attempt: 1, message: { body: new Uint8Array() } }],
+    }),
+    ack: (_, { timeoutMs }) => {
+      timeouts.push(timeoutMs() ?? 0);
+      return {};
+    },
+  });
+  const client = await Client.connect(url);
+  const patient = client.withDeadline(3_600_000);
+  const [first] = await patient.receive("q");
+  const [second] = await client.withDeadline(600_000).receive("q");
+  const [third] = await client.receive("q");
+  await first!.ack();
+  await second!.ack();
+  await third!.ack();
+  // Compare ranges, so that the machine's speed does not matter.
+  assert.deepEqual(
+    timeouts.map((ms) => [ms > 30_000, ms > 600_000]),
+    [
+      [true, true],
+      [true, false],
+      [false, false],
+    ],
+  );
+  await client.close();
 });

@@ -1,4 +1,4 @@
-// What a subscription keeps when its stream is lost, what it gives back, and what ends it.
+// Subscriptions: reconnects, closing, and the errors that end them.
 
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
@@ -11,13 +11,13 @@ import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js"
 import type { ExtendRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import type { SubscribeOptions, Subscription } from "../src/subscription.js";
 import { duration } from "../src/time.js";
-import { ANOTHER, OURS } from "./certificates.js";
-import { connect, refusal, serve, serveSecurely, Streams } from "./server.js";
+import { SECOND, FIRST } from "./certificates.js";
+import { connect, statusError, serve, serveSecurely, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 const GONE = new ConnectError("the server is going away", Code.Unavailable);
 
-/** A subscription to streams that the test writes. */
+/** A subscription to scripted streams. */
 async function subscribed(context: TestContext, options: SubscribeOptions = {}) {
   const streams = new Streams();
   const acked: string[] = [];
@@ -36,7 +36,7 @@ async function take(subscription: Subscription) {
   return next.value;
 }
 
-test("nothing is handed out before the ack of a redelivered message is answered", TIMEOUT, async (context) => {
+test("nothing is yielded until the ack of a redelivery completes", TIMEOUT, async (context) => {
   const { subscription, stream, acked } = await subscribed(context);
   stream.send({ deliveries: ["r1", "r2"].map((receipt) => ({ receipt, attempt: 2 })) });
   void (await take(subscription)).ack();
@@ -44,9 +44,15 @@ test("nothing is handed out before the ack of a redelivered message is answered"
   assert.deepEqual(acked, ["r1"]);
 });
 
-test("after its stream is lost a subscription keeps what it has", TIMEOUT, async (context) => {
-  const { subscription, streams, stream, acked } = await subscribed(context, { maxInFlight: 7, concurrency: 2 });
-  assert.deepEqual([stream.request.receipts, stream.request.maxInFlight, stream.request.concurrency], [[], 7, 2]);
+test("a subscription keeps its leases across a reconnect", TIMEOUT, async (context) => {
+  const { subscription, streams, stream, acked } = await subscribed(context, {
+    maxInFlight: 7,
+    concurrency: 2,
+  });
+  assert.deepEqual(
+    [stream.request.receipts, stream.request.maxInFlight, stream.request.concurrency],
+    [[], 7, 2],
+  );
   stream.deliver("a", "b", "c");
   const first = await take(subscription);
   const second = await take(subscription);
@@ -62,14 +68,14 @@ test("after its stream is lost a subscription keeps what it has", TIMEOUT, async
   assert.deepEqual(acked, ["a", "b"]);
 });
 
-test("what the server says is lost is cancelled, or never handed out", TIMEOUT, async (context) => {
+test("a lost lease aborts a yielded delivery and skips a buffered one", TIMEOUT, async (context) => {
   const { subscription, stream } = await subscribed(context);
   stream.deliver("a", "b", "c");
   const held = await take(subscription);
   const { signal } = held;
   const aborted = new Promise((resolve) => signal.addEventListener("abort", resolve));
   const lost = (receipt: string) => ({ receipt, reason: Reason.SUPERSEDED });
-  // An empty answer only keeps the stream open.
+  // An empty response is a heartbeat.
   stream.send({});
   stream.send({ lost: [lost("a"), lost("b"), lost("unknown")] });
   await aborted;
@@ -77,29 +83,36 @@ test("what the server says is lost is cancelled, or never handed out", TIMEOUT, 
   assert.equal((await take(subscription)).text(), "c");
 });
 
-test("a message whose lease is over is not handed out", TIMEOUT, async (context) => {
+test("an expired delivery is not yielded", TIMEOUT, async (context) => {
   const { subscription, stream } = await subscribed(context, { autoExtend: false });
   const delivery = (receipt: string, ms: number) => ({ receipt, leaseRemaining: duration(ms) });
   stream.send({ deliveries: [delivery("over", 0), delivery("there", 600_000)] });
   assert.equal((await take(subscription)).receipt, "there");
 });
 
-test("a closed subscription gives back what it did not hand out, and keeps the rest until it is settled", TIMEOUT, async (context) => {
-  const { subscription, streams, stream, acked } = await subscribed(context);
-  stream.deliver("a", "b", "c");
-  const held = await take(subscription);
-  const closed = subscription.close();
-  const { request, left } = await streams.next();
-  // The server gives the others of the session back, and this stream gets none.
-  assert.deepEqual([request.session, request.receipts, request.closing], [stream.request.session, ["a"], true]);
-  await stream.left;
-  await closed;
-  assert((await subscription.next()).done);
-  assert(!held.signal.aborted);
-  await held.ack();
-  await left;
-  assert.deepEqual(acked, ["a"]);
-});
+test(
+  "closing requeues buffered messages and keeps yielded ones until they are settled",
+  TIMEOUT,
+  async (context) => {
+    const { subscription, streams, stream, acked } = await subscribed(context);
+    stream.deliver("a", "b", "c");
+    const held = await take(subscription);
+    const closed = subscription.close();
+    const { request, cancelled } = await streams.next();
+    // The server requeues the session's other messages, and sends this stream no new ones.
+    assert.deepEqual(
+      [request.session, request.receipts, request.closing],
+      [stream.request.session, ["a"], true],
+    );
+    await stream.cancelled;
+    await closed;
+    assert((await subscription.next()).done);
+    assert(!held.signal.aborted);
+    await held.ack();
+    await cancelled;
+    assert.deepEqual(acked, ["a"]);
+  },
+);
 
 test("leaving the loop closes the subscription", TIMEOUT, async (context) => {
   const { subscription, stream, acked } = await subscribed(context);
@@ -108,17 +121,17 @@ test("leaving the loop closes the subscription", TIMEOUT, async (context) => {
     await job.ack();
     break;
   }
-  await stream.left;
+  await stream.cancelled;
   assert.deepEqual(acked, ["a"]);
 });
 
-test("its signal ends a subscription at once, with what the application works on", TIMEOUT, async (context) => {
+test("its signal ends a subscription immediately, including yielded deliveries", TIMEOUT, async (context) => {
   const cancel = new AbortController();
   const { subscription, stream } = await subscribed(context, { signal: cancel.signal });
   stream.deliver("a", "b");
   const held = await take(subscription);
   cancel.abort();
-  await stream.left;
+  await stream.cancelled;
   assert(held.signal.aborted);
   assert((await subscription.next()).done);
 });
@@ -130,11 +143,11 @@ test("its signal also ends a subscription that is being closed", TIMEOUT, async 
   await take(subscription);
   const closed = subscription.close();
   cancel.abort();
-  await stream.left;
+  await stream.cancelled;
   await closed;
 });
 
-test("messages without a receipt are nobody else's: they are handed out whatever happens", TIMEOUT, async (context) => {
+test("buffered at-most-once messages are yielded even after closing", TIMEOUT, async (context) => {
   const { subscription, stream } = await subscribed(context);
   stream.deliver("a");
   await take(subscription);
@@ -145,7 +158,7 @@ test("messages without a receipt are nobody else's: they are handed out whatever
   assert((await subscription.next()).done);
 });
 
-test("a subscription whose first open meets a server that is going away goes on trying", TIMEOUT, async (context) => {
+test("a subscription retries if the server is draining when it first opens", TIMEOUT, async (context) => {
   const streams = new Streams();
   const client = await Client.connect(await serve(context, { subscribe: streams.subscribe }, 2));
   const subscription = client.subscribe("q");
@@ -154,7 +167,7 @@ test("a subscription whose first open meets a server that is going away goes on 
   await client.close();
 });
 
-test("what can't pass by itself ends a subscription", TIMEOUT, async (context) => {
+test("a permanent error ends a subscription", TIMEOUT, async (context) => {
   for (const [code, reason] of [
     [Code.NotFound, "QUEUE_NOT_FOUND"],
     [Code.PermissionDenied, "PERMISSION_MISSING"],
@@ -162,55 +175,62 @@ test("what can't pass by itself ends a subscription", TIMEOUT, async (context) =
     const { subscription, stream } = await subscribed(context);
     stream.deliver("a");
     const held = await take(subscription);
-    stream.send(refusal(code, reason));
+    stream.send(statusError(code, reason));
     await assert.rejects(subscription.next(), { reason });
     assert(held.signal.aborted);
   }
 });
 
-test("options that can't be sent end a subscription", TIMEOUT, async (context) => {
+test("options that cannot be encoded end a subscription", TIMEOUT, async (context) => {
   const client = await connect(context, await serve(context, {}));
   for (const options of [{ maxInFlight: 1.5 }, { maxInFlightBytes: 1.5 }, { leaseDurationMs: NaN }]) {
-    await assert.rejects(client.subscribe("q", options).next(), { code: "INVALID_ARGUMENT", unprocessed: true });
+    await assert.rejects(client.subscribe("q", options).next(), {
+      code: "INVALID_ARGUMENT",
+      unprocessed: true,
+    });
   }
 });
 
-test("a certificate that is not accepted ends subscriptions and calls at the first try", TIMEOUT, async (context) => {
+test("an untrusted certificate ends subscriptions and calls without retries", TIMEOUT, async (context) => {
   const streams = new Streams();
-  const { url, become, connections } = await serveSecurely(context, OURS, { subscribe: streams.subscribe });
-  const client = await Client.connect({ url, ca: OURS.cert });
+  const { url, rotate, connections } = await serveSecurely(context, FIRST, { subscribe: streams.subscribe });
+  const client = await Client.connect({ url, ca: FIRST.cert });
   const subscription = client.subscribe("q");
   (await streams.next()).deliver("a");
   await take(subscription);
   assert.equal(connections(), 1);
-  become(ANOTHER);
-  const refused = { code: "UNAVAILABLE", unprocessed: true, message: /certificate; the profile's `ca` is not what signed/ };
-  await assert.rejects(subscription.next(), refused);
+  rotate(SECOND);
+  const expected = {
+    code: "UNAVAILABLE",
+    unprocessed: true,
+    message: /certificate; the profile's `ca` did not sign/,
+  };
+  await assert.rejects(subscription.next(), expected);
   assert.equal(connections(), 2);
-  await assert.rejects(client.publish("q", "x"), refused);
+  await assert.rejects(client.publish("q", "x"), expected);
   assert.equal(connections(), 3);
   await client.close();
 });
 
-test("leases are extended in time however the clocks differ", TIMEOUT, async (context) => {
+test("leases are extended in time regardless of clock skew", TIMEOUT, async (context) => {
   const hour = 3_600_000;
   const there = (ms: number) => timestampFromMs(Date.now() + ms);
   const streams = new Streams();
-  let answer: (request: ExtendRequest) => void;
-  const extended = new Promise<ExtendRequest>((resolve) => (answer = resolve));
+  let respond: (request: ExtendRequest) => void;
+  const extended = new Promise<ExtendRequest>((resolve) => (respond = resolve));
   const extend = (request: ExtendRequest) => {
-    answer(request);
+    respond(request);
     return {};
   };
-  const begun = performance.now();
+  const started = performance.now();
   const client = await Client.connect(await serve(context, { subscribe: streams.subscribe, extend }));
   client.subscribe("q");
   const leaseRemaining = duration(4_000);
   const ahead = { receipt: "a", leaseExpiresAt: there(hour), leaseRemaining };
-  const behind = { receipt: "b", leaseExpiresAt: there(-hour), leaseRemaining };
-  (await streams.next()).send({ deliveries: [ahead, behind] });
+  const backend = { receipt: "b", leaseExpiresAt: there(-hour), leaseRemaining };
+  (await streams.next()).send({ deliveries: [ahead, backend] });
   const { receipts, leaseDuration } = await extended;
   assert.deepEqual([receipts, leaseDuration?.seconds], [["a", "b"], 4n]);
-  assert.ok(performance.now() - begun > 1_000, "at half their time");
+  assert.ok(performance.now() - started > 1_000, "at half their time");
   await client.close();
 });

@@ -1,11 +1,16 @@
-// Tracing: which spans there are, what they say, and how they hang together.
+// Tracing: spans, their attributes, and their parents and links.
 
 import assert from "node:assert/strict";
 import { beforeEach, test, type TestContext } from "node:test";
 
 import type { HandlerContext } from "@connectrpc/connect";
 import { context as current, SpanKind, trace } from "@opentelemetry/api";
-import { InMemorySpanExporter, NodeTracerProvider, type ReadableSpan, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import {
+  InMemorySpanExporter,
+  NodeTracerProvider,
+  type ReadableSpan,
+  SimpleSpanProcessor,
+} from "@opentelemetry/sdk-trace-node";
 
 import type { PublishRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { connect, published, serve, Streams } from "./server.js";
@@ -13,7 +18,7 @@ import { connect, published, serve, Streams } from "./server.js";
 const TIMEOUT = { timeout: 60_000 };
 const TRACE = "0af7651916cd43dd8448eb211c80319c";
 const SPAN = "b7ad6b7169203331";
-const ELSEWHERE = `00-${TRACE}-${SPAN}-01`;
+const REMOTE_PARENT = `00-${TRACE}-${SPAN}-01`;
 
 const exporter = new InMemorySpanExporter();
 new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
@@ -31,7 +36,7 @@ async function finished(name: string): Promise<ReadableSpan> {
   }
 }
 
-/** The span as the W3C writes it. */
+/** The span as a W3C `traceparent` header. */
 function header(span: ReadableSpan): string {
   const { traceId, spanId, traceFlags } = span.spanContext();
   return `00-${traceId}-${spanId}-${traceFlags.toString(16).padStart(2, "0")}`;
@@ -39,24 +44,25 @@ function header(span: ReadableSpan): string {
 
 const parent = (span: ReadableSpan) => span.parentSpanContext?.spanId;
 
-/** A client, and what its server was asked. */
+/** A client, and the requests that its server receives. */
 async function served(context: TestContext) {
   const streams = new Streams();
   const requests: PublishRequest[] = [];
   const transactions: TransactRequest[] = [];
   const traces: Record<string, string | null> = {};
-  const note = ({ method, requestHeader }: HandlerContext) => void (traces[method.name] = requestHeader.get("traceparent"));
+  const record = ({ method, requestHeader }: HandlerContext) =>
+    void (traces[method.name] = requestHeader.get("traceparent"));
   const url = await serve(context, {
     subscribe: streams.subscribe,
-    publish: (request, about) => {
-      note(about);
+    publish: (request, call) => {
+      record(call);
       requests.push(request);
       return published(request);
     },
-    ack: (_, about) => (note(about), {}),
-    nack: (_, about) => (note(about), {}),
-    transact: (request, about) => {
-      note(about);
+    ack: (_, call) => (record(call), {}),
+    nack: (_, call) => (record(call), {}),
+    transact: (request, call) => {
+      record(call);
       transactions.push(request);
       return { publishes: [{ results: [{ sequence: 1n }] }] };
     },
@@ -65,7 +71,9 @@ async function served(context: TestContext) {
 }
 
 const traced = (receipt: string) => ({
-  deliveries: [{ receipt, sequence: 7n, attempt: 1, message: { attributes: { traceparent: ELSEWHERE } } }],
+  deliveries: [
+    { receipt, sequence: 7n, attempt: 1, message: { attributes: { traceparent: REMOTE_PARENT } } },
+  ],
 });
 
 test("a message carries the span that sent it", TIMEOUT, async (context) => {
@@ -86,18 +94,29 @@ test("a message carries the span that sent it", TIMEOUT, async (context) => {
   assert.equal(traces["Publish"], header(send));
 });
 
-test("a context of the application is kept and linked, and full attributes stay as they are", TIMEOUT, async (context) => {
-  const { client, requests } = await served(context);
-  const full = Object.fromEntries(Array.from({ length: 64 }, (_, index) => [`key ${index}`, ""]));
-  await client.publishAll("q", [{ body: "x", attributes: { traceparent: ELSEWHERE } }, "y", { body: "z", attributes: full }]);
-  const send = await finished("send q");
-  assert.deepEqual(send.links.map((link) => link.context.spanId), [SPAN]);
-  assert.equal(send.attributes["messaging.batch.message_count"], 3);
-  const carried = requests[0]!.messages.map(({ attributes }) => attributes["traceparent"]);
-  assert.deepEqual(carried, [ELSEWHERE, header(send), undefined]);
-});
+test(
+  "a context set by the application is kept and linked, and full attributes are left unchanged",
+  TIMEOUT,
+  async (context) => {
+    const { client, requests } = await served(context);
+    const full = Object.fromEntries(Array.from({ length: 64 }, (_, index) => [`key ${index}`, ""]));
+    await client.publishAll("q", [
+      { body: "x", attributes: { traceparent: REMOTE_PARENT } },
+      "y",
+      { body: "z", attributes: full },
+    ]);
+    const send = await finished("send q");
+    assert.deepEqual(
+      send.links.map((link) => link.context.spanId),
+      [SPAN],
+    );
+    assert.equal(send.attributes["messaging.batch.message_count"], 3);
+    const carried = requests[0]!.messages.map(({ attributes }) => attributes["traceparent"]);
+    assert.deepEqual(carried, [REMOTE_PARENT, header(send), undefined]);
+  },
+);
 
-test("a handler works within the trace of its message", TIMEOUT, async (context) => {
+test("a handler runs in the trace of its message", TIMEOUT, async (context) => {
   const { client, streams, transactions, traces } = await served(context);
   const stop = new AbortController();
   const done = client.work(
@@ -110,8 +129,15 @@ test("a handler works within the trace of its message", TIMEOUT, async (context)
   );
   const stream = await streams.next();
   stream.send(traced("good"));
-  const [worked, ack, send] = [await finished("process q"), await finished("ack q"), await finished("send next")];
-  assert.deepEqual([worked.kind, parent(worked), worked.links[0]?.context.spanId], [SpanKind.CONSUMER, SPAN, SPAN]);
+  const [worked, ack, send] = [
+    await finished("process q"),
+    await finished("ack q"),
+    await finished("send next"),
+  ];
+  assert.deepEqual(
+    [worked.kind, parent(worked), worked.links[0]?.context.spanId],
+    [SpanKind.CONSUMER, SPAN, SPAN],
+  );
   assert.deepEqual([parent(ack), parent(send)], [worked.spanContext().spanId, worked.spanContext().spanId]);
   assert.deepEqual([ack.kind, ack.attributes["messaging.operation.type"]], [SpanKind.CLIENT, "settle"]);
   assert.equal(transactions[0]!.publishes[0]!.messages[0]!.attributes["traceparent"], header(send));
@@ -126,7 +152,7 @@ test("a handler works within the trace of its message", TIMEOUT, async (context)
   await done;
 });
 
-test("what is taken by hand is received", TIMEOUT, async (context) => {
+test("a subscription records receive spans", TIMEOUT, async (context) => {
   const { client, streams } = await served(context);
   const subscription = client.subscribe("q");
   (await streams.next()).send(traced("a"));

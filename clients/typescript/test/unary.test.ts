@@ -1,4 +1,4 @@
-// Calls with one answer, against a server that writes HTTP/2 by hand.
+// Unary calls, against a server that writes raw HTTP/2.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -10,42 +10,51 @@ import { connect, gate, serve, serveStreams } from "./server.js";
 const TIMEOUT = { timeout: 60_000 };
 const EMPTY = [0, 0, 0, 0, 0];
 
-type Answer = (stream: ServerHttp2Stream) => void;
+type Response = (stream: ServerHttp2Stream) => void;
 
-function answer(bytes: number[], trailers: Record<string, string> = { "grpc-status": "0" }): Answer {
+function respond(bytes: number[], trailers: Record<string, string> = { "grpc-status": "0" }): Response {
   return (stream) => {
     stream.respond({ "content-type": "application/grpc" }, { waitForTrailers: true });
     stream.on("wantTrailers", () => stream.sendTrailers(trailers)).end(Buffer.from(bytes));
   };
 }
 
-/** A call that is repeated only if the server certainly did nothing. */
-async function call(context: TestContext, ...answers: Answer[]) {
+/** Makes a call that is not idempotent, so it is retried only if it was certainly not processed. */
+async function call(context: TestContext, ...answers: Response[]) {
   const client = await connect(context, await serveStreams(context, (stream) => answers.shift()!(stream)));
   return client.admin.createToken({});
 }
 
-test("an answer without the status OK is no success", TIMEOUT, async (context) => {
-  await assert.rejects(call(context, answer(EMPTY, { "grpc-status": "5" })), { code: "NOT_FOUND" });
+test("a response without status OK fails the call", TIMEOUT, async (context) => {
+  await assert.rejects(call(context, respond(EMPTY, { "grpc-status": "5" })), { code: "NOT_FOUND" });
   const lost = { code: "UNAVAILABLE", unprocessed: false };
-  await assert.rejects(call(context, answer(EMPTY, {})), lost);
-  await assert.rejects(call(context, (stream) => stream.respond({ ":status": 503 })), lost);
-  await assert.rejects(call(context, (stream) => stream.session!.destroy()), lost);
+  await assert.rejects(call(context, respond(EMPTY, {})), lost);
+  await assert.rejects(
+    call(context, (stream) => stream.respond({ ":status": 503 })),
+    lost,
+  );
+  await assert.rejects(
+    call(context, (stream) => stream.session!.destroy()),
+    lost,
+  );
 });
 
-test("an answer must be exactly one uncompressed message", TIMEOUT, async (context) => {
+test("a response must be exactly one uncompressed message", TIMEOUT, async (context) => {
   for (const bytes of [[], [0, 0, 0, 0, 1], [1, 0, 0, 0, 0], [...EMPTY, ...EMPTY]]) {
-    await assert.rejects(call(context, answer(bytes)), { code: "INTERNAL", message: /exactly one/ });
+    await assert.rejects(call(context, respond(bytes)), { code: "INTERNAL", message: /exactly one/ });
   }
 });
 
-test("a refused stream is tried again", TIMEOUT, async (context) => {
-  await call(context, (stream) => stream.close(constants.NGHTTP2_REFUSED_STREAM), answer(EMPTY));
+test("a refused stream is retried", TIMEOUT, async (context) => {
+  await call(context, (stream) => stream.close(constants.NGHTTP2_REFUSED_STREAM), respond(EMPTY));
 });
 
-test("an answer of many frames arrives whole", TIMEOUT, async (context) => {
+test("a response of many frames is reassembled", TIMEOUT, async (context) => {
   const body = Uint8Array.from({ length: 100_000 }, (_, at) => at % 251);
-  const client = await connect(context, await serve(context, { receive: () => ({ deliveries: [{ message: { body } }] }) }));
+  const client = await connect(
+    context,
+    await serve(context, { receive: () => ({ deliveries: [{ message: { body } }] }) }),
+  );
   assert.deepEqual((await client.receive("q"))[0]?.body, body);
 });
 
@@ -58,11 +67,14 @@ test("a call is cancelled at its deadline", TIMEOUT, async (context) => {
   });
   const client = await connect(context, url);
   context.mock.timers.enable({ apis: ["setTimeout"] });
-  await assert.rejects(client.withDeadline(2_000).ack("q", ["a"]), { code: "DEADLINE_EXCEEDED", unprocessed: false });
+  await assert.rejects(client.withDeadline(2_000).ack("q", ["a"]), {
+    code: "DEADLINE_EXCEEDED",
+    unprocessed: false,
+  });
   await cancelled.opened;
 });
 
-test("closing the client ends a call under way", TIMEOUT, async (context) => {
+test("closing the client ends a running call", TIMEOUT, async (context) => {
   const client = await connect(context, await serveStreams(context, (): void => void client.close()));
   await assert.rejects(client.ack("q", ["a"]), { code: "CANCELLED", unprocessed: false });
 });

@@ -113,7 +113,13 @@ test("empty bodies, buffers, class instances and values of another realm are pub
     body = "d";
   }
   const foreign = runInNewContext("[new Uint8Array([98]), { body: 'c', attributes: { k: 'v' } }]");
-  await client.publishAll("q", ["", Buffer.from("a"), ...foreign, new Order(), { body: "", delayMs: undefined }]);
+  await client.publishAll("q", [
+    "",
+    Buffer.from("a"),
+    ...foreign,
+    new Order(),
+    { body: "", delayMs: undefined },
+  ]);
   await client.publisher("q", { callsInFlight: undefined }).publish("e");
   assert.deepEqual(sent, ["", "a", "b", "c", "d", "", "e"]);
 });

@@ -1,4 +1,4 @@
-// What becomes of a message that a worker was given, and how a worker ends.
+// Workers: how messages are settled when handlers fail, leases are lost, or the worker stops.
 
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
@@ -9,45 +9,56 @@ import type { Delivery } from "../src/delivery.js";
 import { ReceiptFailureReason as Reason } from "../src/gen/bbq/v1/message_pb.js";
 import type { NackRequest, TransactRequest } from "../src/gen/bbq/v1/queue_service_pb.js";
 import { type Handler, Permanent, reasonOf, RetryAfter, type WorkOptions } from "../src/worker.js";
-import { bodies, connect, gate, refusal, serve, Streams } from "./server.js";
+import { bodies, connect, gate, statusError, serve, Streams } from "./server.js";
 
 const TIMEOUT = { timeout: 60_000 };
 
-/** A worker on a stream that the test writes; tells what was settled and how, in order, and what `onError` was told. */
-async function working(context: TestContext, handler: Handler, options: WorkOptions = {}, refuse?: string) {
+/** A worker on a scripted stream. `settled` logs the settlements, `reported` the calls of `onError`. */
+async function working(
+  context: TestContext,
+  handler: Handler,
+  options: WorkOptions = {},
+  staleReceipt?: string,
+) {
   const streams = new Streams();
   const settled: string[] = [];
   const waiting: (() => void)[] = [];
-  const answer = (receipts: string[], how: string) => {
+  const respond = (receipts: string[], how: string) => {
     settled.push(...receipts.map((receipt) => `${receipt} ${how}`));
     for (const resolve of waiting.splice(0)) resolve();
-    return { failures: receipts.filter((receipt) => receipt === refuse).map((receipt) => ({ receipt, reason: Reason.SUPERSEDED })) };
+    return {
+      failures: receipts
+        .filter((receipt) => receipt === staleReceipt)
+        .map((receipt) => ({ receipt, reason: Reason.SUPERSEDED })),
+    };
   };
-  const said = ({ deadLetter, delay, unstarted, reason }: NackRequest) =>
-    [deadLetter ? "dead" : "nacked", delay && `after ${delay.seconds} s`, unstarted && "unstarted", reason].filter(Boolean).join(" ");
+  const describe = ({ deadLetter, delay, unstarted, reason }: NackRequest) =>
+    [deadLetter ? "dead" : "nacked", delay && `after ${delay.seconds} s`, unstarted && "unstarted", reason]
+      .filter(Boolean)
+      .join(" ");
   const url = await serve(context, {
     subscribe: streams.subscribe,
-    ack: ({ receipts }) => answer(receipts, "acked"),
-    nack: (request) => answer(request.receipts, said(request)),
+    ack: ({ receipts }) => respond(receipts, "acked"),
+    nack: (request) => respond(request.receipts, describe(request)),
     transact: ({ acks, publishes, transactionId }: TransactRequest) => {
       const [publish] = publishes;
       assert.match(transactionId, /^[0-9a-f]{32}$/);
-      if (publish!.target.value === "full") throw refusal(Code.ResourceExhausted, "QUEUE_FULL");
-      answer(acks[0]!.receipts, `acked for ${publish!.target.value} ${bodies(publish!)}`);
+      if (publish!.target.value === "full") throw statusError(Code.ResourceExhausted, "QUEUE_FULL");
+      respond(acks[0]!.receipts, `acked for ${publish!.target.value} ${bodies(publish!)}`);
       return { publishes: [{ results: [{ sequence: 1n }] }] };
     },
   });
   const client = await connect(context, url);
-  const told: string[] = [];
-  const onError = (error: unknown, job: Delivery) => void told.push(`${job.receipt} ${String(error)}`);
+  const reported: string[] = [];
+  const onError = (error: unknown, job: Delivery) => void reported.push(`${job.receipt} ${String(error)}`);
   const done = client.work("q", handler, { onError, leaseDurationMs: 600_000, ...options });
   const until = async (count: number) => {
     while (settled.length < count) await new Promise<void>((resolve) => waiting.push(resolve));
   };
-  return { streams, stream: await streams.next(), settled, until, told, done };
+  return { streams, stream: await streams.next(), settled, until, reported, done };
 }
 
-test("how its handler ends decides what becomes of a message", TIMEOUT, async (context) => {
+test("the handler's outcome decides the settlement", TIMEOUT, async (context) => {
   const ends: Record<string, Handler> = {
     returns: () => {},
     throws: () => {
@@ -63,19 +74,21 @@ test("how its handler ends decides what becomes of a message", TIMEOUT, async (c
     unawaited: (job) => void job.deadLetter("by hand"),
     publishes: (job) => job.ackAndPublish("results", "done"),
     full: (job) => job.ackAndPublish("full", "done"),
-    // `onError` of this test fails with it.
+    // This value also makes the test's `onError` throw.
     odd: () => {
       throw { toString: null };
     },
   };
   const stop = new AbortController();
-  const { stream, settled, until, told, done } = await working(context, (job) => ends[job.text()]!(job), { signal: stop.signal });
+  const { stream, settled, until, reported, done } = await working(context, (job) => ends[job.text()]!(job), {
+    signal: stop.signal,
+  });
   stream.deliver(...Object.keys(ends));
   await until(9);
   stop.abort();
   await done;
   assert.deepEqual(settled.sort(), [
-    "full nacked BbqError: refused: QUEUE_FULL; nothing was stored",
+    "full nacked BbqError: rejected: QUEUE_FULL; nothing was stored",
     "itself nacked after 7 s",
     "later nacked after 60 s too many calls",
     "odd nacked { toString: null }",
@@ -85,38 +98,47 @@ test("how its handler ends decides what becomes of a message", TIMEOUT, async (c
     "throws nacked Error: no such customer",
     "unawaited dead by hand",
   ]);
-  assert.deepEqual(told.map((line) => line.split(" ")[0]).sort(), ["full", "later", "permanent", "throws"]);
-});
-
-test("a job is acked only after the work that its handler returned has finished", TIMEOUT, async (context) => {
-  const fail = async () => {
-    await new Promise((resolve) => setImmediate(resolve));
-    throw new Error("failed late");
-  };
-  const handlers: Record<string, Handler> = {
-    thenable: () => ({ then: (resolve: () => void, reject: () => void) => fail().then(resolve, reject) }),
-    promises: () => [1, fail()],
-    generator: () => (function* () {})(),
-    asyncGenerator: async () => (async function* () {})(),
-    curried: () => () => {},
-    values: () => [1, new Map().keys()],
-  };
-  const stop = new AbortController();
-  const handler: Handler = (job) => handlers[job.text()]!(job);
-  const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
-  stream.deliver(...Object.keys(handlers));
-  await until(6);
-  stop.abort();
-  await done;
-  assert.deepEqual(settled.map((line) => line.split(/[,;]/)[0]).sort(), [
-    "asyncGenerator nacked TypeError: the handler returned a generator",
-    "curried nacked TypeError: the handler returned a function",
-    "generator nacked TypeError: the handler returned a generator",
-    "promises nacked Error: failed late",
-    "thenable nacked Error: failed late",
-    "values acked",
+  assert.deepEqual(reported.map((line) => line.split(" ")[0]).sort(), [
+    "full",
+    "later",
+    "permanent",
+    "throws",
   ]);
 });
+
+test(
+  "a job is acked only after the work that its handler returned has finished",
+  TIMEOUT,
+  async (context) => {
+    const fail = async () => {
+      await new Promise((resolve) => setImmediate(resolve));
+      throw new Error("failed late");
+    };
+    const handlers: Record<string, Handler> = {
+      thenable: () => ({ then: (resolve: () => void, reject: () => void) => fail().then(resolve, reject) }),
+      promises: () => [1, fail()],
+      generator: () => (function* () {})(),
+      asyncGenerator: async () => (async function* () {})(),
+      curried: () => () => {},
+      values: () => [1, new Map().keys()],
+    };
+    const stop = new AbortController();
+    const handler: Handler = (job) => handlers[job.text()]!(job);
+    const { stream, settled, until, done } = await working(context, handler, { signal: stop.signal });
+    stream.deliver(...Object.keys(handlers));
+    await until(6);
+    stop.abort();
+    await done;
+    assert.deepEqual(settled.map((line) => line.split(/[,;]/)[0]).sort(), [
+      "asyncGenerator nacked TypeError: the handler returned a generator",
+      "curried nacked TypeError: the handler returned a function",
+      "generator nacked TypeError: the handler returned a generator",
+      "promises nacked Error: failed late",
+      "thenable nacked Error: failed late",
+      "values acked",
+    ]);
+  },
+);
 
 test("a generator function is rejected before subscribing", TIMEOUT, async (context) => {
   const client = await connect(context, await serve(context, {}));
@@ -138,7 +160,7 @@ test("an async `onError` that rejects is logged and does not end the process", T
   await done;
 });
 
-test("it works on as many messages at once as it was asked to, and holds one more", TIMEOUT, async (context) => {
+test("a worker runs `concurrency` handlers and prefetches a quarter more", TIMEOUT, async (context) => {
   const stop = new AbortController();
   const { opened, open } = gate();
   const full = gate();
@@ -160,105 +182,119 @@ test("it works on as many messages at once as it was asked to, and holds one mor
   await done;
 });
 
-test("a handler whose lease is lost is cancelled, and what it returns counts for nothing", TIMEOUT, async (context) => {
+test("a handler that lost its lease is cancelled and not acked", TIMEOUT, async (context) => {
   const stop = new AbortController();
-  const begun = gate();
+  const started = gate();
   const handler = async (job: Delivery) => {
     if (job.text() === "next") return;
-    begun.open();
+    started.open();
     await new Promise((resolve) => job.signal.addEventListener("abort", resolve));
   };
-  const { stream, settled, until, told, done } = await working(context, handler, { concurrency: 1, signal: stop.signal });
+  const { stream, settled, until, reported, done } = await working(context, handler, {
+    concurrency: 1,
+    signal: stop.signal,
+  });
   stream.deliver("lost");
-  await begun.opened;
+  await started.opened;
   stream.send({ lost: [{ receipt: "lost", reason: Reason.SUPERSEDED }] });
   stream.deliver("next");
   await until(1);
   stop.abort();
   await done;
   assert.deepEqual(settled, ["next acked"]);
-  assert.deepEqual(told, ["lost BbqError: the lease was lost: another consumer got the message"]);
+  assert.deepEqual(reported, ["lost BbqError: the lease was lost: another consumer got the message"]);
 });
 
-test("a settlement waits for a server that is away, however long", TIMEOUT, async (context) => {
+test("a settlement is retried for as long as the server is unavailable", TIMEOUT, async (context) => {
   const stop = new AbortController();
   const streams = new Streams();
   const acked = gate();
-  let tries = 0;
+  let attempts = 0;
   const ack = () => {
-    tries += 1;
-    // As a call ends whose time is over.
-    if (tries < 4) throw refusal(Code.DeadlineExceeded, "DEADLINE_EXCEEDED");
+    attempts += 1;
+    // As if the call's deadline had passed.
+    if (attempts < 4) throw statusError(Code.DeadlineExceeded, "DEADLINE_EXCEEDED");
     setImmediate(acked.open);
     return {};
   };
   const client = await connect(context, await serve(context, { subscribe: streams.subscribe, ack }));
-  const told: unknown[] = [];
-  const onError = (error: unknown) => void told.push(error);
+  const reported: unknown[] = [];
+  const onError = (error: unknown) => void reported.push(error);
   const done = client.work("q", () => {}, { signal: stop.signal, onError, leaseDurationMs: 600_000 });
   (await streams.next()).deliver("a");
   await acked.opened;
   stop.abort();
   await done;
-  assert.deepEqual(told, []);
+  assert.deepEqual(reported, []);
 });
 
-test("a settlement that changed nothing is told, once", TIMEOUT, async (context) => {
+test("a rejected receipt is reported once", TIMEOUT, async (context) => {
   for (const handler of [() => {}, (job: Delivery) => job.ack(), (job: Delivery) => void job.ack()]) {
     const stop = new AbortController();
-    const { stream, until, told, done } = await working(context, handler, { signal: stop.signal }, "a");
+    const { stream, until, reported, done } = await working(context, handler, { signal: stop.signal }, "a");
     stream.deliver("a");
     await until(1);
     stop.abort();
     await done;
-    assert.deepEqual(told, ["a ReceiptError: receipt a changed nothing: another consumer got the message"]);
+    assert.deepEqual(reported, ["a ReceiptError: receipt a was rejected: another consumer got the message"]);
   }
 });
 
-test("SIGTERM lets handlers finish, gives back what nobody began, and ends the worker normally", TIMEOUT, async (context) => {
-  const { opened, open } = gate();
-  const begun = gate();
-  const listeners = process.listenerCount("SIGTERM");
-  const handler = async () => {
-    begun.open();
-    await opened;
-  };
-  const { streams, stream, settled, done } = await working(context, handler, { concurrency: 1 });
-  stream.deliver("begun", "waits");
-  await begun.opened;
-  process.emit("SIGTERM");
-  assert.equal(process.listenerCount("SIGTERM"), listeners, "a second signal ends the process");
-  const { request } = await streams.next();
-  assert.deepEqual(request.receipts, ["begun"]);
-  open();
-  await done;
-  assert.deepEqual(settled, ["begun acked"]);
-});
+test(
+  "SIGTERM requeues buffered messages, lets handlers finish, and ends the worker normally",
+  TIMEOUT,
+  async (context) => {
+    const { opened, open } = gate();
+    const started = gate();
+    const listeners = process.listenerCount("SIGTERM");
+    const handler = async () => {
+      started.open();
+      await opened;
+    };
+    const { streams, stream, settled, done } = await working(context, handler, { concurrency: 1 });
+    stream.deliver("begun", "waits");
+    await started.opened;
+    process.emit("SIGTERM");
+    assert.equal(process.listenerCount("SIGTERM"), listeners, "a second signal ends the process");
+    const { request } = await streams.next();
+    assert.deepEqual(request.receipts, ["begun"]);
+    open();
+    await done;
+    assert.deepEqual(settled, ["begun acked"]);
+  },
+);
 
-test("after the grace time handlers are cancelled, and their messages given back", TIMEOUT, async (context) => {
-  const stop = new AbortController();
-  const begun = gate();
-  let count = 0;
-  const handler = async (job: Delivery) => {
-    count += 1;
-    if (count === 2) begun.open();
-    await new Promise((_, reject) => {
-      if (job.text() === "listens") job.signal.addEventListener("abort", () => reject(job.signal.reason));
+test(
+  "after the grace period, handlers are cancelled and their messages requeued",
+  TIMEOUT,
+  async (context) => {
+    const stop = new AbortController();
+    const started = gate();
+    let count = 0;
+    const handler = async (job: Delivery) => {
+      count += 1;
+      if (count === 2) started.open();
+      await new Promise((_, reject) => {
+        if (job.text() === "listens") job.signal.addEventListener("abort", () => reject(job.signal.reason));
+      });
+    };
+    const { stream, settled, reported, done } = await working(context, handler, {
+      signal: stop.signal,
+      graceMs: 10,
     });
-  };
-  const { stream, settled, told, done } = await working(context, handler, { signal: stop.signal, graceMs: 10 });
-  stream.deliver("listens", "deaf");
-  await begun.opened;
-  stop.abort();
-  await done;
-  const reason = "BbqError: the worker was told to stop, and its grace time is over";
-  assert.deepEqual(settled, ["listens nacked unstarted", "deaf nacked unstarted"]);
-  assert.deepEqual(told, [`listens ${reason}`, `deaf ${reason}`]);
-});
+    stream.deliver("listens", "deaf");
+    await started.opened;
+    stop.abort();
+    await done;
+    const reason = "BbqError: the worker is stopping, and its grace period has ended";
+    assert.deepEqual(settled, ["listens nacked unstarted", "deaf nacked unstarted"]);
+    assert.deepEqual(reported, [`listens ${reason}`, `deaf ${reason}`]);
+  },
+);
 
-test("a worker ends with an error if its queue is not there", TIMEOUT, async (context) => {
+test("a worker throws if the queue does not exist", TIMEOUT, async (context) => {
   const { stream, done } = await working(context, () => {});
-  stream.send(refusal(Code.NotFound, "QUEUE_NOT_FOUND"));
+  stream.send(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
   await assert.rejects(done, { reason: "QUEUE_NOT_FOUND" });
 });
 

@@ -1,0 +1,246 @@
+// The unary calls of QueueService that change state: publish, ack, nack, extend and transact.
+//
+// Clients, publishers, subscriptions and deliveries all make these calls through a `QueueStub`. It numbers
+// publishes for deduplication and splits long lists of receipts.
+
+import { randomBytes } from "node:crypto";
+
+import type { Connection } from "./connection.js";
+import { BbqError, type ReceiptFailure, type ReceiptFailureReason, deadlineBeforeSend } from "./error.js";
+import {
+  type Message as WireMessage,
+  type ReceiptFailure as WireFailure,
+  ReceiptFailureReason as Reason,
+} from "./gen/bbq/v1/message_pb.js";
+import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import {
+  type Publishable,
+  type Published,
+  published,
+  type Target,
+  wireMessages,
+  wireTarget,
+} from "./message.js";
+import { duration } from "./time.js";
+import * as tracing from "./tracing.js";
+import { checkReceipts, checkShape, type Shape } from "./validation.js";
+
+const { method } = QueueService;
+
+/**
+ * The server deduplicates a publish for 10 minutes and a transaction for an hour. The margin covers transit.
+ */
+const PUBLISH_RETRY_WINDOW_MS = 9 * 60_000;
+const TRANSACTION_RETRY_WINDOW_MS = 55 * 60_000;
+/** The server's limit on the receipts of one request. */
+export const RECEIPTS_MAX = 10_000;
+
+/** Options of a nack. */
+export interface Nack {
+  /** The time before the next attempt. Default: the queue's backoff. */
+  delayMs?: number;
+  /** Dead-letter the message instead of retrying it. */
+  deadLetter?: boolean;
+  /** Kept with a dead-lettered message. At most 1 KiB. */
+  reason?: string;
+  /**
+   * Work never started: the message is ready at once, and the attempt does not count. Excludes the others.
+   */
+  unstarted?: boolean;
+}
+
+/** Acks and publishes that commit atomically. */
+export interface Transaction {
+  /** The receipts to ack. One stale receipt aborts the transaction. */
+  acks?: { queue: string; receipts: string[] }[];
+  /** The messages to publish. */
+  publishes?: { to: Target; messages: Publishable[] }[];
+  /** Set it to repeat the same transaction safely within an hour. At most 256 bytes. Default: random. */
+  transactionId?: string;
+}
+
+const NACK: Shape<Nack> = {
+  delayMs: "a number",
+  deadLetter: "a boolean",
+  reason: "a string",
+  unstarted: "a boolean",
+};
+const TRANSACTION: Shape<Transaction> = {
+  acks: "an array",
+  publishes: "an array",
+  transactionId: "a string",
+};
+
+/** Throws INVALID_ARGUMENT for an unknown key or a wrong type. */
+export function checkNack(options: Nack): void {
+  checkShape("the nack options", options, NACK);
+}
+
+function checkTransaction(transaction: Transaction): void {
+  checkShape("the transaction", transaction, TRANSACTION);
+  for (const ack of transaction.acks ?? []) {
+    checkShape("an entry of `acks`", ack, { queue: "a string", receipts: "an array" }, ["queue", "receipts"]);
+    checkReceipts(ack.receipts);
+  }
+  for (const publish of transaction.publishes ?? []) {
+    checkShape("an entry of `publishes`", publish, { to: "checked by the caller", messages: "an array" });
+  }
+}
+
+/** Makes calls with one deadline. The stubs that `withDeadline` derives share the producer id. */
+export class QueueStub {
+  constructor(
+    readonly connection: Connection,
+    readonly deadlineMs: number,
+    private readonly producer = new Producer(),
+  ) {}
+
+  withDeadline(deadlineMs: number): QueueStub {
+    return new QueueStub(this.connection, deadlineMs, this.producer);
+  }
+
+  /** Publishes atomically. The deadline counts from `started`. */
+  async publish(to: Target, messages: WireMessage[], started = performance.now()): Promise<Published[]> {
+    if (messages.length === 0) return [];
+    const { producer } = this;
+    const end = started + this.deadlineMs;
+    const sequence = await producer.begin(end - performance.now());
+    try {
+      const request = {
+        ...wireTarget(to),
+        messages,
+        producerId: producer.id,
+        requestSequence: BigInt(sequence),
+        firstUnconfirmedSequence: BigInt(producer.firstUnconfirmed),
+      };
+      const limits = { deadlineMs: end - performance.now(), retryWindowMs: PUBLISH_RETRY_WINDOW_MS };
+      const { results } = await this.connection.unary(method.publish, request, limits);
+      if (results.length === messages.length) return published(results);
+    } finally {
+      producer.end(sequence);
+    }
+    throw new BbqError("INTERNAL", "the publish response does not have one result per message");
+  }
+
+  ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
+    const limits = { deadlineMs: this.deadlineMs };
+    return inChunks(receipts, (chunk) =>
+      this.connection.unary(method.ack, { queue, receipts: chunk }, limits),
+    );
+  }
+
+  nack(queue: string, receipts: string[], nack: Nack): Promise<ReceiptFailure[]> {
+    const { deadLetter = false, reason = "", unstarted = false, delayMs } = nack;
+    const delay = delayMs === undefined ? {} : { delay: duration(delayMs) };
+    const request = { queue, deadLetter, reason, unstarted, ...delay };
+    const limits = { deadlineMs: this.deadlineMs };
+    return inChunks(receipts, (chunk) =>
+      this.connection.unary(method.nack, { ...request, receipts: chunk }, limits),
+    );
+  }
+
+  extend(queue: string, receipts: string[], leaseDurationMs?: number): Promise<ReceiptFailure[]> {
+    const lease = leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
+    const limits = { deadlineMs: this.deadlineMs };
+    return inChunks(receipts, (chunk) =>
+      this.connection.unary(method.extend, { queue, receipts: chunk, ...lease }, limits),
+    );
+  }
+
+  async transact(transaction: Transaction): Promise<Published[][]> {
+    checkTransaction(transaction);
+    const { acks = [], publishes = [], transactionId } = transaction;
+    const batches = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
+    const spans = batches.map(({ to, messages }) => tracing.send(to, messages, true));
+    const request = {
+      acks,
+      publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })),
+      transactionId: transactionId || randomBytes(16).toString("hex"),
+    };
+    const limits = { deadlineMs: this.deadlineMs, retryWindowMs: TRANSACTION_RETRY_WINDOW_MS };
+    const call = () => this.connection.unary(method.transact, request, limits);
+    const response = spans[0]?.run(call) ?? call();
+    for (const span of spans) void span.endWith(response);
+    return (await response).publishes.map((publish) => published(publish.results));
+  }
+}
+
+/** Converts the server's receipt failures to plain objects. */
+export function failures(wire: WireFailure[]): ReceiptFailure[] {
+  return wire.map(({ receipt, reason }) => ({ receipt, reason: Reason[reason] as ReceiptFailureReason }));
+}
+
+/** Makes one call per RECEIPTS_MAX receipts. Returns the receipts that the server rejected. */
+async function inChunks(
+  receipts: string[],
+  call: (chunk: string[]) => Promise<{ failures: WireFailure[] }>,
+): Promise<ReceiptFailure[]> {
+  checkReceipts(receipts);
+  const failed: ReceiptFailure[] = [];
+  for (let start = 0; start < receipts.length; start += RECEIPTS_MAX) {
+    failed.push(...failures((await call(receipts.slice(start, start + RECEIPTS_MAX))).failures));
+  }
+  return failed;
+}
+
+/** The number of calls that the server remembers per producer. */
+const UNCONFIRMED_MAX = 10_000;
+
+/**
+ * Numbers the Publish calls of a connection, so that the server can deduplicate retries.
+ *
+ * A call keeps its number across attempts. The numbers from the first unconfirmed call to the newest never
+ * span more than the server remembers.
+ */
+export class Producer {
+  readonly id = randomBytes(16).toString("hex");
+  #last = 0;
+  /** In ascending order. */
+  readonly #unconfirmed = new Set<number>();
+  readonly #waiting = new Set<(sequence: number) => void>();
+
+  /** Only tests pass a smaller limit. */
+  constructor(private readonly unconfirmedMax = UNCONFIRMED_MAX) {}
+
+  /** The lowest sequence number that may still be retried. */
+  get firstUnconfirmed(): number {
+    const [first = this.#last + 1] = this.#unconfirmed;
+    return first;
+  }
+
+  /** Assigns the next sequence number, waiting while too many are unconfirmed. Pair it with `end`. */
+  async begin(timeoutMs: number): Promise<number> {
+    if (this.#waiting.size === 0 && !this.#isFull()) return this.#next();
+    return new Promise((resolve, reject) => {
+      const timer = setTimeout(() => {
+        this.#waiting.delete(begin);
+        reject(deadlineBeforeSend(`${this.unconfirmedMax} earlier publishes were not confirmed`));
+      }, timeoutMs);
+      const begin = (call: number) => {
+        clearTimeout(timer);
+        resolve(call);
+      };
+      this.#waiting.add(begin);
+    });
+  }
+
+  /** Records that the call will not be retried. */
+  end(call: number): void {
+    this.#unconfirmed.delete(call);
+    for (const begin of this.#waiting) {
+      if (this.#isFull()) break;
+      this.#waiting.delete(begin);
+      begin(this.#next());
+    }
+  }
+
+  #isFull(): boolean {
+    return this.#last + 1 - this.firstUnconfirmed >= this.unconfirmedMax;
+  }
+
+  #next(): number {
+    this.#last += 1;
+    this.#unconfirmed.add(this.#last);
+    return this.#last;
+  }
+}
