@@ -6,7 +6,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use bbq::cli::{Cli, Differs, OutputClosed, tell};
+use bbq::cli::{Cli, Differs, OutputClosed, print_stderr};
 use clap::Parser as _;
 use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
@@ -50,6 +50,6 @@ fn report(error: &anyhow::Error) -> ExitCode {
         usage.exit();
     }
     let text = format!("{error:#}").split_whitespace().collect::<Vec<_>>().join(" ");
-    tell(format_args!("error: {text}"));
+    print_stderr(format_args!("error: {text}"));
     ExitCode::FAILURE
 }

@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// batcher turns many items into few calls: what is there goes as soon as a call may be made, and while it is in flight the
-// next one fills. Items go in the order in which they were given; one call at a time unless more are allowed.
+// batcher groups items into calls, in the order of put. There is no linger time: a batch is sent as soon as a
+// call slot is free, and the next batch fills while it is in flight.
 type batcher[Item, Result any] struct {
-	// call answers each of its items.
+	// call sends a batch and returns one outcome per item.
 	call func([]Item) []outcome[Result]
-	// A call has at most so many items and bytes, but at least one item; 0 bytes means any.
+	// The limits of a batch, which always has at least one item. A bytesMax of 0 means no limit.
 	itemsMax, bytesMax int
 	size               func(Item) int
 	// callsMax is how many calls may be in flight; 0 means one.
@@ -21,14 +21,14 @@ type batcher[Item, Result any] struct {
 
 	mutex   sync.Mutex
 	waiting []entry[Item, Result]
-	// How many goroutines make calls.
+	// running is the number of goroutines that make calls.
 	running int
-	// How many items were taken, and how many of them have gone into calls.
-	taken, gone uint64
-	// inFlight has the number of the first item of each call.
+	// taken counts the accepted items, and sent those that have been put into a batch.
+	taken, sent uint64
+	// inFlight holds the index of the first item of each running call.
 	inFlight []uint64
 	flushes  []flush
-	// enough rings when awaited items are waiting.
+	// enough is signalled when the number of waiting items reaches awaited.
 	enough  chan struct{}
 	awaited int
 }
@@ -44,13 +44,13 @@ type entry[Item, Result any] struct {
 	done func(outcome[Result])
 }
 
-// flush is done when the first so many are answered.
+// flush is a waiter whose done is closed when the first `taken` items have an outcome.
 type flush struct {
 	taken uint64
 	done  chan struct{}
 }
 
-// put takes an item; it goes whether or not anyone waits for the outcome, which done is called with.
+// put queues an item. done is called with its outcome.
 func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) {
 	entry := entry[Item, Result]{item: item, done: done}
 	if b.bytesMax > 0 {
@@ -61,7 +61,7 @@ func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) {
 	b.waiting = append(b.waiting, entry)
 	b.taken++
 	if len(b.waiting) == b.awaited {
-		ring(b.enough)
+		notify(b.enough)
 	}
 	if b.running < max(b.callsMax, 1) {
 		b.running++
@@ -69,30 +69,30 @@ func (b *batcher[Item, Result]) put(item Item, done func(outcome[Result])) {
 	}
 }
 
-// count is how many items wait for a call.
+// count returns the number of items that are not in a batch yet.
 func (b *batcher[Item, Result]) count() int {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
 	return len(b.waiting)
 }
 
-// await returns when so many items wait, or the time is over.
+// await blocks until count items are waiting or bound has passed.
 func (b *batcher[Item, Result]) await(count int, bound time.Duration) {
 	enough := make(chan struct{}, 1)
 	b.mutex.Lock()
 	b.awaited, b.enough = count, enough
 	b.mutex.Unlock()
 	if b.count() < count {
-		within(bound, enough)
+		waitAll(bound, enough)
 	}
 }
 
-// flushed is closed when all that was taken before is answered, whatever comes after it.
+// flushed returns a channel that is closed when every item put so far has an outcome.
 func (b *batcher[Item, Result]) flushed() <-chan struct{} {
 	done := make(chan struct{})
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
-	if b.answered() == b.taken {
+	if b.firstPending() == b.taken {
 		close(done)
 	} else {
 		b.flushes = append(b.flushes, flush{b.taken, done})
@@ -103,37 +103,38 @@ func (b *batcher[Item, Result]) flushed() <-chan struct{} {
 func (b *batcher[Item, Result]) run() {
 	for first, batch := b.next(); batch != nil; first, batch = b.next() {
 		items := make([]Item, len(batch))
-		for at, entry := range batch {
-			items[at] = entry.item
+		for i, entry := range batch {
+			items[i] = entry.item
 		}
-		for at, outcome := range b.call(items) {
-			batch[at].done(outcome)
+		for i, outcome := range b.call(items) {
+			batch[i].done(outcome)
 		}
-		b.answer(first)
+		b.complete(first)
 	}
 }
 
-// answered is the number of the first item that is not answered.
-func (b *batcher[Item, Result]) answered() uint64 {
+// firstPending returns the index of the first item without an outcome.
+func (b *batcher[Item, Result]) firstPending() uint64 {
 	if len(b.inFlight) == 0 {
-		return b.gone
+		return b.sent
 	}
 	return slices.Min(b.inFlight)
 }
 
-// answer says that the call is answered whose first item has this number.
-func (b *batcher[Item, Result]) answer(first uint64) {
+// complete records the end of the call whose first item has this index.
+func (b *batcher[Item, Result]) complete(first uint64) {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
-	at := slices.Index(b.inFlight, first)
-	b.inFlight = slices.Delete(b.inFlight, at, at+1)
-	for answered := b.answered(); len(b.flushes) > 0 && b.flushes[0].taken <= answered; {
+	i := slices.Index(b.inFlight, first)
+	b.inFlight = slices.Delete(b.inFlight, i, i+1)
+	for firstPending := b.firstPending(); len(b.flushes) > 0 && b.flushes[0].taken <= firstPending; {
 		close(b.flushes[0].done)
 		b.flushes = b.flushes[1:]
 	}
 }
 
-// next is the next call and the number of its first item; without items there is none, and the goroutine that asked ends.
+// next takes the next batch and returns it with the index of its first item. If nothing is waiting it returns
+// nil, and the calling goroutine must exit.
 func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
 	if b.gather != nil {
 		b.gather()
@@ -154,8 +155,8 @@ func (b *batcher[Item, Result]) next() (uint64, []entry[Item, Result]) {
 	}
 	batch := b.waiting[:count:count]
 	b.waiting = b.waiting[count:]
-	first := b.gone
+	first := b.sent
 	b.inFlight = append(b.inFlight, first)
-	b.gone += uint64(count)
+	b.sent += uint64(count)
 	return first, batch
 }

@@ -1,7 +1,8 @@
-// Package bbq is the Go client of BBQ, a durable message queue: gRPC over HTTP/3, and over HTTP/2 where UDP does not get
-// through.
+// Package bbq is the Go client of BBQ, a durable message queue. It speaks gRPC over HTTP/3, and falls back to
+// HTTP/2 where UDP is blocked.
 //
-// [Client.Work] is a worker: it calls a function for each message of a queue.
+// Start with [Connect]. [Client.Publish] sends a message, and [Client.Work] calls a function for each message
+// of a queue.
 package bbq
 
 import (
@@ -20,42 +21,45 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// closeSettlements is how long Close waits for settlements, whose loss only brings their messages again.
+// closeSettlements is how long Close waits for pending acks and nacks. Abandoning one only causes a
+// redelivery.
 const closeSettlements = time.Second
 
-// closePublishers is how long Close waits for what publishers took, whose loss loses messages. A variable for a test.
+// closePublishers is how long Close waits for unconfirmed publishes. Abandoning one can lose a message. It is
+// a variable so that a test can shorten it.
 var closePublishers = 10 * time.Second
 
-// Client is a client of one server or cluster, for use by any number of goroutines.
+// Client is a client of one server or cluster. It is safe for concurrent use.
 //
-// A call whose context has no deadline may take [Deadline]. A call that fails is repeated until its deadline if that may help, and if
-// it can't do its work twice. Publishing can't: the server recognises a call that comes again.
+// A call whose context has no deadline times out after [Deadline]. Until then, transient failures are retried
+// where that is safe. It is safe for publishes, because the server deduplicates them. A call that still fails
+// returns an *[Error].
 type Client struct {
-	// Queues, Admin and Cluster are the generated clients, for everything that has no method here: the same token, deadline, repeats
-	// and errors.
+	// Queues, Admin and Cluster are the generated clients, for calls that have no method here. They use the
+	// same token, deadline, retries and error type.
 	Queues  bbqv1connect.QueueServiceClient
 	Admin   bbqv1connect.AdminServiceClient
 	Cluster bbqv1connect.ClusterServiceClient
 
-	wire     *wire
-	producer *producer
-	ctx      context.Context
-	cancel   context.CancelCauseFunc
+	connection *connection
+	producer   *producer
+	ctx        context.Context
+	cancel     context.CancelCauseFunc
 	// closing is closed when Close begins.
 	closing       chan struct{}
 	subscriptions sync.Map
-	// publishers has weak pointers.
+	// publishers is a set of weak.Pointer[Publisher].
 	publishers sync.Map
 
 	mutex    sync.Mutex
 	closed   bool
-	settlers map[string]*batcher[settling, struct{}]
-	// workers are the calls of Work.
+	settlers map[string]*batcher[tracedSettlement, struct{}]
+	// workers tracks the running calls of Work.
 	workers sync.WaitGroup
 }
 
-// Connect makes a client with the profile of [FindProfile]. It waits for a server that is not there yet, until the context's deadline
-// or for 30 s. Later the connection is made again whenever it is lost.
+// Connect connects with the profile that [FindProfile] loads. It retries until the context's deadline, or for
+// 30 s, in case the server is still starting. Afterwards the client reconnects automatically.
 func Connect(ctx context.Context) (*Client, error) {
 	profile, err := FindProfile()
 	if err != nil {
@@ -64,38 +68,39 @@ func Connect(ctx context.Context) (*Client, error) {
 	return profile.Connect(ctx)
 }
 
-// Connect makes a client of the profile's server. See the function [Connect].
+// Connect connects to the profile's server. See the function [Connect].
 func (p *Profile) Connect(ctx context.Context) (*Client, error) {
-	wire, err := newWire(p)
+	connection, err := newConnection(p)
 	if err != nil {
 		return nil, err
 	}
-	if err := wire.wait(ctx); err != nil {
-		_ = wire.close()
+	if err := connection.wait(ctx); err != nil {
+		_ = connection.close()
 		return nil, err
 	}
-	return newClient(wire), nil
+	return newClient(connection), nil
 }
 
-func newClient(wire *wire) *Client {
-	client := &Client{wire: wire, closing: make(chan struct{}), settlers: map[string]*batcher[settling, struct{}]{}}
+func newClient(connection *connection) *Client {
+	client := &Client{connection: connection, closing: make(chan struct{}), settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
 	client.ctx, client.cancel = context.WithCancelCause(context.Background())
 	client.producer = newProducer(client.ctx.Done())
-	calls := calls{ctx: client.ctx, credentials: wire.credentials}
-	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(calls), connect.WithAcceptCompression("gzip", nil, nil)}
-	transport := &http.Client{Transport: wire}
-	address := wire.nodes[0].address
+	interceptor := interceptor{ctx: client.ctx, credentials: connection.credentials}
+	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor), connect.WithAcceptCompression("gzip", nil, nil)}
+	transport := &http.Client{Transport: connection}
+	address := connection.nodes[0].address
 	client.Queues = bbqv1connect.NewQueueServiceClient(transport, address, options...)
 	client.Admin = bbqv1connect.NewAdminServiceClient(transport, address, options...)
 	client.Cluster = bbqv1connect.NewClusterServiceClient(transport, address, options...)
 	return client
 }
 
-// Close ends all work as the end of its context does, and waits for it. It waits for what publishers took, for 10 s at most, and for
-// settlements on their way, for 1 s. Then it ends all subscriptions, calls and the connection, and the server gives back what
-// was held. Calls after it fail with an error that wraps [ErrClosed].
+// Close stops all workers gracefully and waits for them. It then waits up to 10 s for unconfirmed publishes
+// and up to 1 s for pending acks and nacks. Finally it cancels all subscriptions and calls and closes the
+// connection, and the server requeues the messages that they held. Later calls fail with an error that wraps
+// [ErrClosed].
 //
-// The error is the first one of a message that was still on its way from a publisher.
+// Close returns the first error of a [Publisher]'s message that was still unconfirmed.
 func (c *Client) Close() error {
 	c.mutex.Lock()
 	if !c.closed {
@@ -109,7 +114,7 @@ func (c *Client) Close() error {
 	for _, publisher := range publishers {
 		published = append(published, publisher.batcher.flushed())
 	}
-	within(closePublishers, published...)
+	waitAll(closePublishers, published...)
 	subscriptions := c.stopSubscriptions()
 	c.cancel(errClientClosed)
 	for _, subscription := range subscriptions {
@@ -117,14 +122,14 @@ func (c *Client) Close() error {
 	}
 	var failed error
 	for _, publisher := range publishers {
-		// Messages that are still on their way fail now.
+		// The context is cancelled, so any unconfirmed messages fail now.
 		<-publisher.batcher.flushed()
 		failed = cmp.Or(failed, publisher.takeFailed())
 	}
-	return cmp.Or(failed, c.wire.close())
+	return cmp.Or(failed, c.connection.close())
 }
 
-// stopPublishers has publishers take no more, and returns them.
+// stopPublishers makes all publishers reject further messages, and returns them.
 func (c *Client) stopPublishers() []*Publisher {
 	var publishers []*Publisher
 	for each := range c.publishers.Range {
@@ -134,14 +139,14 @@ func (c *Client) stopPublishers() []*Publisher {
 			continue
 		}
 		publisher.stop()
-		// Earlier failures are for Flush.
+		// Close reports only new failures. Earlier ones are Flush's to report.
 		_ = publisher.takeFailed()
 		publishers = append(publishers, publisher)
 	}
 	return publishers
 }
 
-// stopSubscriptions has subscriptions hand out no more and give back what they have, waits for settlements, and returns them.
+// stopSubscriptions stops all subscriptions, waits for pending settlements, and returns the subscriptions.
 func (c *Client) stopSubscriptions() []*Subscription {
 	var subscriptions []*Subscription
 	var done []<-chan struct{}
@@ -158,12 +163,12 @@ func (c *Client) stopSubscriptions() []*Subscription {
 	for _, settler := range settlers {
 		done = append(done, settler.flushed())
 	}
-	within(closeSettlements, done...)
+	waitAll(closeSettlements, done...)
 	return subscriptions
 }
 
-// within waits until all are closed, but no longer; says whether they are.
-func within(bound time.Duration, all ...<-chan struct{}) bool {
+// waitAll waits up to bound for all channels to be closed, and reports whether they were.
+func waitAll(bound time.Duration, all ...<-chan struct{}) bool {
 	over := time.After(bound)
 	for _, one := range all {
 		select {
@@ -175,26 +180,27 @@ func within(bound time.Duration, all ...<-chan struct{}) bool {
 	return true
 }
 
-// Receive waits up to `wait` for messages and returns at most `count`, none if none came. Their leases last as long as the queue
-// says, unless an option does, and are not extended by themselves.
+// Receive long-polls for up to wait (at most 60 s) and returns up to count messages (at most 1,000), or none.
+// Their leases last for the queue's lease duration, or for [LeaseDuration], and are not extended
+// automatically.
 func (c *Client) Receive(ctx context.Context, queue string, count uint32, wait time.Duration, options ...ReceiveOption) ([]*Delivery, error) {
-	var terms terms
+	var consumerOptions consumerOptions
 	for _, option := range options {
-		option.change(&terms)
+		option.apply(&consumerOptions)
 	}
-	ctx, span := receive(ctx, queue)
+	ctx, span := startReceive(ctx, queue)
 	response, err := c.Queues.Receive(ctx, &bbqv1.ReceiveRequest{
-		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(terms.lease), ConsumerName: terms.name,
+		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(consumerOptions.lease), ConsumerName: consumerOptions.name,
 	})
 	if err != nil {
 		span.end(err)
 		return nil, err
 	}
 	var deliveries []*Delivery
-	for _, wire := range response.GetDeliveries() {
-		deliveries = append(deliveries, c.delivery(queue, wire, nil))
+	for _, one := range response.GetDeliveries() {
+		deliveries = append(deliveries, c.delivery(queue, one, nil))
 	}
-	span.has(deliveries)
+	span.recordReceived(deliveries)
 	span.end(nil)
 	return deliveries, nil
 }

@@ -25,13 +25,13 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func written(directory, name, text string) string {
+func writeFile(directory, name, text string) string {
 	path := filepath.Join(directory, name)
 	return must(path, os.WriteFile(path, []byte(text), 0o600))
 }
 
-// noting is a server that stores the authorization header of the last call.
-func noting(authorization *atomic.Value) http.Handler {
+// recordingAuthorization returns a handler that stores the authorization header of the last call.
+func recordingAuthorization(authorization *atomic.Value) http.Handler {
 	handler := newServer().handler()
 	return http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
 		authorization.Store(request.Header.Get("Authorization"))
@@ -41,13 +41,13 @@ func noting(authorization *atomic.Value) http.Handler {
 
 func TestAProfileHasOneUsableToken(t *testing.T) {
 	directory := t.TempDir()
-	if _, err := newWire(&Profile{URL: nowhere, Token: "t", TokenFile: "token"}); err != errTwoTokens {
+	if _, err := newConnection(&Profile{URL: nowhere, Token: "t", TokenFile: "token"}); err != errTwoTokens {
 		t.Fatal(err)
 	}
-	t.Setenv(profileVariable, written(directory, "client.toml", "url = 'https://a'\ntoken = 't'"))
-	for _, file := range []string{"missing", written(directory, "empty", "\n"), written(directory, "long", "two\nlines")} {
+	t.Setenv(profileVariable, writeFile(directory, "client.toml", "url = 'https://a'\ntoken = 't'"))
+	for _, file := range []string{"missing", writeFile(directory, "empty", "\n"), writeFile(directory, "long", "two\nlines")} {
 		t.Setenv(tokenFileVariable, file)
-		if _, err := newWire(must(FindProfile())); err == nil || !strings.Contains(err.Error(), file) {
+		if _, err := newConnection(must(FindProfile())); err == nil || !strings.Contains(err.Error(), file) {
 			t.Fatal(file, err)
 		}
 	}
@@ -56,18 +56,18 @@ func TestAProfileHasOneUsableToken(t *testing.T) {
 func TestATokenFileIsReadAgain(t *testing.T) {
 	var sent atomic.Value
 	directory := t.TempDir()
-	written(directory, "token", "old\n")
-	client := connected(t, must(LoadProfile(written(directory, "client.toml", "token_file = 'token'\nurl = '"+listening(t, noting(&sent))+"'"))))
+	writeFile(directory, "token", "old\n")
+	client := connected(t, must(LoadProfile(writeFile(directory, "client.toml", "token_file = 'token'\nurl = '"+listening(t, recordingAuthorization(&sent))+"'"))))
 	for _, text := range []string{"new\n", ""} {
-		written(directory, "token", text)
-		client.wire.credentials.readAt = time.Now().Add(-2 * tokenAgeMax)
+		writeFile(directory, "token", text)
+		client.connection.credentials.readAt = time.Now().Add(-2 * tokenAgeMax)
 		if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || sent.Load() != "Bearer new" {
 			t.Fatal(sent.Load(), err)
 		}
 	}
 }
 
-// selfSigned is a certificate for 127.0.0.1 and its key.
+// selfSigned returns a certificate for 127.0.0.1 and its key.
 func selfSigned() (certificate, key string) {
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
@@ -83,31 +83,31 @@ func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
 			tcp, udp := pair(t)
 			profile := &Profile{URL: "https://" + tcp.Addr().String(), Transport: transport}
 			var current atomic.Pointer[tls.Config]
-			// One certificate is the server's, the client's and their authority.
+			// One certificate serves as the server's, the client's and their CA.
 			renew := func() {
 				certificate, key := selfSigned()
-				profile.CA = written(directory, "ca", certificate)
-				profile.ClientCertificate, profile.ClientKey = written(directory, "chain", certificate), written(directory, "key", key)
+				profile.CA = writeFile(directory, "ca", certificate)
+				profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate), writeFile(directory, "key", key)
 				config := must(profile.tls())
 				config.ClientAuth, config.ClientCAs, config.NextProtos = tls.RequireAndVerifyClientCert, config.RootCAs, []string{"h2"}
 				current.Store(config)
 			}
 			renewHalf := func() {
 				_, key := selfSigned()
-				written(directory, "key", key)
+				writeFile(directory, "key", key)
 			}
 			renew()
 			var sent atomic.Value
 			config := &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return current.Load(), nil }}
-			overTCP, overUDP := &http.Server{Handler: noting(&sent)}, &http3.Server{Handler: noting(&sent), TLSConfig: config}
+			overTCP, overUDP := &http.Server{Handler: recordingAuthorization(&sent)}, &http3.Server{Handler: recordingAuthorization(&sent), TLSConfig: config}
 			go func() { _ = overTCP.Serve(tls.NewListener(tcp, config)) }()
 			go func() { _ = overUDP.Serve(udp) }()
 			t.Cleanup(func() { _, _, _ = overTCP.Close(), overUDP.Close(), udp.Close() })
 			client := connected(t, profile)
-			link := client.wire.nodes[0].links[0]
+			link := client.connection.nodes[0].links[0]
 			for _, change := range []func(){renew, renewHalf} {
 				change()
-				until(t, "the connection is gone", func() bool { link.idle(); return !link.alive() })
+				until(t, "the connection is gone", func() bool { link.closeIdle(); return !link.alive() })
 				if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || sent.Load() != "" {
 					t.Fatal(sent.Load(), err)
 				}

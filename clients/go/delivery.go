@@ -13,42 +13,45 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-var errSettled = errors.New("the delivery is settled already")
+var errSettled = errors.New("the delivery is already settled")
 
-// Delivery is a message, leased to this consumer until it is settled or the lease ends.
+// Delivery is a message that is leased to this consumer until it is settled (acked or nacked) or the lease
+// expires.
 //
-// [Client.Work] and [Client.Subscribe] extend the lease until the delivery is settled. A delivery of an [AtMostOnce] queue has no
-// receipt: it is settled already.
+// [Client.Work] and [Client.Subscribe] extend the lease until the delivery is settled. A delivery from an
+// [AtMostOnce] queue is already settled and has no receipt.
 type Delivery struct {
 	Message
 	Queue string
-	// Sequence is the message's number in its queue.
+	// Sequence is the message's sequence number in its queue.
 	Sequence uint64
-	// Attempt is 1 for the first one. A delivery that no consumer began to work on doesn't count.
+	// Attempt starts at 1. Deliveries that were returned unstarted do not count.
 	Attempt uint32
-	// LastAttempt says that the queue allows no further one.
-	LastAttempt    bool
-	Receipt        string
+	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt.
+	LastAttempt bool
+	// Receipt identifies this delivery, and lets any client settle it.
+	Receipt string
+	// PublishedAt and LeaseExpiresAt are by the server's clock. LeaseExpiresAt ignores later extensions.
 	PublishedAt    time.Time
 	LeaseExpiresAt time.Time
 
 	client *Client
 	leases *leases
-	// subscription is nil after Receive.
+	// subscription is nil for a delivery from Receive.
 	subscription *Subscription
-	// transactor is nil unless a worker has several handlers.
+	// transactor is nil unless a worker runs several handlers concurrently.
 	transactor *transactor
-	quickUntil time.Time
+	batchUntil time.Time
 
 	mutex   sync.Mutex
-	settled *settled
+	settled *settleResult
 	lost    bool
-	// cancel ends the handler; nil if there is none.
+	// cancel cancels the handler's context; nil if no handler runs.
 	cancel context.CancelCauseFunc
 }
 
-// settled is the settlement of a delivery: its error is there when done is closed.
-type settled struct {
+// settleResult is the outcome of settling a delivery. err is valid once done is closed.
+type settleResult struct {
 	done chan struct{}
 	err  error
 }
@@ -68,43 +71,48 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, leases *leases) *D
 		Attempt:        wire.GetAttempt(),
 		LastAttempt:    wire.GetLastAttempt(),
 		Receipt:        wire.GetReceipt(),
-		PublishedAt:    moment(wire.GetPublishedAt()),
-		LeaseExpiresAt: moment(wire.GetLeaseExpiresAt()),
+		PublishedAt:    fromTimestamp(wire.GetPublishedAt()),
+		LeaseExpiresAt: fromTimestamp(wire.GetLeaseExpiresAt()),
 		client:         c,
 		leases:         leases,
 	}
 }
 
-// Ack settles the message for good. The error is a *[ReceiptError] if the lease was lost and somebody else has the message.
+// Ack removes the message from the queue. It returns a *[ReceiptError] if the receipt is no longer valid.
 //
-// The first settlement of a delivery counts: any further one has its outcome. If the server can't be reached it is repeated until the
-// client is closed, also after this call has returned.
-func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, verdict{ack: true}) }
+// Only the first settlement of a delivery is sent; any later one returns its outcome. While the server is
+// unreachable the ack is retried in the background, even after this call has timed out, until the client is
+// closed.
+func (d *Delivery) Ack(ctx context.Context) error { return d.settle(ctx, disposition{ack: true}) }
 
-// AckLater is [Delivery.Ack] without waiting for the server. The acks of a loop then share calls, which is many times faster.
+// AckLater is [Delivery.Ack] without waiting for the server. That lets a loop's acks be batched, which is
+// many times faster.
 //
-// A failure is logged with [log/slog], and the message may come again. It also comes again if the process ends before the ack has left.
-// Closing the subscription or the client waits for such acks, for a second at most.
+// A failure is logged with [log/slog], and the message may be redelivered. It is also redelivered if the
+// process exits before the ack is sent. Closing the subscription or the client waits up to a second for
+// pending acks.
 func (d *Delivery) AckLater(ctx context.Context) {
 	if d.Receipt != "" {
-		d.settlement(ctx, verdict{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
+		d.startSettlement(ctx, disposition{ack: true}, func(err error) { d.logUnsettled(ctx, err) })
 	}
 }
 
-// Nack gives the message back for another attempt after the queue's backoff, or after a [Delay]. See [Delivery.Ack].
+// Nack returns the message for another attempt after the queue's backoff, or after a [Delay]. See
+// [Delivery.Ack] for errors and retries.
 func (d *Delivery) Nack(ctx context.Context, options ...NackOption) error {
-	return d.settle(ctx, nacked(options))
+	return d.settle(ctx, nackDisposition(options))
 }
 
-// DeadLetter gives the message up now; the reason is kept with the dead letter. See [Delivery.Ack].
+// DeadLetter moves the message to the dead-letter queue with this reason. See [Delivery.Ack] for errors and
+// retries.
 func (d *Delivery) DeadLetter(ctx context.Context, reason string) error {
-	return d.settle(ctx, verdict{deadLetter: true, reason: cut(reason)})
+	return d.settle(ctx, disposition{deadLetter: true, reason: truncateReason(reason)})
 }
 
-// AckAndPublish acks the message and publishes others to a queue of the same namespace, both or neither. If it fails, the delivery may
-// still be settled in any way.
+// AckAndPublish atomically acks the message and publishes others to a queue of the same namespace. If it
+// fails, the delivery can still be acked or nacked.
 func (d *Delivery) AckAndPublish(ctx context.Context, queue string, messages ...Message) error {
-	return d.transact(ctx, toQueue(queue, wires(messages)))
+	return d.transact(ctx, toQueue(queue, toProtos(messages)))
 }
 
 // AckAndPublishToTopic is [Delivery.AckAndPublish] for a topic.
@@ -112,7 +120,7 @@ func (d *Delivery) AckAndPublishToTopic(ctx context.Context, topic, routingKey s
 	return d.transact(ctx, toTopic(topic, routingKey, messages))
 }
 
-// Extend moves the end of the lease to so long from now.
+// Extend makes the lease end this long from now: 1 s to 12 h, or 0 for the queue's lease duration.
 func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	if d.Receipt == "" {
 		return nil
@@ -124,45 +132,46 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	return err
 }
 
-// Settled says whether the message was settled here, or is being settled.
+// Settled reports whether this delivery has been settled, or a settlement is in flight.
 func (d *Delivery) Settled() bool {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	return d.settled != nil
 }
 
-func (d *Delivery) settle(ctx context.Context, verdict verdict) error {
+func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
 	if d.Receipt == "" {
 		return nil
 	}
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	settled := d.settlement(ctx, verdict, nil)
+	settled := d.startSettlement(ctx, disposition, nil)
 	select {
 	case <-settled.done:
 		return settled.err
 	case <-ctx.Done():
-		return typed(ctx, ctx.Err())
+		return toError(ctx, ctx.Err())
 	}
 }
 
-// settlement is the first one, or this one if it is the first. onFailure, which may be nil, hears only of this one.
-func (d *Delivery) settlement(ctx context.Context, verdict verdict, onFailure func(error)) *settled {
+// startSettlement queues a settlement unless there is one already, and returns the one that counts. onFailure
+// may be nil, and is called only for a settlement that this call queued.
+func (d *Delivery) startSettlement(ctx context.Context, disposition disposition, onFailure func(error)) *settleResult {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.settled != nil {
 		return d.settled
 	}
-	current := &settled{done: make(chan struct{})}
+	current := &settleResult{done: make(chan struct{})}
 	d.settled = current
 	resume := func() {}
 	if d.subscription != nil && d.isAtRisk() {
 		resume = d.subscription.pause()
 	}
-	_, span := about(ctx, trace.SpanKindClient, "settle", verdict.name(), d)
-	d.client.settler(d.Queue).put(settling{settlement{d.Receipt, verdict}, span.SpanContext()}, func(outcome outcome[struct{}]) {
+	_, span := startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
+	d.client.settler(d.Queue).put(tracedSettlement{settlement{d.Receipt, disposition}, span.SpanContext()}, func(outcome outcome[struct{}]) {
 		span.end(outcome.err)
-		// The lease is kept until the settlement is answered.
+		// The lease was extended until now, while the response was pending.
 		d.leases.release(d.Receipt)
 		if outcome.err != nil && onFailure != nil {
 			onFailure(outcome.err)
@@ -174,15 +183,16 @@ func (d *Delivery) settlement(ctx context.Context, verdict verdict, onFailure fu
 	return current
 }
 
-// isAtRisk says whether crashes may be using up the message's attempts.
+// isAtRisk reports whether this is a retry or the last attempt, so that crashes may be using up the message's
+// attempts.
 func (d *Delivery) isAtRisk() bool { return d.Attempt > 1 || d.LastAttempt }
 
 func (d *Delivery) logUnsettled(ctx context.Context, err error) {
-	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may come again", d, err)
+	log(ctx, slog.LevelWarn, "bbq: a message was not settled, and may be redelivered", d, err)
 }
 
 func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) error {
-	current := &settled{done: make(chan struct{})}
+	current := &settleResult{done: make(chan struct{})}
 	d.mutex.Lock()
 	if d.settled != nil {
 		d.mutex.Unlock()
@@ -203,7 +213,7 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 		d.mutex.Unlock()
 		if errors.Is(err, ErrLeaseLost) {
 			d.leases.release(d.Receipt)
-			d.lose()
+			d.markLost()
 		}
 	}
 	current.err = err
@@ -211,23 +221,23 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 	return err
 }
 
-// callTransact makes the call. It settles and publishes, and has a span for each.
+// callTransact makes the Transact call, with one span for the publish and one for the ack.
 func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequest) (err error) {
 	publish := request.GetPublishes()[0]
-	calling, sending := send(ctx, cmp.Or(publish.GetQueue(), publish.GetTopic()), publish.GetMessages(), true)
+	callCtx, sending := startSend(ctx, cmp.Or(publish.GetQueue(), publish.GetTopic()), publish.GetMessages(), true)
 	defer func() { sending.end(err) }()
 	if len(request.GetAcks()) > 0 {
-		_, acking := about(ctx, trace.SpanKindClient, "settle", "ack", d)
+		_, acking := startDeliverySpan(ctx, trace.SpanKindClient, "settle", "ack", d)
 		defer func() { acking.end(err) }()
 	}
-	if d.transactor != nil && time.Now().Before(d.quickUntil) && isShareable(request) {
-		return d.transactor.transact(calling, request)
+	if d.transactor != nil && time.Now().Before(d.batchUntil) && isBatchable(request) {
+		return d.transactor.transact(callCtx, request)
 	}
-	_, err = d.client.Queues.Transact(calling, request)
+	_, err = d.client.Queues.Transact(callCtx, request)
 	return err
 }
 
-// onLoss has the handler cancelled when the lease is lost.
+// onLoss registers the function that cancels the handler when the lease is lost.
 func (d *Delivery) onLoss(cancel context.CancelCauseFunc) {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
@@ -237,8 +247,8 @@ func (d *Delivery) onLoss(cancel context.CancelCauseFunc) {
 	}
 }
 
-// lose says that the lease is lost. While the message is being settled, the answer to that says what became of it.
-func (d *Delivery) lose() {
+// markLost marks the lease as lost, unless a settlement is in flight, whose response then decides.
+func (d *Delivery) markLost() {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.settled != nil {

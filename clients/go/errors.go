@@ -16,43 +16,44 @@ import (
 )
 
 var (
-	// ErrClosed is what errors of a subscription, a publisher or a client wrap that was closed.
+	// ErrClosed is wrapped by the errors of a closed subscription, publisher or client.
 	ErrClosed = errors.New("closed")
-	// ErrLeaseLost is the cause of a handler's context when its message is no longer this consumer's, and what errors of late
-	// settlements wrap.
+	// ErrLeaseLost means that this consumer no longer holds a message. It is the cause of the handler's
+	// context in that case, and is wrapped by the error of a late settlement.
 	ErrLeaseLost = errors.New("the lease is lost: another consumer may have the message")
 )
 
-// Permanent is an error of a handler after which no attempt can succeed: the message goes to the dead letters at once. It may be
-// wrapped.
+// Permanent is a handler's error that no retry can fix. The message is dead-lettered immediately, with this
+// string as the reason. It may be wrapped.
 type Permanent string
 
-// Error is the reason.
+// Error returns the reason.
 func (p Permanent) Error() string { return string(p) }
 
-// RetryAfter is an error of a handler that asks for the next attempt after so long, instead of the queue's backoff. It may be
-// wrapped.
+// RetryAfter is a handler's error that retries the message after this delay (at most 12 h) instead of the
+// queue's backoff. It may be wrapped.
 type RetryAfter time.Duration
 
-// Error says after how long.
-func (r RetryAfter) Error() string { return "to be tried again after " + time.Duration(r).String() }
+// Error returns a text with the delay.
+func (r RetryAfter) Error() string { return "retry after " + time.Duration(r).String() }
 
-// Error is any failure of a call: gRPC's code, one line for people, and what the server said for programs.
+// Error is the failure of a call.
 type Error struct {
-	// Code is gRPC's: connect.CodeNotFound, for example.
+	// Code is the gRPC status code, such as connect.CodeNotFound.
 	Code connect.Code
-	// Message is one line that names the thing and, where there is one, the way out.
+	// Message is one human-readable line, with a remedy where there is one.
 	Message string
-	// Reason is the server's word for programs, such as QUEUE_NOT_FOUND; empty if the client made the error.
+	// Reason is the server's machine-readable reason, such as QUEUE_NOT_FOUND; empty for errors raised by the
+	// client.
 	Reason string
-	// RetryAfter is how long the server asks to wait before another try; 0 if it does not.
+	// RetryAfter is the delay that the server requests before a retry, or 0.
 	RetryAfter time.Duration
 
-	// unprocessed says that the call certainly did nothing; stores that it would have brought messages.
+	// unprocessed means that the call certainly had no effect; stores, that the call publishes messages.
 	unprocessed, stores bool
-	// final says that another try would come to the same.
-	final bool
-	cause error
+	// permanent means that a retry would fail in the same way, whatever the code.
+	permanent bool
+	cause     error
 }
 
 var (
@@ -62,10 +63,10 @@ var (
 )
 
 func closedError(message string) *Error {
-	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, final: true, cause: ErrClosed}
+	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, permanent: true, cause: ErrClosed}
 }
 
-// Error is the message, and for a publish whether anything was stored.
+// Error returns Message and, for a publish, whether anything was stored.
 func (e *Error) Error() string {
 	switch {
 	case !e.stores:
@@ -77,52 +78,53 @@ func (e *Error) Error() string {
 	}
 }
 
-// Unwrap gives the cause, such as context.Canceled.
+// Unwrap returns the cause, such as context.Canceled.
 func (e *Error) Unwrap() error { return e.cause }
 
-// Unprocessed says whether it is certain that the call had no effect.
+// Unprocessed reports whether the call certainly had no effect.
 func (e *Error) Unprocessed() bool { return e.unprocessed }
 
-// passes says whether another try may succeed.
-func (e *Error) passes() bool {
-	return !e.final && (e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
+// isTransient reports whether a retry may succeed.
+func (e *Error) isTransient() bool {
+	return !e.permanent && (e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
 }
 
-// isRefused says whether a subscription that fails so will fail again.
-func (e *Error) isRefused() bool {
-	return e.final || (isRefusal(e.Code) && e.Code != connect.CodeResourceExhausted && e.Code != connect.CodeAborted)
+// endsSubscription reports whether reopening a stream that failed with this error would fail again.
+func (e *Error) endsSubscription() bool {
+	return e.permanent || (isRejection(e.Code) && e.Code != connect.CodeResourceExhausted && e.Code != connect.CodeAborted)
 }
 
-// ReceiptError says that a receipt settled, or extended, nothing. It wraps [ErrLeaseLost].
+// ReceiptError means that the server rejected a receipt, so the message was not settled or its lease not
+// extended. It wraps [ErrLeaseLost].
 type ReceiptError struct {
-	// Receipt is as it was sent.
+	// Receipt is the rejected receipt.
 	Receipt string
-	// Why is SUPERSEDED, EXPIRED, GONE or INVALID.
-	Why string
+	// Reason is SUPERSEDED, EXPIRED, GONE or INVALID.
+	Reason string
 }
 
 func receiptError(failure *bbqv1.ReceiptFailure) *ReceiptError {
 	return &ReceiptError{failure.GetReceipt(), strings.TrimPrefix(failure.GetReason().String(), "RECEIPT_FAILURE_REASON_")}
 }
 
-// Error names the receipt and why.
+// Error names the receipt and the reason.
 func (e *ReceiptError) Error() string {
-	return fmt.Sprintf("receipt %s changed nothing: %s", e.Receipt, e.Why)
+	return fmt.Sprintf("receipt %s changed nothing: %s", e.Receipt, e.Reason)
 }
 
-// Unwrap gives ErrLeaseLost.
+// Unwrap returns ErrLeaseLost.
 func (e *ReceiptError) Unwrap() error { return ErrLeaseLost }
 
-// CodeOf is the code of any error of this package; connect.CodeUnknown for one that is none.
+// CodeOf returns the code of an *[Error], or connect.CodeUnknown for any other error.
 func CodeOf(err error) connect.Code {
-	if own, ok := errors.AsType[*Error](err); ok {
-		return own.Code
+	if converted, ok := errors.AsType[*Error](err); ok {
+		return converted.Code
 	}
 	return connect.CodeUnknown
 }
 
-// isRefusal says whether the server did nothing of a call that it answered so.
-func isRefusal(code connect.Code) bool {
+// isRejection reports whether the server uses this code only for calls that changed nothing.
+func isRejection(code connect.Code) bool {
 	switch code {
 	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists, connect.CodePermissionDenied,
 		connect.CodeResourceExhausted, connect.CodeFailedPrecondition, connect.CodeAborted, connect.CodeOutOfRange,
@@ -133,54 +135,54 @@ func isRefusal(code connect.Code) bool {
 	}
 }
 
-// unreached is a failure to connect.
-type unreached struct{ error }
+// dialError is a failure to connect, so the request was not sent.
+type dialError struct{ error }
 
-func (u unreached) Unwrap() error { return u.error }
+func (u dialError) Unwrap() error { return u.error }
 
-// typed makes an error of our own, which is the caller's alone, of one that there is.
-func typed(ctx context.Context, err error) *Error {
-	if own, ok := errors.AsType[*Error](err); ok {
-		copied := *own
+// toError converts any error to a new *Error, which the caller may modify.
+func toError(ctx context.Context, err error) *Error {
+	if converted, ok := errors.AsType[*Error](err); ok {
+		copied := *converted
 		return &copied
 	}
-	_, unsent := errors.AsType[unreached](err)
+	_, unsent := errors.AsType[dialError](err)
 	if errors.Is(context.Cause(ctx), ErrClosed) {
-		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", unprocessed: unsent, final: true, cause: ErrClosed}
+		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", unprocessed: unsent, permanent: true, cause: ErrClosed}
 	}
-	own := &Error{Code: connect.CodeOf(err), Message: err.Error(), cause: err}
+	converted := &Error{Code: connect.CodeOf(err), Message: err.Error(), cause: err}
 	wire, ok := errors.AsType[*connect.Error](err)
 	if ok {
-		own.Message = strings.Join(strings.Fields(wire.Message()), " ")
-		own.details(wire)
+		converted.Message = strings.Join(strings.Fields(wire.Message()), " ")
+		converted.details(wire)
 	}
 	if ok && connect.IsWireError(err) {
-		own.unprocessed = isRefusal(own.Code) || own.Reason == "DRAINING" || own.Reason == "NO_LEADER"
-		return own
+		converted.unprocessed = isRejection(converted.Code) || converted.Reason == "DRAINING" || converted.Reason == "NO_LEADER"
+		return converted
 	}
 	reset, wasReset := errors.AsType[*http3.Error](err)
-	// net/http has no error of its own for it, and repeats it by itself first.
+	// net/http has no error type for REFUSED_STREAM, and reports it only after its own retries.
 	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;")
-	own.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
-	own.final = isCertificate(err)
-	if isClientCertificate(err) {
-		own.Message += clientCertificateHint
+	converted.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
+	converted.permanent = isCertificateError(err)
+	if isClientCertificateError(err) {
+		converted.Message += clientCertificateHint
 	}
 	switch {
-	case own.Code == connect.CodeInternal && errors.Is(err, proto.Error):
-		// It is the request that could not be encoded: for an answer connect has another code.
-		own.Code, own.unprocessed, own.final = connect.CodeInvalidArgument, true, true
-	case own.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
-		own.Code = connect.CodeInternal
+	case converted.Code == connect.CodeInternal && errors.Is(err, proto.Error):
+		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
+		converted.Code, converted.unprocessed, converted.permanent = connect.CodeInvalidArgument, true, true
+	case converted.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
+		converted.Code = connect.CodeInternal
 	case errors.Is(ctx.Err(), context.Canceled):
-		own.Code, own.cause, own.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
-	case ctx.Err() != nil, own.Code == connect.CodeDeadlineExceeded && !unsent:
-		own.Code, own.cause, own.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded, "no answer within the deadline"
-	case own.Code != connect.CodeResourceExhausted:
-		// Nobody refused: the connection was not made, or broke, or the stream was cut.
-		own.Code = connect.CodeUnavailable
+		converted.Code, converted.cause, converted.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
+	case ctx.Err() != nil, converted.Code == connect.CodeDeadlineExceeded && !unsent:
+		converted.Code, converted.cause, converted.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded, "no response within the deadline"
+	case converted.Code != connect.CodeResourceExhausted:
+		// The server sent no status: the connection failed or broke, or the stream was reset.
+		converted.Code = connect.CodeUnavailable
 	}
-	return own
+	return converted
 }
 
 func (e *Error) details(wire *connect.Error) {

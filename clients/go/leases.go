@@ -8,31 +8,31 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// The shortest lease there is.
+// leaseMin is the shortest lease that the server grants.
 const leaseMin = time.Second
 
-// leases are those of one subscription. They are extended at half their time, from delivery until they are settled or lost, by the
-// monotonic clock alone: the server's wall clock may be another. A nil *leases keeps nothing.
+// leases tracks the leases of one subscription, and extends each at half its duration until it is settled or
+// lost. It uses only the monotonic clock, because the server's wall clock may differ from ours. release may
+// be called on a nil *leases.
 type leases struct {
 	client *Client
 	queue  string
 
 	mutex sync.Mutex
-	// length is how long leases last: as long as was asked for, or as the longest that came.
+	// length is the lease duration: the requested one or the longest seen, whichever is greater.
 	length time.Duration
 	held   map[string]*lease
-	// changed has room for one: a lease came.
+	// changed is signalled when a lease is added.
 	changed chan struct{}
-	// any says that there ever was one.
-	any bool
-	// none is closed when nothing is held any more; nil if nobody asked.
-	none chan struct{}
+	// used is set by the first lease.
+	used bool
+	// empty is closed when the last lease is gone; nil unless whenEmpty was called.
+	empty chan struct{}
 }
 
 type lease struct {
-	delivery *Delivery
-	// When it is to be extended, and when it ends unless it is.
-	due, ends time.Time
+	delivery       *Delivery
+	due, expiresAt time.Time
 }
 
 func newLeases(client *Client, queue string, length time.Duration) *leases {
@@ -41,7 +41,7 @@ func newLeases(client *Client, queue string, length time.Duration) *leases {
 	}
 }
 
-// hold keeps a lease that lasts so long from now, or, if that is 0, as long as others.
+// hold tracks a lease that expires after remaining; 0 means the current lease duration.
 func (l *leases) hold(delivery *Delivery, remaining time.Duration) {
 	if delivery.Receipt == "" {
 		return
@@ -51,16 +51,16 @@ func (l *leases) hold(delivery *Delivery, remaining time.Duration) {
 	if remaining == 0 {
 		remaining = l.length
 	}
-	l.length, l.any = max(l.length, remaining), true
+	l.length, l.used = max(l.length, remaining), true
 	now := time.Now()
-	l.held[delivery.Receipt] = &lease{delivery: delivery, due: now.Add(remaining / 2), ends: now.Add(remaining)}
+	l.held[delivery.Receipt] = &lease{delivery: delivery, due: now.Add(remaining / 2), expiresAt: now.Add(remaining)}
 	select {
 	case l.changed <- struct{}{}:
 	default:
 	}
 }
 
-// release forgets a lease: its message is settled or given back.
+// release stops tracking the lease of a settled message.
 func (l *leases) release(receipt string) {
 	if l == nil {
 		return
@@ -73,15 +73,15 @@ func (l *leases) release(receipt string) {
 func (l *leases) forget(receipt string) *lease {
 	lease := l.held[receipt]
 	delete(l.held, receipt)
-	if len(l.held) == 0 && l.none != nil {
-		close(l.none)
-		l.none = nil
+	if len(l.held) == 0 && l.empty != nil {
+		close(l.empty)
+		l.empty = nil
 	}
 	return lease
 }
 
-// lose ends the work on messages that are no longer held.
-func (l *leases) lose(receipts ...string) {
+// markLost stops tracking these leases and cancels their handlers.
+func (l *leases) markLost(receipts ...string) {
 	var lost []*lease
 	l.mutex.Lock()
 	for _, receipt := range receipts {
@@ -91,26 +91,25 @@ func (l *leases) lose(receipts ...string) {
 	}
 	l.mutex.Unlock()
 	for _, lease := range lost {
-		lease.delivery.lose()
+		lease.delivery.markLost()
 	}
 }
 
-// lasts says whether a message may still be handed out. If its lease is over it is forgotten.
-func (l *leases) lasts(receipt string) bool {
+// isValid reports whether a message may still be passed to the application. It drops an expired lease.
+func (l *leases) isValid(receipt string) bool {
 	if receipt == "" {
 		return true
 	}
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	lease, ok := l.held[receipt]
-	if ok && time.Now().After(lease.ends) {
+	if ok && time.Now().After(lease.expiresAt) {
 		l.forget(receipt)
 		return false
 	}
 	return ok
 }
 
-// deliveries are all that are held.
 func (l *leases) deliveries() []*Delivery {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
@@ -135,30 +134,30 @@ func (l *leases) isEmpty() bool {
 	return len(l.held) == 0
 }
 
-// wereAny says whether there ever was a lease; there is none in an [AtMostOnce] queue.
-func (l *leases) wereAny() bool {
+// wasUsed reports whether there ever was a lease. An [AtMostOnce] queue has none.
+func (l *leases) wasUsed() bool {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	return l.any
+	return l.used
 }
 
-// over is closed when nothing is held. It is for when nothing more comes.
-func (l *leases) over() <-chan struct{} {
+// whenEmpty returns a channel that is closed when no lease is left. Call it only once no more can arrive.
+func (l *leases) whenEmpty() <-chan struct{} {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	if l.none == nil {
-		l.none = make(chan struct{})
+	if l.empty == nil {
+		l.empty = make(chan struct{})
 	}
-	none := l.none
+	empty := l.empty
 	if len(l.held) == 0 {
-		close(none)
-		l.none = nil
+		close(empty)
+		l.empty = nil
 	}
-	return none
+	return empty
 }
 
-// keep extends what is due until the context ends.
-func (l *leases) keep(ctx context.Context) {
+// extendLoop extends leases as they become due, until ctx ends.
+func (l *leases) extendLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		wait, length, due := l.due()
 		if len(due) > 0 {
@@ -168,14 +167,16 @@ func (l *leases) keep(ctx context.Context) {
 		select {
 		case <-time.After(wait):
 		case <-l.changed:
-			// It may be due before all others, and hardly any is due sooner than half the shortest lease.
+			// The new lease may be due first, but rarely sooner than leaseMin/2. Sleeping avoids a scan per
+			// message.
 			_ = sleep(ctx, min(wait, leaseMin/4))
 		case <-ctx.Done():
 		}
 	}
 }
 
-// due says how long nothing is due, or what is, with what nearly is; and how long leases last.
+// due returns the time until the next extension or, if one is due, all receipts that are due or nearly due.
+// It also returns the lease duration.
 func (l *leases) due() (wait, length time.Duration, receipts []string) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
@@ -196,9 +197,9 @@ func (l *leases) due() (wait, length time.Duration, receipts []string) {
 }
 
 func (l *leases) extend(ctx context.Context, length time.Duration, receipts []string) {
-	// The server counts from some moment after this one.
-	begun := time.Now()
-	// An answer that takes longer than what is left of the leases is worth nothing.
+	// The server starts the new lease later than this, so counting from here is conservative.
+	started := time.Now()
+	// An extension is sent at half the lease, so a later response would come too late.
 	ctx, cancel := context.WithTimeout(ctx, length/2)
 	defer cancel()
 	failed, err := l.client.Extend(ctx, l.queue, receipts, length)
@@ -206,7 +207,7 @@ func (l *leases) extend(ctx context.Context, length time.Duration, receipts []st
 	for _, failure := range failed {
 		lost = append(lost, failure.Receipt)
 	}
-	l.lose(lost...)
+	l.markLost(lost...)
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	for _, receipt := range receipts {
@@ -216,12 +217,11 @@ func (l *leases) extend(ctx context.Context, length time.Duration, receipts []st
 		case err != nil:
 			lease.due = time.Now().Add(length / 8)
 		default:
-			lease.due, lease.ends = begun.Add(length/2), begun.Add(length)
+			lease.due, lease.expiresAt = started.Add(length/2), started.Add(length)
 		}
 	}
 }
 
-// lostReceipts are those that the server names.
 func lostReceipts(failures []*bbqv1.ReceiptFailure) []string {
 	var receipts []string
 	for _, failure := range failures {

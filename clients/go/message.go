@@ -9,19 +9,23 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// Message is a body and what goes with it. The server checks the limits.
+// Message is a body with its options. The server enforces the limits. The zero value is a valid, empty
+// message.
 type Message struct {
-	Body       []byte
+	// Body is opaque to the server; at most limits.message_bytes, 4 MiB by default.
+	Body []byte
+	// Attributes has at most 64 entries, with 64 KiB in total.
 	Attributes map[string]string
-	// OrderingKey names the messages that keep their order in a [ByKey] queue.
+	// OrderingKey is at most 256 bytes. A [ByKey] queue delivers the messages of one key in order.
 	OrderingKey string
-	// Priority is 0 to 9; higher goes first.
+	// Priority is 0 to 9. Higher priorities are delivered first.
 	Priority uint32
-	// Delay is how long the message waits before it can be delivered.
+	// Delay postpones the first delivery, by at most 30 days.
 	Delay time.Duration
-	// TimeToLive is how long the message may wait to be delivered.
+	// TimeToLive makes the message expire if it is not delivered in time; 0 means the queue's [TimeToLive].
 	TimeToLive time.Duration
-	// DeduplicationID has the message stored once within the queue's [DeduplicationWindow].
+	// DeduplicationID is at most 256 bytes. Within the queue's [DeduplicationWindow], messages with the same
+	// ID are stored once.
 	DeduplicationID string
 }
 
@@ -37,15 +41,15 @@ func (m Message) wire() *bbqv1.Message {
 	}
 }
 
-func wires(messages []Message) []*bbqv1.Message {
-	wires := make([]*bbqv1.Message, len(messages))
-	for at, message := range messages {
-		wires[at] = message.wire()
+func toProtos(messages []Message) []*bbqv1.Message {
+	protos := make([]*bbqv1.Message, len(messages))
+	for i, message := range messages {
+		protos[i] = message.wire()
 	}
-	return wires
+	return protos
 }
 
-// duration is one for the wire, none if it is 0.
+// duration converts to protobuf, mapping 0 to an unset field.
 func duration(given time.Duration) *durationpb.Duration {
 	if given == 0 {
 		return nil
@@ -53,7 +57,7 @@ func duration(given time.Duration) *durationpb.Duration {
 	return durationpb.New(given)
 }
 
-func moment(given *timestamppb.Timestamp) time.Time {
+func fromTimestamp(given *timestamppb.Timestamp) time.Time {
 	if given == nil {
 		return time.Time{}
 	}

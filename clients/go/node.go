@@ -18,54 +18,54 @@ import (
 )
 
 const (
-	// One attempt to connect.
+	// The timeout of one connection attempt.
 	connectTimeout = 5 * time.Second
-	// How long HTTP/3 may take to connect before HTTP/2 is tried beside it, where the profile leaves the choice.
+	// How long a connection attempt runs before the next protocol or node is tried in parallel.
 	headStart = 300 * time.Millisecond
-	// How long HTTP/3 may still take once HTTP/2 was refused: a server that listens answers well within it.
-	lastChance = time.Second
-	// How long a server may be silent before it counts as dead.
-	silenceMax = 10 * time.Second
-	// The same for one of several nodes: others take over.
-	silenceOfOne = 1500 * time.Millisecond
+	// How long HTTP/3 may still take after HTTP/2 has failed. A running server responds well within it.
+	http3Grace = time.Second
+	// How long a standalone server may be silent before its connection is considered dead.
+	idleTimeoutStandalone = 10 * time.Second
+	// The same for a node of a cluster. It is shorter because another node can take over.
+	idleTimeoutCluster = 1500 * time.Millisecond
 )
 
-// node is a server at one address, reached over HTTP/3 or HTTP/2, as the profile has it or as it gets through.
+// node is the server at one address, reached over HTTP/3 or HTTP/2.
 type node struct {
-	address string
-	to      *url.URL
-	// How long it may be silent.
-	silence      time.Duration
+	address      string
+	to           *url.URL
+	idleTimeout  time.Duration
 	http3, http2 *link
-	// How long the first of links has before the second is tried beside it.
+	// headStart is how long links[0] may take before links[1] is tried in parallel.
 	headStart time.Duration
-	// links are those that the profile allows, the preferred one first.
+	// links are the protocols that the profile allows, in order of preference.
 	links []*link
 }
 
-// noDialing is in the context of a call that must not connect by itself: where there are several nodes, another one may do so sooner.
-type noDialing struct{}
+// noDialKey marks the context of a request that must not redial a lost node, because another node of the
+// cluster may connect sooner.
+type noDialKey struct{}
 
-var errLost = unreached{errors.New("the connection was lost")}
+var errLost = dialError{errors.New("the connection was lost")}
 
-// link is one HTTP, and what is known of its connection.
+// link is the HTTP/2 or HTTP/3 transport to one node.
 type link struct {
 	http.RoundTripper
-	to    *url.URL
-	over  string
-	alive func() bool
-	// idle closes what nobody uses.
-	idle func()
+	to      *url.URL
+	network string
+	alive   func() bool
+	// closeIdle closes the connections without requests in flight.
+	closeIdle func()
 }
 
-func newNode(address *url.URL, transport string, credentials *credentials, silence time.Duration) *node {
+func newNode(address *url.URL, transport string, credentials *credentials, idleTimeout time.Duration) *node {
 	n := &node{
-		address:   address.String(),
-		to:        address,
-		silence:   silence,
-		http3:     newHTTP3(address, credentials, silence),
-		http2:     newHTTP2(address, credentials, silence),
-		headStart: headStart,
+		address:     address.String(),
+		to:          address,
+		idleTimeout: idleTimeout,
+		http3:       newHTTP3(address, credentials, idleTimeout),
+		http2:       newHTTP2(address, credentials, idleTimeout),
+		headStart:   headStart,
 	}
 	switch {
 	case transport == "http2" || address.Scheme == "http":
@@ -78,21 +78,21 @@ func newNode(address *url.URL, transport string, credentials *credentials, silen
 	return n
 }
 
-func newHTTP3(to *url.URL, credentials *credentials, silence time.Duration) *link {
+func newHTTP3(to *url.URL, credentials *credentials, idleTimeout time.Duration) *link {
 	var last atomic.Pointer[quic.Conn]
 	transport := &http3.Transport{
 		QUICConfig: &quic.Config{
-			HandshakeIdleTimeout: min(connectTimeout, silence),
-			KeepAlivePeriod:      silence * 3 / 10,
-			MaxIdleTimeout:       silence,
+			HandshakeIdleTimeout: min(connectTimeout, idleTimeout),
+			KeepAlivePeriod:      idleTimeout * 3 / 10,
+			MaxIdleTimeout:       idleTimeout,
 		},
 		Dial: func(ctx context.Context, addr string, _ *tls.Config, config *quic.Config) (*quic.Conn, error) {
-			if ctx.Value(noDialing{}) != nil {
+			if ctx.Value(noDialKey{}) != nil {
 				return nil, errLost
 			}
 			conn, err := quic.DialAddr(ctx, addr, credentials.tls(to.Hostname(), http3.NextProtoH3), config)
 			if err != nil {
-				return nil, unreached{err}
+				return nil, dialError{err}
 			}
 			last.Store(conn)
 			return conn, nil
@@ -106,26 +106,26 @@ func newHTTP3(to *url.URL, credentials *credentials, silence time.Duration) *lin
 	return &link{transport, to, "UDP", alive, transport.CloseIdleConnections}
 }
 
-func newHTTP2(to *url.URL, credentials *credentials, silence time.Duration) *link {
+func newHTTP2(to *url.URL, credentials *credentials, idleTimeout time.Duration) *link {
 	dialer := &net.Dialer{Timeout: connectTimeout}
 	protocols := new(http.Protocols)
 	protocols.SetHTTP2(true)
 	protocols.SetUnencryptedHTTP2(true)
 	var open atomic.Int64
 	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
-		if ctx.Value(noDialing{}) != nil {
+		if ctx.Value(noDialKey{}) != nil {
 			return nil, errLost
 		}
 		conn, err := dialer.DialContext(ctx, network, addr)
 		if err != nil {
-			return nil, unreached{err}
+			return nil, dialError{err}
 		}
 		open.Add(1)
-		return &counted{Conn: conn, open: &open}, nil
+		return &countedConn{Conn: conn, open: &open}, nil
 	}
 	transport := &http.Transport{
 		Protocols:   protocols,
-		HTTP2:       &http.HTTP2Config{SendPingTimeout: silence * 3 / 10, PingTimeout: silence * 7 / 10},
+		HTTP2:       &http.HTTP2Config{SendPingTimeout: idleTimeout * 3 / 10, PingTimeout: idleTimeout * 7 / 10},
 		DialContext: dial,
 		DialTLSContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
 			conn, err := dial(ctx, network, addr)
@@ -137,7 +137,7 @@ func newHTTP2(to *url.URL, credentials *credentials, silence time.Duration) *lin
 			secure := tls.Client(conn, credentials.tls(to.Hostname(), "h2"))
 			if err := secure.HandshakeContext(ctx); err != nil {
 				_ = conn.Close()
-				return nil, unreached{err}
+				return nil, dialError{err}
 			}
 			return secure, nil
 		},
@@ -146,19 +146,19 @@ func newHTTP2(to *url.URL, credentials *credentials, silence time.Duration) *lin
 	return &link{transport, to, "TCP", func() bool { return open.Load() > 0 }, transport.CloseIdleConnections}
 }
 
-// counted is a connection that is counted until it is closed.
-type counted struct {
+// countedConn decrements open when it is closed.
+type countedConn struct {
 	net.Conn
 	open *atomic.Int64
 	once sync.Once
 }
 
-func (c *counted) Close() error {
+func (c *countedConn) Close() error {
 	c.once.Do(func() { c.open.Add(-1) })
 	return c.Conn.Close()
 }
 
-// race tries all that the profile allows, the first with a head start; the first to connect wins.
+// race returns the first of the node's links that connects. The preferred one gets a head start.
 func (n *node) race(ctx context.Context) (*link, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -187,12 +187,12 @@ func (n *node) race(ctx context.Context) (*link, error) {
 				return result.link, nil
 			}
 			running--
-			// TCP knows why: a refusal comes at once, while UDP is silent where nobody listens.
+			// Prefer TCP's error: it reports a closed port, whereas UDP only times out.
 			if failed == nil || result.link == n.http2 {
 				failed = result.err
 			}
 			if result.link == n.http2 {
-				last = time.After(lastChance)
+				last = time.After(http3Grace)
 			}
 			start()
 			if running == 0 {
@@ -208,7 +208,7 @@ func (n *node) race(ctx context.Context) (*link, error) {
 	}
 }
 
-// probe connects. Any answer will do.
+// probe connects by sending a request. Any response counts as success.
 func (n *node) probe(ctx context.Context, link *link) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -223,46 +223,46 @@ func (n *node) probe(ctx context.Context, link *link) error {
 	return response.Body.Close()
 }
 
-// unreachable is what a failed attempt to connect is to the caller, with the way out.
+// unreachable converts a failed connection attempt to an *Error with a remedy.
 func (n *node) unreachable(link *link, cause error) error {
-	why, hint := cause.Error(), ""
+	problem, hint := cause.Error(), ""
 	switch {
-	case isClientCertificate(cause):
+	case isClientCertificateError(cause):
 		hint = clientCertificateHint
-	case isCertificate(cause):
-		hint = "; the profile's `ca` is not what signed this server's certificate, or the host is not in it"
-	case strings.Contains(why, "refused"):
+	case isCertificateError(cause):
+		hint = "; the profile's `ca` did not sign this server's certificate, or the certificate does not name this host"
+	case strings.Contains(problem, "refused"):
 		hint = "; is the server running? start it with `bbq serve`"
 	case isTimeout(cause):
-		why = "no answer over " + link.over + " within " + connectTimeout.String()
+		problem = "no answer over " + link.network + " within " + connectTimeout.String()
 		if link == n.http3 {
 			hint = "; is UDP blocked? transport = \"auto\" in the profile falls back to HTTP/2"
 		}
 	}
 	return &Error{
 		Code:        connect.CodeUnavailable,
-		Message:     "cannot reach " + n.address + ": " + why + hint,
+		Message:     "cannot reach " + n.address + ": " + problem + hint,
 		unprocessed: true,
-		final:       isCertificate(cause),
+		permanent:   isCertificateError(cause),
 		cause:       cause,
 	}
 }
 
-// isCertificate says whether the server's certificate, or the client's own, was not accepted.
-func isCertificate(err error) bool {
+// isCertificateError reports whether TLS rejected the server's or the client's certificate.
+func isCertificateError(err error) bool {
 	_, verification := errors.AsType[*tls.CertificateVerificationError](err)
 	return verification || strings.Contains(strings.ToLower(err.Error()), "certificate")
 }
 
 const clientCertificateHint = "; the server refused the profile's `client_certificate`: it may be missing, expired, revoked or from another authority"
 
-// isClientCertificate says whether the server refused the client's certificate.
-func isClientCertificate(err error) bool {
+// isClientCertificateError reports whether the server rejected the client's certificate.
+func isClientCertificateError(err error) bool {
 	if closed, ok := errors.AsType[*quic.TransportError](err); ok {
-		return closed.Remote && isCertificate(closed)
+		return closed.Remote && isCertificateError(closed)
 	}
 	// crypto/tls has no public type for an alert that it receives.
-	return err != nil && strings.Contains(err.Error(), "remote error: tls:") && isCertificate(err)
+	return err != nil && strings.Contains(err.Error(), "remote error: tls:") && isCertificateError(err)
 }
 
 func isTimeout(err error) bool {
@@ -273,17 +273,17 @@ func isTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || (ok && timeout.Timeout())
 }
 
-// idle closes what nobody uses, except for one link.
-func (n *node) idle(except *link) {
+// closeIdle closes the idle connections of all links but one.
+func (n *node) closeIdle(except *link) {
 	for _, link := range n.links {
 		if link != except {
-			link.idle()
+			link.closeIdle()
 		}
 	}
 }
 
 func (n *node) close() error {
-	n.http2.idle()
+	n.http2.closeIdle()
 	if transport, ok := n.http3.RoundTripper.(*http3.Transport); ok {
 		return transport.Close()
 	}

@@ -12,7 +12,7 @@ import (
 	"connectrpc.com/connect"
 )
 
-// Nobody listens there, and nobody gets the port without naming it.
+// A closed port outside the ephemeral range, so that no other test gets it.
 const nowhere = "http://127.0.0.1:1"
 
 func TestAProfileMayNameSeveralNodes(t *testing.T) {
@@ -41,31 +41,31 @@ func TestTheNextNodeIsTried(t *testing.T) {
 	for _, first := range []string{nowhere, "http://" + silent.Addr().String()} {
 		server := newServer()
 		client := connected(t, &Profile{URL: first + "," + listening(t, server.handler())})
-		if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || !client.wire.uses(1) {
+		if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || !client.connection.uses(1) {
 			t.Fatal(first, err)
 		}
 	}
 }
 
-// uses says whether this node is in use.
-func (w *wire) uses(place int) bool {
-	w.mutex.Lock()
-	defer w.mutex.Unlock()
-	return w.chosen == w.nodes[place].http2
+// uses reports whether the node with this index is the current one.
+func (c *connection) uses(index int) bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	return c.chosen == c.nodes[index].http2
 }
 
-func TestAfterALostNodeComesTheNext(t *testing.T) {
+func TestALostNodeFailsOverToTheNext(t *testing.T) {
 	var urls []string
 	for range 3 {
 		urls = append(urls, listening(t, newServer().handler()))
 	}
-	wire := choosing(t, &Profile{URL: strings.Join(urls, ",")})
-	for _, place := range []int{0, 1, 2, 0} {
-		link, err := wire.connect(t.Context())
-		if err != nil || !wire.uses(place) {
-			t.Fatal(place, err)
+	connection := dualStack(t, &Profile{URL: strings.Join(urls, ",")})
+	for _, index := range []int{0, 1, 2, 0} {
+		link, err := connection.connect(t.Context())
+		if err != nil || !connection.uses(index) {
+			t.Fatal(index, err)
 		}
-		wire.leave(link)
+		connection.failOver(link)
 	}
 }
 
@@ -75,7 +75,7 @@ func TestACallThatFoundNoConnectionStoredNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = silent.Close() }()
-	client := newClient(choosing(t, &Profile{URL: "http://" + silent.Addr().String()}))
+	client := newClient(dualStack(t, &Profile{URL: "http://" + silent.Addr().String()}))
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	_, err = client.Publish(ctx, "q", Message{})
@@ -85,14 +85,14 @@ func TestACallThatFoundNoConnectionStoredNothing(t *testing.T) {
 	}
 }
 
-func TestWhereNoNodeConnectsTheFirstErrorIsTold(t *testing.T) {
-	_, err := choosing(t, &Profile{URL: nowhere + ",http://127.0.0.1:2"}).connect(t.Context())
+func TestTheFirstErrorIsReturnedIfNoNodeConnects(t *testing.T) {
+	_, err := dualStack(t, &Profile{URL: nowhere + ",http://127.0.0.1:2"}).connect(t.Context())
 	if err == nil || !strings.Contains(err.Error(), nowhere) {
 		t.Fatal(err)
 	}
 }
 
-func TestANodeThatReachesNoLeaderIsLeft(t *testing.T) {
+func TestANodeWithoutALeaderIsAbandoned(t *testing.T) {
 	alone := listening(t, http.HandlerFunc(func(response http.ResponseWriter, _ *http.Request) {
 		header := response.Header()
 		header["Bbq-Leader"] = []string{""}
@@ -101,30 +101,30 @@ func TestANodeThatReachesNoLeaderIsLeft(t *testing.T) {
 	}))
 	server := newServer()
 	client := connected(t, &Profile{URL: alone + "," + listening(t, server.handler())})
-	if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || !client.wire.uses(1) {
+	if _, err := client.Publish(t.Context(), "q", Message{}); err != nil || !client.connection.uses(1) {
 		t.Fatal(err)
 	}
 }
 
-func TestAddressesThatANodeTellsComeAfterTheGivenOnesAndTheNewestListCounts(t *testing.T) {
-	wire := choosing(t, &Profile{URL: "https://a,https://b:7"})
-	for _, told := range []struct {
+func TestDiscoveredNodesFollowConfiguredOnesAndReplaceEarlierDiscoveries(t *testing.T) {
+	connection := dualStack(t, &Profile{URL: "https://a,https://b:7"})
+	for _, advertised := range []struct {
 		list    string
 		learned []string
 	}{
 		{"a:6789,b:7,c:1,d:1", []string{"c:1", "d:1"}},
 		{"[::1]:1, d:1,no address,", []string{"[::1]:1", "d:1"}},
-		{strings.Repeat("a:6789,", learnedMax) + "c:1", nil},
+		{strings.Repeat("a:6789,", discoveredMax) + "c:1", nil},
 	} {
-		wire.learn(told.list)
+		connection.discover(advertised.list)
 		var hosts []string
-		for _, node := range wire.nodes {
+		for _, node := range connection.nodes {
 			hosts = append(hosts, node.to.Host)
 		}
-		same(t, "addresses", hosts, append([]string{"a:6789", "b:7"}, told.learned...))
+		same(t, "addresses", hosts, append([]string{"a:6789", "b:7"}, advertised.learned...))
 	}
-	plain := choosing(t, &Profile{URL: nowhere})
-	if plain.learn("c:1"); len(plain.nodes) != 1 {
+	plain := dualStack(t, &Profile{URL: nowhere})
+	if plain.discover("c:1"); len(plain.nodes) != 1 {
 		t.Fatal("a client without TLS has learned addresses")
 	}
 }

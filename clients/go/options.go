@@ -7,7 +7,9 @@ import (
 )
 
 // WorkOption is an option of [Client.Work].
-type WorkOption interface{ change(terms *terms) }
+type WorkOption interface {
+	apply(consumerOptions *consumerOptions)
+}
 
 // SubscribeOption is an option of [Client.Subscribe] and [Client.Work].
 type SubscribeOption interface {
@@ -21,41 +23,47 @@ type ReceiveOption interface {
 	forReceive()
 }
 
-// GraceTime is how long handlers may go on after [Client.Work] was told to end: 25 s by default.
+// GraceTime is how long running handlers may continue after [Client.Work] is stopped: 25 s by default.
 type GraceTime time.Duration
 
-// Concurrency is how many messages are worked on at once: 8 by default for [Client.Work], 1 for [Client.Subscribe]. If the
-// consumer crashes, the attempts at so many messages count.
+// Concurrency is how many messages are processed at once: by default 8 for [Client.Work] and 1 for
+// [Client.Subscribe]; 0 means 1. If the consumer crashes, only that many messages are charged an attempt.
 type Concurrency uint32
 
-// MaxInFlight is the most messages that are held unsettled. By default [Client.Work] fetches a quarter more than it works on, and
-// [Client.Subscribe] 100.
+// MaxInFlight is the most messages leased at once, up to 10,000. The default, 0, means 1.25 times the
+// [Concurrency] for [Client.Work] and 100 for [Client.Subscribe].
 type MaxInFlight uint32
 
-// MaxInFlightBytes is the most bytes that are held unsettled: 16 MiB by default. One message always fits.
+// MaxInFlightBytes is the most bytes leased at once: 16 MiB by default. One message is always allowed.
 type MaxInFlightBytes uint64
 
-// LeaseDuration is how long a lease lasts unless it is extended: 1 s to 12 h. It is a setting of a queue, 30 s by default, and
+// LeaseDuration is how long a lease lasts unless it is extended: 1 s to 12 h. It is a setting of a queue, 30
+// s by default, and
 // an option of each consumer.
 type LeaseDuration time.Duration
 
-// ConsumerName is what `bbq leases` shows.
+// ConsumerName is the name shown by `bbq leases`; at most 128 bytes.
 type ConsumerName string
 
-// terms are what a consumer asks for.
-type terms struct {
+type consumerOptions struct {
 	concurrency, inFlight uint32
 	inFlightBytes         uint64
 	lease, grace          time.Duration
 	name                  string
 }
 
-func (g GraceTime) change(terms *terms)        { terms.grace = time.Duration(g) }
-func (c Concurrency) change(terms *terms)      { terms.concurrency = max(uint32(c), 1) }
-func (m MaxInFlight) change(terms *terms)      { terms.inFlight = uint32(m) }
-func (m MaxInFlightBytes) change(terms *terms) { terms.inFlightBytes = uint64(m) }
-func (l LeaseDuration) change(terms *terms)    { terms.lease = time.Duration(l) }
-func (c ConsumerName) change(terms *terms)     { terms.name = string(c) }
+func (g GraceTime) apply(consumerOptions *consumerOptions) { consumerOptions.grace = time.Duration(g) }
+func (c Concurrency) apply(consumerOptions *consumerOptions) {
+	consumerOptions.concurrency = max(uint32(c), 1)
+}
+func (m MaxInFlight) apply(consumerOptions *consumerOptions) { consumerOptions.inFlight = uint32(m) }
+func (m MaxInFlightBytes) apply(consumerOptions *consumerOptions) {
+	consumerOptions.inFlightBytes = uint64(m)
+}
+func (l LeaseDuration) apply(consumerOptions *consumerOptions) {
+	consumerOptions.lease = time.Duration(l)
+}
+func (c ConsumerName) apply(consumerOptions *consumerOptions) { consumerOptions.name = string(c) }
 
 func (Concurrency) forSubscribe()      {}
 func (MaxInFlight) forSubscribe()      {}
@@ -66,7 +74,7 @@ func (ConsumerName) forSubscribe()     {}
 func (LeaseDuration) forReceive() {}
 func (ConsumerName) forReceive()  {}
 
-func (t terms) subscribe(queue string) *bbqv1.SubscribeRequest {
+func (t consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
 	return &bbqv1.SubscribeRequest{
 		Queue:            queue,
 		MaxInFlight:      t.inFlight,

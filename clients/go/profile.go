@@ -11,25 +11,30 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/BurntSushi/toml"
 )
 
-// Profile says how to reach a server. The fields are the keys of client.toml, which `bbq serve` writes.
+// Profile holds the server's address and the client's credentials. The fields are the keys of client.toml,
+// which `bbq serve` writes.
 type Profile struct {
-	// URL is https://host:port, or http://127.0.0.1:port for HTTP/2 without TLS on loopback. The port is 6789 unless given. The nodes
-	// of a cluster are separated by commas: the client uses one that it reaches.
+	// URL is https://host:port, or http://127.0.0.1:port for plaintext HTTP/2 on loopback. The default port
+	// is 6789. For a cluster, list its nodes separated by commas.
 	URL string `toml:"url"`
-	// CA signed the server's certificate: a path, or the PEM text itself.
+	// CA is the authority that signed the server's certificate, as a path or PEM text. Empty means the
+	// system's roots.
 	CA string `toml:"ca"`
 	// Token is sent with each call.
 	Token string `toml:"token"`
-	// TokenFile is the path of a file with the token, instead of Token. All files may be replaced while a client runs.
+	// TokenFile is the path of a file with the token, instead of Token. All files may be replaced while a
+	// client runs.
 	TokenFile string `toml:"token_file"`
-	// ClientCertificate and ClientKey are the client's own, where the server asks for them: paths or PEM texts.
+	// ClientCertificate and ClientKey are for mutual TLS, as paths or PEM text.
 	ClientCertificate string `toml:"client_certificate"`
 	ClientKey         string `toml:"client_key"`
-	// Transport is auto (HTTP/3, or HTTP/2 where UDP does not get through; the default), http3 or http2.
+	// Transport is auto, http3 or http2. The default, auto, tries HTTP/3 and falls back to HTTP/2.
 	Transport string `toml:"transport"`
 }
 
@@ -68,7 +73,8 @@ func LoadProfile(path string) (*Profile, error) {
 	return profile, nil
 }
 
-// FindProfile loads the profile that BBQ_PROFILE names, else ./bbq-data/client.toml. BBQ_TOKEN_FILE replaces its Token or TokenFile.
+// FindProfile loads the profile that BBQ_PROFILE names, else ./bbq-data/client.toml. BBQ_TOKEN_FILE replaces
+// its Token or TokenFile.
 func FindProfile() (*Profile, error) {
 	path := os.Getenv(profileVariable)
 	if _, err := os.Stat(profilePath); path == "" && err != nil {
@@ -85,7 +91,7 @@ func FindProfile() (*Profile, error) {
 
 func inline(pem string) bool { return strings.Contains(pem, "-----BEGIN") }
 
-// addresses are the URLs with their ports.
+// addresses parses the comma-separated URLs and fills in the default port.
 func (p *Profile) addresses() ([]*url.URL, error) {
 	var addresses []*url.URL
 	for one := range strings.SplitSeq(p.URL, ",") {
@@ -139,7 +145,7 @@ func (p *Profile) tls() (*tls.Config, error) {
 		}
 	}
 	if (p.ClientCertificate == "") != (p.ClientKey == "") {
-		return nil, fmt.Errorf("`client_certificate` and `client_key` go together")
+		return nil, fmt.Errorf("`client_certificate` and `client_key` must be set together")
 	}
 	if p.ClientCertificate != "" {
 		certificate, err := p.pem("client_certificate", p.ClientCertificate)
@@ -168,4 +174,74 @@ func (p *Profile) pem(key, value string) ([]byte, error) {
 		return nil, fmt.Errorf("cannot read `%s` of the profile: %w", key, err)
 	}
 	return text, nil
+}
+
+// How long a token from a file is used before the file is read again.
+const tokenAgeMax = time.Second
+
+// credentials holds a profile's token and certificates, and rereads their files while the client runs.
+//
+// An unusable file is an error in newCredentials. After that, the last good content stays in use.
+type credentials struct {
+	profile Profile
+
+	mutex  sync.Mutex
+	token  string
+	readAt time.Time
+	config *tls.Config
+}
+
+func newCredentials(profile *Profile) (*credentials, error) {
+	if profile.Token != "" && profile.TokenFile != "" {
+		return nil, errTwoTokens
+	}
+	config, err := profile.tls()
+	if err != nil {
+		return nil, err
+	}
+	token := profile.Token
+	if profile.TokenFile != "" {
+		if token, err = readToken(profile.TokenFile); err != nil {
+			return nil, err
+		}
+	}
+	return &credentials{profile: *profile, token: token, readAt: time.Now(), config: config}, nil
+}
+
+// tokenAt returns the token for a call that starts now, or "" if there is none.
+func (c *credentials) tokenAt(now time.Time) string {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if c.profile.TokenFile != "" && now.Sub(c.readAt) > tokenAgeMax {
+		c.readAt = now
+		if token, err := readToken(c.profile.TokenFile); err == nil {
+			c.token = token
+		}
+	}
+	return c.token
+}
+
+// tls rereads the certificates and returns the configuration for a new connection.
+func (c *credentials) tls(host, protocol string) *tls.Config {
+	config, err := c.profile.tls()
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if err == nil {
+		c.config = config
+	}
+	config = c.config.Clone()
+	config.ServerName, config.NextProtos = host, []string{protocol}
+	return config
+}
+
+func readToken(path string) (string, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return "", fmt.Errorf("cannot read the token file: %w", err)
+	}
+	token := strings.TrimSpace(string(text))
+	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < '!' || r > '~' }) {
+		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
+	}
+	return token, nil
 }

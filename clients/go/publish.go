@@ -2,19 +2,24 @@ package bbq
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"sync"
 
 	"connectrpc.com/connect"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// Published says where a message went: its number in its queue, and whether one with its deduplication id was there before.
+// Published is the result of publishing one message to a queue.
 type Published struct {
-	Sequence  uint64
+	// Sequence is the message's sequence number in the queue.
+	Sequence uint64
+	// Duplicate is true if the deduplication ID was already known. Sequence is then the earlier message's.
 	Duplicate bool
 }
 
-// Routed is a queue that took a message of a topic, and the message's number there.
+// Routed names a queue that received a topic's message, and the message's sequence number there.
 type Routed struct {
 	Queue    string
 	Sequence uint64
@@ -22,23 +27,23 @@ type Routed struct {
 
 // Publish publishes one message and returns once it is confirmed.
 func (c *Client) Publish(ctx context.Context, queue string, message Message) (Published, error) {
-	wires := wires([]Message{message})
-	ctx, span := send(ctx, queue, wires, false)
-	published, err := c.publishToQueue(ctx, queue, wires)
+	protos := toProtos([]Message{message})
+	ctx, span := startSend(ctx, queue, protos, false)
+	published, err := c.publishToQueue(ctx, queue, protos)
 	if err != nil {
 		span.end(err)
 		return Published{}, err
 	}
-	span.about(published[0].Sequence)
+	span.setMessageID(published[0].Sequence)
 	span.end(nil)
 	return published[0], nil
 }
 
-// PublishAll publishes messages, all or none, in order.
+// PublishAll publishes up to 10,000 messages atomically and in order, and returns one result for each.
 func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Message) ([]Published, error) {
-	wires := wires(messages)
-	ctx, span := send(ctx, queue, wires, true)
-	published, err := c.publishToQueue(ctx, queue, wires)
+	protos := toProtos(messages)
+	ctx, span := startSend(ctx, queue, protos, true)
+	published, err := c.publishToQueue(ctx, queue, protos)
 	span.end(err)
 	return published, err
 }
@@ -49,25 +54,25 @@ func (c *Client) publishToQueue(ctx context.Context, queue string, messages []*b
 		return nil, err
 	}
 	published := make([]Published, len(results))
-	for at, result := range results {
-		published[at] = Published{result.GetSequence(), result.GetDuplicate()}
+	for i, result := range results {
+		published[i] = Published{result.GetSequence(), result.GetDuplicate()}
 	}
 	return published, nil
 }
 
-// PublishToTopic publishes messages to a topic, all or none, and returns for each the queues that took it.
+// PublishToTopic publishes messages to a topic atomically, and returns for each the queues that received it.
 func (c *Client) PublishToTopic(ctx context.Context, topic, routingKey string, messages ...Message) ([][]Routed, error) {
 	request := toTopic(topic, routingKey, messages)
-	ctx, span := send(ctx, topic, request.GetMessages(), true)
+	ctx, span := startSend(ctx, topic, request.GetMessages(), true)
 	results, err := c.publish(ctx, request)
 	span.end(err)
 	if err != nil {
 		return nil, err
 	}
 	routed := make([][]Routed, len(results))
-	for at, result := range results {
+	for i, result := range results {
 		for _, one := range result.GetRouted() {
-			routed[at] = append(routed[at], Routed{one.GetQueue(), one.GetSequence()})
+			routed[i] = append(routed[i], Routed{one.GetQueue(), one.GetSequence()})
 		}
 	}
 	return routed, nil
@@ -79,7 +84,7 @@ func toQueue(queue string, messages []*bbqv1.Message) *bbqv1.PublishRequest {
 
 func toTopic(topic, routingKey string, messages []Message) *bbqv1.PublishRequest {
 	target := &bbqv1.PublishRequest_Topic{Topic: topic}
-	return &bbqv1.PublishRequest{Target: target, RoutingKey: routingKey, Messages: wires(messages)}
+	return &bbqv1.PublishRequest{Target: target, RoutingKey: routingKey, Messages: toProtos(messages)}
 }
 
 func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]*bbqv1.PublishResult, error) {
@@ -88,18 +93,92 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 	}
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	call, first, err := c.producer.begin(ctx)
+	sequence, first, err := c.producer.begin(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer c.producer.end(call)
-	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, call, first
+	defer c.producer.end(sequence)
+	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, sequence, first
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	if len(response.GetResults()) != len(request.GetMessages()) {
-		return nil, &Error{Code: connect.CodeInternal, Message: "the server's answer to a publish does not have one result for each message"}
+		return nil, &Error{Code: connect.CodeInternal, Message: "the server's response does not have one result per message"}
 	}
 	return response.GetResults(), nil
+}
+
+// unconfirmedMax is the widest span of unconfirmed sequence numbers. The server remembers no more outcomes
+// than this.
+const unconfirmedMax = 10_000
+
+// producer assigns sequence numbers to a client's Publish calls, so that the server can deduplicate retries.
+type producer struct {
+	id string
+	// closed unblocks begin when the client closes.
+	closed <-chan struct{}
+
+	mutex sync.Mutex
+	// first is the lowest unconfirmed sequence number, and next the one to assign next.
+	first, next uint64
+	// completed holds the finished sequence numbers above first.
+	completed map[uint64]struct{}
+	// moved is closed when first advances; nil if there is no waiter.
+	moved chan struct{}
+}
+
+func newProducer(closed <-chan struct{}) *producer {
+	return &producer{id: randomID(), closed: closed, first: 1, next: 1, completed: map[uint64]struct{}{}}
+}
+
+// begin waits until the window has space, and returns a new sequence number and the lowest unconfirmed one.
+func (p *producer) begin(ctx context.Context) (sequence, first uint64, err error) {
+	for {
+		p.mutex.Lock()
+		if p.next-p.first < unconfirmedMax {
+			defer p.mutex.Unlock()
+			p.next++
+			return p.next - 1, p.first, nil
+		}
+		if p.moved == nil {
+			p.moved = make(chan struct{})
+		}
+		moved := p.moved
+		p.mutex.Unlock()
+		select {
+		case <-moved:
+		case <-p.closed:
+			return 0, 0, errClientClosed
+		case <-ctx.Done():
+			return 0, 0, toError(ctx, dialError{ctx.Err()})
+		}
+	}
+}
+
+// end records that a call has finished and will not be retried.
+func (p *producer) end(sequence uint64) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	p.completed[sequence] = struct{}{}
+	before := p.first
+	for {
+		if _, ok := p.completed[p.first]; !ok {
+			break
+		}
+		delete(p.completed, p.first)
+		p.first++
+	}
+	if p.first > before && p.moved != nil {
+		close(p.moved)
+		p.moved = nil
+	}
+}
+
+// randomID returns 16 random bytes in hexadecimal.
+func randomID() string {
+	id := make([]byte, 16)
+	// Read never returns an error: crypto/rand crashes the process instead.
+	_, _ = rand.Read(id)
+	return hex.EncodeToString(id)
 }

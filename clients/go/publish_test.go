@@ -14,7 +14,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestARepeatedPublishHasTheNumberThatItHad(t *testing.T) {
+func TestARetriedPublishKeepsItsSequenceNumber(t *testing.T) {
 	server := newServer()
 	server.onPublish = func(_ context.Context, messages []*bbqv1.Message) error {
 		if string(messages[0].GetBody()) == "b" && len(server.calls) == 2 {
@@ -43,7 +43,7 @@ func TestARepeatedPublishHasTheNumberThatItHad(t *testing.T) {
 	}
 }
 
-func TestCallsWaitWhileTooManyAreOpen(t *testing.T) {
+func TestPublishBlocksWhileTooManyCallsAreUnconfirmed(t *testing.T) {
 	closed := make(chan struct{})
 	producer := newProducer(closed)
 	begin := func(ctx context.Context) (uint64, uint64) {
@@ -53,22 +53,22 @@ func TestCallsWaitWhileTooManyAreOpen(t *testing.T) {
 		}
 		return call, first
 	}
-	for range openCallsMax {
+	for range unconfirmedMax {
 		begin(t.Context())
 	}
 	producer.end(2)
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, _, err := producer.begin(canceled); err == nil || !err.(*Error).Unprocessed() {
-		t.Fatal("the first call is still open, so there is no room")
+		t.Fatal("the window advanced although the first call is unconfirmed")
 	}
-	begun := make(chan [2]uint64)
+	started := make(chan [2]uint64)
 	go func() {
 		call, first := begin(t.Context())
-		begun <- [2]uint64{call, first}
+		started <- [2]uint64{call, first}
 	}()
 	producer.end(1)
-	if is := <-begun; is != [2]uint64{openCallsMax + 1, 3} {
+	if is := <-started; is != [2]uint64{unconfirmedMax + 1, 3} {
 		t.Fatal(is)
 	}
 	for range 1 {
@@ -91,7 +91,7 @@ func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
 		return ctx.Err()
 	}
 	client := server.serve(t)
-	refused = refusal(connect.CodeResourceExhausted, "QUEUE_FULL")
+	refused = rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
 	_, err := client.Publish(t.Context(), "q", Message{})
 	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() || !strings.HasSuffix(err.Error(), "; nothing was stored") {
 		t.Fatal(err)
@@ -105,14 +105,14 @@ func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
 	}
 }
 
-// The second try is refused, but the first one may have been carried out.
-func TestWhatIsUnknownOnceStaysUnknown(t *testing.T) {
+// The second attempt is rejected, but the first may have taken effect.
+func TestAnUnknownOutcomeStaysUnknownAfterARejectedRetry(t *testing.T) {
 	server := newServer()
 	server.onPublish = func(context.Context, []*bbqv1.Message) error {
 		if len(server.calls) == 1 {
 			return connect.NewError(connect.CodeUnavailable, errors.New("stored, but nobody knows"))
 		}
-		return refusal(connect.CodeNotFound, "QUEUE_NOT_FOUND")
+		return rejection(connect.CodeNotFound, "QUEUE_NOT_FOUND")
 	}
 	_, err := server.serve(t).Publish(t.Context(), "q", Message{})
 	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() || own.Reason != "QUEUE_NOT_FOUND" {
@@ -120,18 +120,18 @@ func TestWhatIsUnknownOnceStaysUnknown(t *testing.T) {
 	}
 }
 
-func TestAPublishIsRepeatedOnlyAsLongAsTheServerKnowsItAgain(t *testing.T) {
+func TestAPublishIsRetriedOnlyWithinTheDeduplicationWindow(t *testing.T) {
 	lost := func(ctx context.Context, _ connect.AnyRequest) (connect.AnyResponse, error) {
-		taken, _ := ctx.Value(taking{}).(*atomic.Bool)
+		taken, _ := ctx.Value(sentKey{}).(*atomic.Bool)
 		taken.Store(true)
 		return nil, connect.NewError(connect.CodeUnavailable, errors.New("the connection was lost"))
 	}
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		begun := time.Now()
-		_, err := calls{credentials: new(credentials)}.try(ctx, connect.NewRequest(&bbqv1.PublishRequest{ProducerId: "p"}), lost)
-		if took := time.Since(begun); err == nil || took > publishKnown || took < publishKnown-5*time.Second {
+		started := time.Now()
+		_, err := interceptor{credentials: new(credentials)}.retry(ctx, connect.NewRequest(&bbqv1.PublishRequest{ProducerId: "p"}), lost)
+		if took := time.Since(started); err == nil || took > publishWindow || took < publishWindow-5*time.Second {
 			t.Fatal(took, err)
 		}
 	})

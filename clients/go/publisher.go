@@ -17,18 +17,19 @@ import (
 type PublisherOption interface{ limit(limits *limits) }
 
 type (
-	// MaxCallMessages is the most messages of one call: 1,000 by default.
+	// MaxCallMessages is the most messages per call: 1,000 by default.
 	MaxCallMessages int
-	// MaxCallBytes is the most bytes of one call's encoded messages, 1 MiB by default; a larger message goes alone.
+	// MaxCallBytes is the most encoded bytes per call: 1 MiB by default. A larger message is sent in a call
+	// of its own.
 	MaxCallBytes int
-	// MaxCalls is how many calls may be under way: 1 by default. More than one hides the round trip, and gives up the order
-	// between calls.
+	// MaxCalls is the most concurrent calls: 1 by default. More than one hides the round trip but gives up
+	// ordering between calls.
 	MaxCalls int
-	// MaxUnconfirmed is how many messages may be unconfirmed before [Publisher.Publish] waits: 10,000 by default.
+	// MaxUnconfirmed is how many messages may be unconfirmed before [Publisher.Publish] waits: 10,000 by
+	// default.
 	MaxUnconfirmed int
 )
 
-// limits are what a publisher may do at once.
 type limits struct{ callMessages, callBytes, calls, unconfirmed int }
 
 func (m MaxCallMessages) limit(limits *limits) { limits.callMessages = max(int(m), 1) }
@@ -36,8 +37,9 @@ func (m MaxCallBytes) limit(limits *limits)    { limits.callBytes = max(int(m), 
 func (m MaxCalls) limit(limits *limits)        { limits.calls = max(int(m), 1) }
 func (m MaxUnconfirmed) limit(limits *limits)  { limits.unconfirmed = max(int(m), 1) }
 
-// Publisher publishes many messages to one queue, many to a call, stored in the order of Publish unless several calls may be in flight.
-// A call that is refused because of one message is split until that one is alone. Safe for use by several goroutines.
+// Publisher batches messages for one queue. With one call in flight, they are stored in the order of Publish.
+// If the server rejects a batch because of one message, the batch is bisected so that only that message
+// fails. It is safe for concurrent use.
 type Publisher struct {
 	client  *Client
 	queue   string
@@ -50,20 +52,22 @@ type Publisher struct {
 	failed error
 }
 
-// Confirmation is what becomes of one message. The message is published whether or not anyone waits for it.
+// Confirmation is the pending result of one message. The message is published whether or not the caller waits
+// for it.
 type Confirmation struct {
 	// done is closed after outcome was set.
 	done    chan struct{}
 	outcome outcome[Published]
 }
 
-// aboutOne are reasons of refusals that may be about one message of many; what is an invalid argument may be too.
-var aboutOne = map[string]bool{
-	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true, "LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
+// messageReasons are the reasons, besides any InvalidArgument, that may blame a single message of a batch.
+var messageReasons = map[string]bool{
+	"PRIORITY_NOT_SUPPORTED": true, "ORDERING_KEY_NOT_SUPPORTED": true, "DEDUPLICATION_DISABLED": true,
+	"LIMIT_EXCEEDED": true, "REQUEST_TOO_LARGE": true,
 	"TOO_MANY_DELAYED_MESSAGES": true, "TOO_MANY_DEDUPLICATION_IDS": true,
 }
 
-// Publisher makes a publisher.
+// Publisher returns a publisher that batches messages for one queue.
 func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher {
 	limits := limits{callMessages: 1_000, callBytes: 1 << 20, calls: 1, unconfirmed: 10_000}
 	for _, option := range options {
@@ -75,24 +79,27 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 		itemsMax: limits.callMessages,
 		bytesMax: limits.callBytes,
 		callsMax: limits.calls,
-		// A field of the request: a tag and a length of up to 4 bytes go with it.
+		// In the request, each message also has a tag and a length of up to 4 bytes.
 		size: func(message *bbqv1.Message) int { return proto.Size(message) + 5 },
 	}
-	// A publisher that nobody has any more need not be closed.
+	// The reference is weak, so that a publisher that is dropped without Close does not leak.
 	reference := weak.Make(publisher)
 	c.publishers.Store(reference, nil)
 	runtime.AddCleanup(publisher, func(reference weak.Pointer[Publisher]) { c.publishers.Delete(reference) }, reference)
 	return publisher
 }
 
-// Publish waits for room, then takes the message: it was taken if and only if the error is nil.
+// Publish queues a message, blocking while [MaxUnconfirmed] messages are unconfirmed. The message was
+// accepted if and only if the error is nil.
+//
+// Body and Attributes are not copied. Do not modify them until the message is confirmed.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
 	select {
 	case p.window <- struct{}{}:
 	case <-p.closing:
 		return nil, errPublisherClosed
 	case <-ctx.Done():
-		return nil, typed(ctx, ctx.Err())
+		return nil, toError(ctx, ctx.Err())
 	}
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
@@ -102,13 +109,13 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 	}
 	confirmation := &Confirmation{done: make(chan struct{})}
 	wire := message.wire()
-	_, span := send(ctx, p.queue, []*bbqv1.Message{wire}, false)
+	_, span := startSend(ctx, p.queue, []*bbqv1.Message{wire}, false)
 	p.batcher.put(wire, func(outcome outcome[Published]) {
 		if outcome.err == nil {
-			span.about(outcome.result.Sequence)
+			span.setMessageID(outcome.result.Sequence)
 		}
 		span.end(outcome.err)
-		// Before the confirmation: after it the caller may close the client, which does not report this failure again.
+		// Record the failure first, so that a caller who sees it and closes the client does not get it twice.
 		if outcome.err != nil {
 			p.fail(outcome.err)
 		}
@@ -119,27 +126,28 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 	return confirmation, nil
 }
 
-// Wait returns once the message is confirmed, or could not be.
+// Wait blocks until the message is confirmed or has failed. Cancelling ctx does not cancel the publish.
 func (c *Confirmation) Wait(ctx context.Context) (Published, error) {
 	select {
 	case <-c.done:
 		return c.outcome.result, c.outcome.err
 	case <-ctx.Done():
-		return Published{}, typed(ctx, ctx.Err())
+		return Published{}, toError(ctx, ctx.Err())
 	}
 }
 
-// Flush waits until all that was taken is answered, and returns the first error since the last flush.
+// Flush waits for the outcome of every accepted message, and returns the first error since the previous
+// flush.
 func (p *Publisher) Flush(ctx context.Context) error {
 	select {
 	case <-p.batcher.flushed():
 		return p.takeFailed()
 	case <-ctx.Done():
-		return typed(ctx, ctx.Err())
+		return toError(ctx, ctx.Err())
 	}
 }
 
-// Close takes no more, and flushes. A client that is closed closes its publishers.
+// Close stops accepting messages and flushes. Closing a client closes its publishers.
 func (p *Publisher) Close(ctx context.Context) error {
 	p.stop()
 	return p.Flush(ctx)
@@ -175,23 +183,23 @@ func (p *Publisher) call(messages []*bbqv1.Message) []outcome[Published] {
 	published, err := p.client.publishToQueue(contextOf(p.client.ctx, messages[0].GetAttributes()), p.queue, messages)
 	outcomes := make([]outcome[Published], len(messages))
 	if err == nil {
-		for at := range outcomes {
-			outcomes[at].result = published[at]
+		for i := range outcomes {
+			outcomes[i].result = published[i]
 		}
 		return outcomes
 	}
-	if len(messages) > 1 && isAboutOne(err) {
-		// Nothing was stored, so the halves may be sent, the first one first.
+	if len(messages) > 1 && isCausedByMessage(err) {
+		// Publish is atomic, so nothing was stored and both halves can be sent, in order.
 		half := len(messages) / 2
 		return append(p.call(messages[:half]), p.call(messages[half:])...)
 	}
-	for at := range outcomes {
-		outcomes[at].err = err
+	for i := range outcomes {
+		outcomes[i].err = err
 	}
 	return outcomes
 }
 
-func isAboutOne(err error) bool {
+func isCausedByMessage(err error) bool {
 	own, ok := errors.AsType[*Error](err)
-	return ok && (own.Code == connect.CodeInvalidArgument || aboutOne[own.Reason])
+	return ok && (own.Code == connect.CodeInvalidArgument || messageReasons[own.Reason])
 }

@@ -16,7 +16,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestOneBadMessageFailsAlone(t *testing.T) {
+func TestOneInvalidMessageDoesNotFailItsBatch(t *testing.T) {
 	for reason, code := range map[string]connect.Code{
 		"DELAY_NOT_SUPPORTED":        connect.CodeInvalidArgument,
 		"PRIORITY_NOT_SUPPORTED":     connect.CodeFailedPrecondition,
@@ -32,16 +32,16 @@ func TestOneBadMessageFailsAlone(t *testing.T) {
 			server := newServer()
 			server.onPublish = func(_ context.Context, messages []*bbqv1.Message) error {
 				if slices.ContainsFunc(messages, func(message *bbqv1.Message) bool { return string(message.GetBody()) == "bad" }) {
-					return refusal(code, reason)
+					return rejection(code, reason)
 				}
 				return nil
 			}
 			publisher := server.serve(t).Publisher("q")
 			var bodies []string
 			var confirmations []*Confirmation
-			for at := range 100 {
-				body := strconv.Itoa(at)
-				if at == 37 {
+			for i := range 100 {
+				body := strconv.Itoa(i)
+				if i == 37 {
 					body = "bad"
 				}
 				bodies = append(bodies, body)
@@ -50,9 +50,9 @@ func TestOneBadMessageFailsAlone(t *testing.T) {
 			if err := publisher.Close(t.Context()); CodeOf(err) != code {
 				t.Fatal(err)
 			}
-			for at, confirmation := range confirmations {
-				if _, err := confirmation.Wait(t.Context()); (err != nil) != (at == 37) {
-					t.Fatalf("%d: %v", at, err)
+			for i, confirmation := range confirmations {
+				if _, err := confirmation.Wait(t.Context()); (err != nil) != (i == 37) {
+					t.Fatalf("%d: %v", i, err)
 				}
 			}
 			same(t, "stored", slices.Concat(server.published...), append(bodies[:37:37], bodies[38:]...))
@@ -60,14 +60,14 @@ func TestOneBadMessageFailsAlone(t *testing.T) {
 	}
 }
 
-func TestWhatIsNoFaultOfOneMessageIsNotSplit(t *testing.T) {
+func TestABatchIsNotBisectedForAnErrorOfTheWholeCall(t *testing.T) {
 	server := newServer()
 	goOn := make(chan struct{})
 	var calls atomic.Int32
 	server.onPublish = func(context.Context, []*bbqv1.Message) error {
 		calls.Add(1)
 		<-goOn
-		return refusal(connect.CodeResourceExhausted, "QUEUE_FULL")
+		return rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
 	}
 	publisher := server.serve(t).Publisher("q")
 	for range 100 {
@@ -77,13 +77,13 @@ func TestWhatIsNoFaultOfOneMessageIsNotSplit(t *testing.T) {
 	if err := publisher.Flush(t.Context()); CodeOf(err) != connect.CodeResourceExhausted {
 		t.Fatal(err)
 	}
-	// The first one alone, and what had gathered meanwhile.
+	// One call with the first message, and one with those queued meanwhile.
 	if calls.Load() > 2 {
 		t.Fatalf("%d calls", calls.Load())
 	}
 }
 
-func TestACallCountsAllThatIsEncoded(t *testing.T) {
+func TestTheByteLimitCountsTheEncodedSize(t *testing.T) {
 	server := newServer()
 	publisher := server.serve(t).Publisher("q", MaxCallBytes(10_000))
 	for range 20 {
@@ -99,7 +99,7 @@ func TestACallCountsAllThatIsEncoded(t *testing.T) {
 	}
 }
 
-func TestWhatCannotBeEncodedIsRefusedHereAndHarmsNobody(t *testing.T) {
+func TestAnUnencodableMessageFailsLocallyAndAlone(t *testing.T) {
 	server := newServer()
 	goOn := make(chan struct{})
 	server.onPublish = func(context.Context, []*bbqv1.Message) error {
@@ -127,7 +127,7 @@ func TestWhatCannotBeEncodedIsRefusedHereAndHarmsNobody(t *testing.T) {
 	}
 }
 
-// waitForPublishers sets how long closing a client waits for what publishers took, in this test.
+// waitForPublishers sets closePublishers for the duration of this test.
 func waitForPublishers(t *testing.T, bound time.Duration) {
 	t.Helper()
 	before := closePublishers
@@ -135,7 +135,7 @@ func waitForPublishers(t *testing.T, bound time.Duration) {
 	t.Cleanup(func() { closePublishers = before })
 }
 
-func TestClosingTheClientSendsWhatPublishersTook(t *testing.T) {
+func TestClosingTheClientFlushesPublishers(t *testing.T) {
 	waitForPublishers(t, bound)
 	server := newServer()
 	client := server.serve(t)
@@ -176,7 +176,7 @@ func TestSeveralCallsMayBeInFlight(t *testing.T) {
 	soon(t, "two calls", func() { both = []string{<-began, <-began} })
 	slices.Sort(both)
 	same(t, "in flight", both, []string{"a", "b"})
-	// The later ones are answered first: that is no flush of the first one.
+	// The later calls complete first, which must not complete the flush.
 	close(goOn["b"])
 	soon(t, "the third call", func() { same(t, "in flight", []string{<-began}, []string{"c"}) })
 	close(goOn["c"])
@@ -188,7 +188,7 @@ func TestSeveralCallsMayBeInFlight(t *testing.T) {
 	until(t, "all others are answered", func() bool {
 		publisher.batcher.mutex.Lock()
 		defer publisher.batcher.mutex.Unlock()
-		return len(publisher.batcher.inFlight) == 1 && publisher.batcher.gone == 3
+		return len(publisher.batcher.inFlight) == 1 && publisher.batcher.sent == 3
 	})
 	select {
 	case <-flushed:
@@ -202,7 +202,7 @@ func TestSeveralCallsMayBeInFlight(t *testing.T) {
 	}
 }
 
-func TestClosingTheClientWaitsNoLongerThanItsBound(t *testing.T) {
+func TestClosingTheClientWaitsNoLongerThanItsTimeout(t *testing.T) {
 	waitForPublishers(t, 100*time.Millisecond)
 	server := newServer()
 	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {
@@ -221,7 +221,7 @@ func TestClosingTheClientWaitsNoLongerThanItsBound(t *testing.T) {
 	}
 }
 
-func TestAPublisherThatNobodyHasIsForgotten(t *testing.T) {
+func TestAnUnreferencedPublisherIsReleased(t *testing.T) {
 	client := newServer().serve(t)
 	taken(t, client.Publisher("q"), Message{})
 	until(t, "it is forgotten", func() bool {

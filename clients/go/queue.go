@@ -14,15 +14,15 @@ import (
 
 // QueueSetting is one setting of a queue, for [Client.EnsureQueue]. Zero means no limit, or none.
 type QueueSetting interface {
-	// set puts it into settings, and returns the name of its field.
+	// set writes the setting and returns the name of its protobuf field.
 	set(settings *bbqv1.QueueSettings) string
 }
 
-// Ordering is which order a queue promises.
+// Ordering is the delivery order that a queue guarantees.
 type Ordering bbqv1.Ordering
 
 const (
-	// Unordered promises no order; it is the default.
+	// Unordered guarantees no order; it is the default.
 	Unordered = Ordering(bbqv1.Ordering_ORDERING_UNORDERED)
 	// FIFO is one order for all messages.
 	FIFO = Ordering(bbqv1.Ordering_ORDERING_FIFO)
@@ -40,13 +40,13 @@ const (
 	AtMostOnce = DeliveryMode(bbqv1.DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE)
 )
 
-// Durability is what a confirmed publish has survived.
+// Durability is what a confirmed message survives.
 type Durability bbqv1.Durability
 
 const (
-	// Synced confirms after an fsync: messages survive a power cut. It is the default.
+	// Synced confirms after an fsync, so messages survive a power failure. It is the default.
 	Synced = Durability(bbqv1.Durability_DURABILITY_SYNCED)
-	// Buffered confirms after a write: messages survive a kill of the server, not a power cut.
+	// Buffered confirms after a write, so messages survive a crash of the server but not a power failure.
 	Buffered = Durability(bbqv1.Durability_DURABILITY_BUFFERED)
 )
 
@@ -54,13 +54,14 @@ const (
 type Overflow bbqv1.Overflow
 
 const (
-	// Reject refuses the publish; it is the default.
+	// Reject fails the publish; it is the default.
 	Reject = Overflow(bbqv1.Overflow_OVERFLOW_REJECT)
-	// DropOldest has the oldest ready messages make room.
+	// DropOldest drops the oldest ready messages.
 	DropOldest = Overflow(bbqv1.Overflow_OVERFLOW_DROP_OLDEST)
 )
 
-// RetryBackoff is the delay before the next attempt. It grows by Multiplier, 1 by default, up to Max, 12 h by default.
+// RetryBackoff is the delay before the next attempt. It grows by Multiplier, 1 by default, up to Max, 12 h by
+// default.
 type RetryBackoff struct {
 	Initial    time.Duration
 	Multiplier float64
@@ -68,9 +69,10 @@ type RetryBackoff struct {
 }
 
 type (
-	// MaxAttempts is after how many attempts a message goes to the dead letters, or is dropped if the queue has none.
+	// MaxAttempts is the number of attempts after which a message is dead-lettered, or dropped if there is no
+	// dead-letter queue.
 	MaxAttempts uint32
-	// DeadLetterQueue is the name of the queue that takes what could not be handled.
+	// DeadLetterQueue is the name of the queue that receives dead letters.
 	DeadLetterQueue string
 	// TimeToLive is how long a message may wait to be delivered.
 	TimeToLive time.Duration
@@ -78,13 +80,13 @@ type (
 	MaxMessages uint64
 	// MaxBytes is the most bytes that the queue may hold.
 	MaxBytes uint64
-	// DeduplicationWindow is for how long the same [Message.DeduplicationID] is stored once; at most 24 h.
+	// DeduplicationWindow is how long a [Message.DeduplicationID] is remembered; at most 24 h.
 	DeduplicationWindow time.Duration
-	// SingleActiveConsumer has one consumer at a time get messages; the others wait for their turn.
+	// SingleActiveConsumer delivers to one consumer at a time while the others stand by.
 	SingleActiveConsumer bool
-	// Paused queues take messages and deliver none.
+	// Paused stops delivery. A paused queue still accepts messages.
 	Paused bool
-	// Description says what the queue is for, in up to 256 bytes.
+	// Description is free text of at most 256 bytes.
 	Description string
 )
 
@@ -165,8 +167,8 @@ func (d Description) set(settings *bbqv1.QueueSettings) string {
 	return "description"
 }
 
-// EnsureQueue makes the queue, or changes those of the given settings that differ. All other settings of a queue that is there
-// stay as they are.
+// EnsureQueue creates the queue or, if it exists, updates those of the given settings that differ. Other
+// settings of an existing queue stay as they are.
 func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...QueueSetting) error {
 	wanted := new(bbqv1.QueueSettings)
 	var paths []string
@@ -181,8 +183,9 @@ func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...Queue
 	if err != nil {
 		return err
 	}
-	// Some settings can't be named while the queue has messages, even with the same value.
-	paths = slices.DeleteFunc(paths, func(path string) bool { return equal(found.GetQueue().GetSettings(), wanted, path) })
+	// The server rejects some fields in the mask while the queue has messages, even if their value is
+	// unchanged.
+	paths = slices.DeleteFunc(paths, func(path string) bool { return fieldEqual(found.GetQueue().GetSettings(), wanted, path) })
 	if len(paths) == 0 {
 		return nil
 	}
@@ -191,8 +194,8 @@ func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...Queue
 	return err
 }
 
-// equal compares one field.
-func equal(some, other *bbqv1.QueueSettings, path string) bool {
+// fieldEqual compares one field of two settings.
+func fieldEqual(some, other *bbqv1.QueueSettings, path string) bool {
 	field := some.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(path))
 	return some.ProtoReflect().Get(field).Equal(other.ProtoReflect().Get(field))
 }

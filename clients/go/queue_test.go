@@ -15,7 +15,7 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// admin has one queue, or none.
+// admin is a fake AdminService with at most one queue.
 type admin struct {
 	bbqv1connect.UnimplementedAdminServiceHandler
 
@@ -25,7 +25,7 @@ type admin struct {
 
 func (a *admin) CreateQueue(_ context.Context, request *bbqv1.CreateQueueRequest) (*bbqv1.CreateQueueResponse, error) {
 	if a.settings != nil && !proto.Equal(a.settings, request.GetSettings()) {
-		return nil, refusal(connect.CodeAlreadyExists, "QUEUE_EXISTS")
+		return nil, rejection(connect.CodeAlreadyExists, "QUEUE_EXISTS")
 	}
 	a.settings = request.GetSettings()
 	return &bbqv1.CreateQueueResponse{}, nil
@@ -45,7 +45,7 @@ func (a *admin) UpdateQueue(_ context.Context, request *bbqv1.UpdateQueueRequest
 	return &bbqv1.UpdateQueueResponse{}, nil
 }
 
-func TestAQueueIsAfterwardsAsItWasAskedFor(t *testing.T) {
+func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 	wanted := []QueueSetting{
 		MaxAttempts(5), DeadLetterQueue("dead"), LeaseDuration(time.Minute), Paused(false), RetryBackoff{Initial: time.Second},
 	}
@@ -73,7 +73,6 @@ func TestAQueueIsAfterwardsAsItWasAskedFor(t *testing.T) {
 	}
 }
 
-// Each setting names the field that it sets.
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
 		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1}, DeadLetterQueue("x"), TimeToLive(1),

@@ -24,10 +24,10 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 		t.Helper()
 		shell := exec.CommandContext(t.Context(), "bash", "-ec", command)
 		shell.Dir = directory
-		// The checksums of what is fetched were compared when this module was built.
+		// The dependencies' checksums were already verified when this module was built.
 		shell.Env = append(os.Environ(), "GOFLAGS=", "GONOSUMDB=*", "CGO_ENABLED=0")
-		if said, err := shell.CombinedOutput(); err != nil {
-			t.Fatalf("%s\n%v: %s", command, err, said)
+		if attributesOf, err := shell.CombinedOutput(); err != nil {
+			t.Fatalf("%s\n%v: %s", command, err, attributesOf)
 		}
 	}
 	install := blocks(string(page), "sh")
@@ -39,8 +39,8 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	if len(programs) != 2 {
 		t.Fatalf("%d programs", len(programs))
 	}
-	for at, program := range programs {
-		name := fmt.Sprintf("program%d", at)
+	for i, program := range programs {
+		name := fmt.Sprintf("program%d", i)
 		if err := os.Mkdir(filepath.Join(directory, name), 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -51,7 +51,7 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	}
 }
 
-// blocks are the page's blocks in a language.
+// blocks returns the page's fenced code blocks in one language.
 func blocks(page, language string) []string {
 	var blocks []string
 	for _, after := range strings.Split(page, "\n```"+language+"\n")[1:] {

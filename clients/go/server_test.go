@@ -26,13 +26,14 @@ import (
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 )
 
-// What must happen happens within this time; nothing waits for it to pass.
+// The timeout for events that must happen. A passing test never waits this long.
 const bound = time.Minute
 
-// streamReset in outgoing ends a subscription with RST_STREAM INTERNAL_ERROR, as Envoy does when it loses the server.
+// streamReset in outgoing ends a subscription with RST_STREAM INTERNAL_ERROR, as Envoy does when it loses the
+// server.
 var streamReset = &bbqv1.SubscribeResponse{}
 
-// server takes all that is asked, unless a test puts something else in its place.
+// server is a fake QueueService that accepts every call unless a test overrides its behavior.
 type server struct {
 	bbqv1connect.UnimplementedQueueServiceHandler
 
@@ -40,18 +41,18 @@ type server struct {
 
 	mutex     sync.Mutex
 	published [][]string
-	// calls are all that publish, also those that failed.
+	// calls records every Publish request, including failed ones.
 	calls   []*bbqv1.PublishRequest
 	settled []string
-	// subscribed are all subscriptions, in their order.
+	// subscribed records every Subscribe request, in order.
 	subscribed []*bbqv1.SubscribeRequest
 	onPublish  func(context.Context, []*bbqv1.Message) error
 	onSettle   func(context.Context) error
 	onTransact func(*bbqv1.TransactRequest) error
 	received   *bbqv1.ReceiveRequest
-	// outgoing is what subscriptions get; nil ends one, and what a test puts into refusing ends them all.
+	// outgoing feeds the subscriptions. nil ends one, and an error in refusing ends them all.
 	outgoing chan *bbqv1.SubscribeResponse
-	// traces are those that calls belong to, by their names.
+	// traces records the trace of each call, by method name.
 	traces   map[string]string
 	refusing error
 }
@@ -93,7 +94,7 @@ func (s *server) Subscribe(ctx context.Context, request *bbqv1.SubscribeRequest,
 	if refusing != nil {
 		return refusing
 	}
-	// The head leaves as soon as the subscription stands.
+	// Send the response headers as soon as the subscription is open.
 	if err := stream.Send(nil); err != nil {
 		return err
 	}
@@ -170,7 +171,7 @@ func (s *server) Transact(ctx context.Context, request *bbqv1.TransactRequest) (
 	return &bbqv1.TransactResponse{}, s.settle(ctx, how, request.GetAcks()[0].GetReceipts())
 }
 
-// trace notes the trace that a call belongs to.
+// trace records the trace that a call belongs to.
 func (s *server) trace(ctx context.Context) {
 	call, _ := connect.CallInfoForHandlerContext(ctx)
 	s.mutex.Lock()
@@ -205,7 +206,7 @@ func (s *server) has(t *testing.T, settlement string) {
 	until(t, settlement, func() bool { return slices.Contains(s.settlements(), settlement) })
 }
 
-// hasOnly waits for settlements in any order, and there are no others.
+// hasOnly waits for these settlements in any order, and checks that there are no others.
 func (s *server) hasOnly(t *testing.T, expected ...string) {
 	t.Helper()
 	slices.Sort(expected)
@@ -218,21 +219,21 @@ func (s *server) hasOnly(t *testing.T, expected ...string) {
 // deliver sends one response; an empty receipt is a message of an at-most-once queue.
 func (s *server) deliver(receipts ...string) {
 	response := &bbqv1.SubscribeResponse{}
-	for at, receipt := range receipts {
+	for i, receipt := range receipts {
 		response.Deliveries = append(response.Deliveries, &bbqv1.Delivery{
-			Receipt: receipt, Sequence: uint64(at), Message: &bbqv1.Message{Body: []byte(receipt)}, LeaseRemaining: durationpb.New(time.Hour),
+			Receipt: receipt, Sequence: uint64(i), Message: &bbqv1.Message{Body: []byte(receipt)}, LeaseRemaining: durationpb.New(time.Hour),
 		})
 	}
 	s.outgoing <- response
 }
 
-// lose says that the consumer no longer holds a message.
-func (s *server) lose(receipt string) {
+// markLost tells the consumer that it has lost a lease.
+func (s *server) markLost(receipt string) {
 	lost := &bbqv1.ReceiptFailure{Receipt: receipt, Reason: bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED}
 	s.outgoing <- &bbqv1.SubscribeResponse{Lost: []*bbqv1.ReceiptFailure{lost}}
 }
 
-func refusal(code connect.Code, reason string) error {
+func rejection(code connect.Code, reason string) error {
 	err := connect.NewError(code, errors.New("refused as "+reason))
 	detail, failed := connect.NewErrorDetail(&errdetails.ErrorInfo{Reason: reason, Domain: "bbq.v1"})
 	if failed != nil {
@@ -242,13 +243,13 @@ func refusal(code connect.Code, reason string) error {
 	return err
 }
 
-// serve serves it over HTTP/2 without TLS, until the test ends.
+// serve runs the server over plaintext HTTP/2 until the test ends, and returns a client.
 func (s *server) serve(t *testing.T) *Client {
 	t.Helper()
 	return connected(t, &Profile{URL: listening(t, s.handler())})
 }
 
-// listening is the URL of a handler over HTTP/2 without TLS.
+// listening serves a handler over plaintext HTTP/2 and returns its URL.
 func listening(t *testing.T, handler http.Handler) string {
 	t.Helper()
 	over := httptest.NewUnstartedServer(handler)
@@ -266,7 +267,7 @@ func (s *server) handler() http.Handler {
 	return mux
 }
 
-// pair is a TCP and a UDP port of the same number.
+// pair binds TCP and UDP to the same port number.
 func pair(t *testing.T) (net.Listener, net.PacketConn) {
 	t.Helper()
 	for {
@@ -274,7 +275,7 @@ func pair(t *testing.T) (net.Listener, net.PacketConn) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		// The same port may be somebody's over UDP.
+		// Another process may have this UDP port.
 		if udp, err := net.ListenPacket("udp", tcp.Addr().String()); err == nil {
 			t.Cleanup(func() { _ = udp.Close() })
 			return tcp, udp
@@ -283,8 +284,8 @@ func pair(t *testing.T) (net.Listener, net.PacketConn) {
 	}
 }
 
-// serveTLS serves it over HTTP/2 and TLS, and over HTTP/3 on the same port from when the returned function is called, which may be
-// once. Until then nobody answers there.
+// serveTLS runs the server over HTTP/2 with TLS. Calling the returned function, at most once, adds HTTP/3 on
+// the same port. Until then UDP gets no response.
 func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
 	t.Helper()
 	tcp, udp := pair(t)
@@ -307,7 +308,7 @@ func (s *server) serveTLS(t *testing.T) (*Profile, func() (stop func())) {
 	return &Profile{URL: over.URL, CA: string(ca)}, serveHTTP3
 }
 
-// connected is a client that is closed when the test ends, and then leaves nothing behind.
+// connected returns a client that is closed, and checked for leaked goroutines, when the test ends.
 func connected(t *testing.T, profile *Profile) *Client {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
@@ -323,7 +324,7 @@ func connected(t *testing.T, profile *Profile) *Client {
 	return client
 }
 
-// goroutines are those that run the client's code, and none of the tests'.
+// goroutines returns the stacks of the goroutines that run client code, not test code.
 func goroutines() string {
 	stacks := make([]byte, 1<<20)
 	stacks = stacks[:runtime.Stack(stacks, true)]
@@ -353,12 +354,12 @@ func until(t *testing.T, what string, fact func() bool) {
 	t.Helper()
 	for end := time.Now().Add(bound); !fact(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("never: %s\n%s", what, goroutines())
+			t.Fatalf("timed out waiting until %s\n%s", what, goroutines())
 		}
 	}
 }
 
-// soon fails the test if it does not return.
+// soon fails the test if do does not return within the timeout.
 func soon(t *testing.T, what string, do func()) {
 	t.Helper()
 	done := make(chan struct{})

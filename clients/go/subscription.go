@@ -16,77 +16,78 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// A stream that lasted so long was a success: the next one is opened without a long wait.
-const steady = 10 * time.Second
+// A stream that lasted this long resets the reconnect backoff.
+const stableAfter = 10 * time.Second
 
-// inFlightDefault is what the server takes for a MaxInFlight of 0.
+// inFlightDefault is the server's default for MaxInFlight.
 const inFlightDefault = 100
 
-// Subscription gives deliveries until it is closed, its context ends or an error ends it.
+// Subscription is a stream of deliveries. It lasts until it is closed, its context ends or a permanent error
+// occurs.
 //
-// It opens its stream again whenever that ends, and keeps the messages that the application has. What waits in it then goes back: a
-// message of a broken stream is never handed out.
+// After a transient failure it opens a new stream, and keeps the leases of the messages that the application
+// has taken. Messages that were only buffered return to the queue.
 type Subscription struct {
 	client  *Client
 	request *bbqv1.SubscribeRequest
 	leases  *leases
-	// The end of ctx cancels the stream.
+	// Cancelling ctx cancels the stream.
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
-	// readyMax is how many may wait before the stream is read no further.
+	// readyMax is the number of buffered deliveries above which the stream is not read.
 	readyMax int
-	// wasOpen says that the server has answered a stream. Only the goroutine of follow uses it.
+	// wasOpen is set once the server has accepted a stream. Only the goroutine of streamLoop uses it.
 	wasOpen bool
 
 	mutex sync.Mutex
 	ready []*Delivery
-	// pauses is how many settlements hold back what is ready.
+	// pauses is the number of in-flight settlements that block ready; see pause.
 	pauses atomic.Int64
-	// news has room for one: something came.
-	news chan struct{}
-	// room has room for one: something may have been taken.
-	room chan struct{}
-	// stopping is closed when nothing more is taken.
+	// readable is signalled when a delivery may be available.
+	readable chan struct{}
+	// writable is signalled when ready may have space again.
+	writable chan struct{}
+	// stopping is closed by stop.
 	stopping chan struct{}
 	stopped  bool
-	// emptied is closed when all that nobody began to work on has gone back.
+	// emptied is closed when the server has requeued all deliveries that the application never took.
 	emptied chan struct{}
 	// ended is closed after err was set.
 	ended chan struct{}
 	err   error
 }
 
-// Subscribe subscribes to a queue until the subscription is closed, or the context ends: then the server gives back at once what is
-// not settled. If the server refuses the subscription, that is its first error.
+// Subscribe opens a subscription. If ctx ends, the server immediately requeues its unsettled messages. If the
+// server rejects the subscription, [Subscription.Next] returns that error.
 func (c *Client) Subscribe(ctx context.Context, queue string, options ...SubscribeOption) *Subscription {
-	terms := terms{concurrency: 1}
+	consumerOptions := consumerOptions{concurrency: 1}
 	for _, option := range options {
-		option.change(&terms)
+		option.apply(&consumerOptions)
 	}
-	return c.subscribe(ctx, queue, terms)
+	return c.subscribe(ctx, queue, consumerOptions)
 }
 
-func (c *Client) subscribe(ctx context.Context, queue string, terms terms) *Subscription {
+func (c *Client) subscribe(ctx context.Context, queue string, consumerOptions consumerOptions) *Subscription {
 	ctx, cancel := context.WithCancel(ctx)
 	subscription := &Subscription{
 		client:   c,
-		request:  terms.subscribe(queue),
-		leases:   newLeases(c, queue, terms.lease),
+		request:  consumerOptions.subscribe(queue),
+		leases:   newLeases(c, queue, consumerOptions.lease),
 		ctx:      ctx,
 		cancel:   cancel,
 		readyMax: inFlightDefault,
-		news:     make(chan struct{}, 1),
-		room:     make(chan struct{}, 1),
+		readable: make(chan struct{}, 1),
+		writable: make(chan struct{}, 1),
 		stopping: make(chan struct{}),
 		emptied:  make(chan struct{}),
 		ended:    make(chan struct{}),
 	}
-	if terms.inFlight > 0 {
-		subscription.readyMax = int(terms.inFlight)
+	if consumerOptions.inFlight > 0 {
+		subscription.readyMax = int(consumerOptions.inFlight)
 	}
 	c.subscriptions.Store(subscription, nil)
-	subscription.tasks.Go(func() { subscription.leases.keep(ctx) })
+	subscription.tasks.Go(func() { subscription.leases.extendLoop(ctx) })
 	// A client that is closed ends it too.
 	stop := context.AfterFunc(c.ctx, cancel)
 	subscription.tasks.Go(func() {
@@ -96,11 +97,12 @@ func (c *Client) subscribe(ctx context.Context, queue string, terms terms) *Subs
 	return subscription
 }
 
-// Next waits for a delivery.
+// Next waits for a delivery. After Close, or the end of the subscription's context, its error wraps
+// [ErrClosed].
 func (s *Subscription) Next(ctx context.Context) (*Delivery, error) {
 	delivery, err := s.next(ctx)
 	if err == nil {
-		_, span := about(ctx, trace.SpanKindClient, "receive", "receive", delivery)
+		_, span := startDeliverySpan(ctx, trace.SpanKindClient, "receive", "receive", delivery)
 		span.end(nil)
 	}
 	return delivery, err
@@ -112,19 +114,19 @@ func (s *Subscription) next(ctx context.Context) (*Delivery, error) {
 			return delivery, nil
 		}
 		select {
-		case <-s.news:
+		case <-s.readable:
 		case <-s.stopping:
 			return nil, errSubscriptionClosed
 		case <-s.ended:
 			return nil, s.err
 		case <-ctx.Done():
-			return nil, typed(ctx, ctx.Err())
+			return nil, toError(ctx, ctx.Err())
 		}
 	}
 }
 
-// All ranges over deliveries until the subscription ends; an error that ends it comes as the last pair. Leaving the loop closes the
-// subscription.
+// All iterates over deliveries until the subscription ends. If an error ends it, the last pair has that
+// error. Leaving the loop closes the subscription.
 func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 	return func(yield func(*Delivery, error) bool) {
 		defer s.Close()
@@ -137,14 +139,16 @@ func (s *Subscription) All() iter.Seq2[*Delivery, error] {
 	}
 }
 
-// Close hands out no more, and gives back at once what the application has not got yet. Messages that the application has stay leased
-// until it settles them, or the client is closed. Close waits for settlements that are on their way, for a second at most.
+// Close stops receiving, returns the buffered messages to the queue, and waits up to a second for pending
+// settlements. Messages that the application has taken stay leased until it settles them or closes the
+// client.
 func (s *Subscription) Close() {
 	s.stop()
-	within(closeSettlements, s.emptied, s.client.settler(s.request.GetQueue()).flushed())
+	waitAll(closeSettlements, s.emptied, s.client.settler(s.request.GetQueue()).flushed())
 }
 
-// stop hands out no more, but what can't be given back: messages of an [AtMostOnce] queue.
+// stop stops receiving and nacks the buffered messages. Those of an [AtMostOnce] queue cannot be returned, so
+// they stay available to Next.
 func (s *Subscription) stop() {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
@@ -154,20 +158,20 @@ func (s *Subscription) stop() {
 	s.stopped = true
 	close(s.stopping)
 	for _, receipt := range s.dropReady() {
-		s.client.settler(s.request.GetQueue()).put(settling{settlement: settlement{receipt, verdict{unstarted: true}}}, func(outcome[struct{}]) {})
+		s.client.settler(s.request.GetQueue()).put(tracedSettlement{settlement: settlement{receipt, disposition{unstarted: true}}}, func(outcome[struct{}]) {})
 	}
-	if !s.leases.wereAny() {
+	if !s.leases.wasUsed() {
 		s.cancel()
 	}
 }
 
-// end cancels the stream: the server gives back what is not settled.
+// end cancels the stream, which makes the server requeue the unsettled messages.
 func (s *Subscription) end() {
 	s.cancel()
 	s.tasks.Wait()
 }
 
-// dropReady forgets what waits here and has a lease, and returns the receipts.
+// dropReady removes the buffered deliveries that have a lease, and returns their receipts.
 func (s *Subscription) dropReady() []string {
 	var kept []*Delivery
 	var dropped []string
@@ -190,51 +194,52 @@ func (s *Subscription) pop() *Delivery {
 		delivery := s.ready[0]
 		s.ready = s.ready[1:]
 		if len(s.ready) > 0 {
-			ring(s.news)
+			notify(s.readable)
 		}
 		if len(s.ready) <= s.readyMax {
-			ring(s.room)
+			notify(s.writable)
 		}
-		if s.leases.lasts(delivery.Receipt) {
+		if s.leases.isValid(delivery.Receipt) {
 			return delivery
 		}
 	}
 	return nil
 }
 
-// pause hands out nothing until resume is called. If the next message crashed the process first, the attempt would count for a
-// message that is done, again and again.
+// pause withholds deliveries until resume is called, once a settlement has completed. If the next message
+// crashed the process first, the finished one would be charged another attempt.
 func (s *Subscription) pause() (resume func()) {
 	s.pauses.Add(1)
 	return func() {
 		s.pauses.Add(-1)
-		ring(s.news)
+		notify(s.readable)
 	}
 }
 
-// ring wakes one who waits, now or later.
-func ring(bell chan struct{}) {
+// notify signals a channel of capacity one without blocking.
+func notify(channel chan struct{}) {
 	select {
-	case bell <- struct{}{}:
+	case channel <- struct{}{}:
 	default:
 	}
 }
 
 func (s *Subscription) run() {
-	s.err = s.follow()
+	s.err = s.streamLoop()
 	s.client.subscriptions.Delete(s)
 	s.cancel()
 	close(s.ended)
-	s.leases.lose(s.leases.receipts()...)
+	s.leases.markLost(s.leases.receipts()...)
 }
 
-// follow keeps a stream open until there is no use in it, and says why.
+// streamLoop keeps a stream open until the subscription ends, and returns the reason.
 //
-// When the subscription stops, a last stream takes over the messages that the application has, before the one before it ends. So the
-// server gives back what was on its way without counting an attempt, and sends nothing more.
-func (s *Subscription) follow() error {
-	var before *reading
-	defer func() { before.end() }()
+// On a stop, it opens a final stream with Closing set, which takes over the application's leases before the
+// previous stream is cancelled. The server then requeues the messages in transit without counting an attempt,
+// and sends no more.
+func (s *Subscription) streamLoop() error {
+	var previous *activeStream
+	defer func() { previous.end() }()
 	var emptied sync.Once
 	defer emptied.Do(func() { close(s.emptied) })
 	pause, failures, warnedOfCertificate := newBackoff(), 0, false
@@ -242,14 +247,14 @@ func (s *Subscription) follow() error {
 		opened, stopped := time.Now(), s.isStopped()
 		current, err := s.open(stopped)
 		if err == nil {
-			before.end()
-			before = nil
+			previous.end()
+			previous = nil
 			if stopped {
 				emptied.Do(func() { close(s.emptied) })
 			}
 			err = s.await(current, stopped)
 			if err == nil && !stopped {
-				before = current
+				previous = current
 				continue
 			}
 			current.end()
@@ -260,11 +265,11 @@ func (s *Subscription) follow() error {
 		if s.ctx.Err() != nil || errors.Is(err, ErrClosed) {
 			return errSubscriptionClosed
 		}
-		own := typed(s.ctx, err)
-		// The certificate's file may be renewed late.
-		awaitsRenewal := s.wasOpen && isClientCertificate(own.cause)
-		if own.isRefused() && !awaitsRenewal {
-			return own
+		failure := toError(s.ctx, err)
+		// An expired client certificate may be about to be replaced on disk, so keep retrying.
+		awaitsRenewal := s.wasOpen && isClientCertificateError(failure.cause)
+		if failure.endsSubscription() && !awaitsRenewal {
+			return failure
 		}
 		if stopped && s.leases.isEmpty() {
 			return errSubscriptionClosed
@@ -272,22 +277,23 @@ func (s *Subscription) follow() error {
 		s.mutex.Lock()
 		s.dropReady()
 		s.mutex.Unlock()
-		if time.Since(opened) >= steady {
+		if time.Since(opened) >= stableAfter {
 			pause, failures, warnedOfCertificate = newBackoff(), 0, false
 		}
 		if failures++; failures == 2 || (awaitsRenewal && !warnedOfCertificate) {
 			warnedOfCertificate = awaitsRenewal
-			slog.Warn("bbq: a subscription is interrupted, and tried again", "queue", s.request.GetQueue(), "error", own)
+			slog.Warn("bbq: subscription interrupted, reconnecting", "queue", s.request.GetQueue(), "error", failure)
 		}
-		_ = sleep(s.ctx, pause.after(own))
+		_ = sleep(s.ctx, pause.after(failure))
 	}
 }
 
-// await returns why a stream is over, or nil if it is time for the next one.
-func (s *Subscription) await(current *reading, stopped bool) error {
+// await returns the error that ended the stream, or nil when the subscription stops or, once stopped, has no
+// lease left.
+func (s *Subscription) await(current *activeStream, stopped bool) error {
 	next := (<-chan struct{})(s.stopping)
 	if stopped {
-		next = s.leases.over()
+		next = s.leases.whenEmpty()
 	}
 	select {
 	case err := <-current.ended:
@@ -303,21 +309,21 @@ func (s *Subscription) isStopped() bool {
 	return s.stopped
 }
 
-// reading is a stream that is being read.
-type reading struct {
+// activeStream is a Subscribe call that a goroutine is reading.
+type activeStream struct {
 	cancel context.CancelFunc
-	// ended gets why it is over.
+	// ended receives the error that ended the stream.
 	ended chan error
 }
 
-func (r *reading) end() {
+func (r *activeStream) end() {
 	if r != nil {
 		r.cancel()
 	}
 }
 
-// open opens a stream that has the messages of those before it.
-func (s *Subscription) open(stopped bool) (*reading, error) {
+// open opens a stream that takes over the leases of the previous ones.
+func (s *Subscription) open(stopped bool) (*activeStream, error) {
 	request := proto.CloneOf(s.request)
 	request.Receipts = s.leases.receipts()
 	request.Closing = stopped
@@ -327,23 +333,23 @@ func (s *Subscription) open(stopped bool) (*reading, error) {
 		cancel()
 		return nil, err
 	}
-	// The server answers when the stream has its messages.
+	// The server sends the headers once the stream has taken over the leases.
 	if len(stream.ResponseHeader()) > 0 {
 		s.wasOpen = true
 	}
-	opened := &reading{cancel: cancel, ended: make(chan error, 1)}
+	opened := &activeStream{cancel: cancel, ended: make(chan error, 1)}
 	s.tasks.Go(func() { opened.ended <- s.read(ctx, stream) })
 	return opened, nil
 }
 
-// read takes what comes until the stream ends, and says why it did.
+// read buffers deliveries until the stream ends, and returns the reason.
 func (s *Subscription) read(ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse]) error {
 	defer func() { _ = stream.Close() }()
 	for stream.Receive() {
 		s.take(stream.Msg())
 		for s.waiting() > s.readyMax && ctx.Err() == nil {
 			select {
-			case <-s.room:
+			case <-s.writable:
 			case <-ctx.Done():
 			}
 		}
@@ -355,7 +361,7 @@ func (s *Subscription) read(ctx context.Context, stream *connect.ServerStreamFor
 }
 
 func (s *Subscription) take(response *bbqv1.SubscribeResponse) {
-	s.leases.lose(lostReceipts(response.GetLost())...)
+	s.leases.markLost(lostReceipts(response.GetLost())...)
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	for _, wire := range response.GetDeliveries() {
@@ -368,7 +374,7 @@ func (s *Subscription) take(response *bbqv1.SubscribeResponse) {
 		s.ready = append(s.ready, delivery)
 	}
 	if len(s.ready) > 0 {
-		ring(s.news)
+		notify(s.readable)
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestABrokenStreamTakesNothingFromTheApplication(t *testing.T) {
+func TestABrokenStreamKeepsTheApplicationsLeases(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
 	server.deliver("a", "b")
@@ -25,7 +25,7 @@ func TestABrokenStreamTakesNothingFromTheApplication(t *testing.T) {
 	}
 	first, second := server.subscriptions()[0], server.subscriptions()[1]
 	if first.GetSession() == "" || first.GetSession() != second.GetSession() {
-		t.Fatal("another session")
+		t.Fatal("the new stream has a different session")
 	}
 	same(t, "kept", second.GetReceipts(), []string{"a"})
 	if err := held.Ack(t.Context()); err != nil {
@@ -33,7 +33,7 @@ func TestABrokenStreamTakesNothingFromTheApplication(t *testing.T) {
 	}
 }
 
-func TestClosingGivesBackOnlyWhatTheApplicationHasNotGot(t *testing.T) {
+func TestCloseReturnsOnlyBufferedMessages(t *testing.T) {
 	server := newServer()
 	client := server.serve(t)
 	subscription := client.Subscribe(t.Context(), "q")
@@ -43,11 +43,11 @@ func TestClosingGivesBackOnlyWhatTheApplicationHasNotGot(t *testing.T) {
 	if _, err := subscription.Next(t.Context()); !errors.Is(err, ErrClosed) {
 		t.Fatal(err)
 	}
-	// The last stream has what the application holds, and gets nothing else.
+	// The final stream takes over the application's leases and receives nothing new.
 	last := server.subscriptions()[1]
 	same(t, "kept", last.GetReceipts(), []string{"a"})
 	if !last.GetClosing() {
-		t.Fatal("it may get more")
+		t.Fatal("the final stream does not have Closing set")
 	}
 	select {
 	case <-subscription.ended:
@@ -79,17 +79,17 @@ func TestLeavingTheLoopClosesTheSubscription(t *testing.T) {
 	server.hasOnly(t, "ack a", "unstarted b")
 }
 
-func TestARefusalEndsASubscription(t *testing.T) {
+func TestARejectionEndsASubscription(t *testing.T) {
 	server := newServer()
-	server.refusing = refusal(connect.CodeNotFound, "QUEUE_NOT_FOUND")
+	server.refusing = rejection(connect.CodeNotFound, "QUEUE_NOT_FOUND")
 	_, err := server.serve(t).Subscribe(t.Context(), "q").Next(t.Context())
 	if own, ok := errors.AsType[*Error](err); !ok || own.Reason != "QUEUE_NOT_FOUND" {
 		t.Fatal(err)
 	}
 }
 
-// Messages of an at-most-once queue need no credit; what nobody takes is not read.
-func TestABacklogWaitsWhereItComesFrom(t *testing.T) {
+// At-most-once messages need no credit, so the client must stop reading when its buffer is full.
+func TestAnUnreadBacklogStaysOnTheServer(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q", MaxInFlight(10))
 	server.deliver("a", "", "", "", "", "", "", "", "", "", "")
@@ -97,7 +97,7 @@ func TestABacklogWaitsWhereItComesFrom(t *testing.T) {
 	for range 100 {
 		server.deliver("", "", "", "", "")
 	}
-	// It waits for room with 15 in hand, whatever has arrived meanwhile.
+	// It stops reading with 15 buffered, however many more have arrived.
 	until(t, "it holds more than its bound", func() bool { return subscription.waiting() == 15 })
 	until(t, "the server sent all", func() bool { return len(server.outgoing) == 0 })
 	for range 510 {
@@ -108,7 +108,7 @@ func TestABacklogWaitsWhereItComesFrom(t *testing.T) {
 	}
 }
 
-func TestAReceiveSaysWhatItsOptionsSay(t *testing.T) {
+func TestReceiveSendsItsOptions(t *testing.T) {
 	server := newServer()
 	client := server.serve(t)
 	for _, options := range [][]ReceiveOption{nil, {LeaseDuration(time.Minute), ConsumerName("me")}} {
@@ -125,7 +125,7 @@ func TestAReceiveSaysWhatItsOptionsSay(t *testing.T) {
 	}
 }
 
-func TestCallsAfterClosingAreRefused(t *testing.T) {
+func TestCallsAfterCloseFail(t *testing.T) {
 	server := newServer()
 	client := server.serve(t)
 	if _, err := client.Publish(t.Context(), "q", Message{}); err != nil {
@@ -148,7 +148,7 @@ func TestCallsAfterClosingAreRefused(t *testing.T) {
 	}
 }
 
-func TestClosingEndsTheCallsUnderWay(t *testing.T) {
+func TestCloseCancelsCallsInFlight(t *testing.T) {
 	server := newServer()
 	waiting := make(chan struct{})
 	server.onPublish = func(ctx context.Context, _ []*bbqv1.Message) error {

@@ -17,30 +17,29 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// Which spans there are, and how they hang together, is in "Tracing" in docs/protocol.md. An application that sets no tracer provider
-// gets none. What the client does by itself, such as extending leases, has none either.
+// The spans and their relations are specified under "Tracing" in docs/protocol.md. There are none unless the
+// application sets a tracer provider. Background work, such as extending leases, is not traced.
 
 const (
-	// What a message may have, by the server's limits.
+	// The server's limits on a message's attributes.
 	attributesMax     = 64
 	attributeBytesMax = 64 << 10
 )
 
 var tracer = otel.Tracer("bbq.internal/client")
 
-// isOff says whether the application has set no provider. Spans that go nowhere would still cost 2 µs for each message.
-func isOff() bool {
+// isTracingOff reports whether no tracer provider is set. Even unrecorded spans would cost 2 µs per message.
+func isTracingOff() bool {
 	return reflect.TypeOf(otel.GetTracerProvider()).String() == "*global.tracerProvider"
 }
 
-// span is what one operation does, and how it ends.
+// span adds this package's helpers to a trace.Span.
 type span struct{ trace.Span }
 
-// none records nothing.
-var none = span{noop.Span{}}
+var noopSpan = span{noop.Span{}}
 
-// about says which message of the destination it is about.
-func (s span) about(sequence uint64) {
+// setMessageID records the message's sequence number.
+func (s span) setMessageID(sequence uint64) {
 	if s.IsRecording() {
 		s.SetAttributes(attribute.String("messaging.message.id", fmt.Sprint(sequence)))
 	}
@@ -64,16 +63,16 @@ func errorType(err error) string {
 	return fmt.Sprintf("%T", err)
 }
 
-// send begins to publish messages. They get the span's context, unless the application gave them one.
-func send(ctx context.Context, destination string, messages []*bbqv1.Message, batch bool) (context.Context, span) {
-	if isOff() {
-		return ctx, none
+// startSend starts a send span, and adds its context to those messages that do not have one yet.
+func startSend(ctx context.Context, destination string, messages []*bbqv1.Message, batch bool) (context.Context, span) {
+	if isTracingOff() {
+		return ctx, noopSpan
 	}
 	var links []trace.Link
 	own := make([]bool, len(messages))
-	for at, message := range messages {
-		if created := creation(message.GetAttributes()); created.IsValid() {
-			own[at] = true
+	for i, message := range messages {
+		if created := creationContext(message.GetAttributes()); created.IsValid() {
+			own[i] = true
 			links = append(links, trace.Link{SpanContext: created})
 		}
 	}
@@ -84,58 +83,57 @@ func send(ctx context.Context, destination string, messages []*bbqv1.Message, ba
 	if batch {
 		options = append(options, trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(messages))))
 	}
-	ctx, span := start(ctx, kind, "send", "send", destination, options...)
-	carried := propagation.MapCarrier{}
-	otel.GetTextMapPropagator().Inject(ctx, carried)
-	for at, message := range messages {
-		if !own[at] && len(carried) > 0 {
-			message.Attributes = carrying(message.GetAttributes(), carried)
+	ctx, span := startSpan(ctx, kind, "send", "send", destination, options...)
+	carrier := propagation.MapCarrier{}
+	otel.GetTextMapPropagator().Inject(ctx, carrier)
+	for i, message := range messages {
+		if !own[i] && len(carrier) > 0 {
+			message.Attributes = withTraceContext(message.GetAttributes(), carrier)
 		}
 	}
 	return ctx, span
 }
 
-// receive begins to ask for messages.
-func receive(ctx context.Context, queue string) (context.Context, span) {
-	if isOff() {
-		return ctx, none
+func startReceive(ctx context.Context, queue string) (context.Context, span) {
+	if isTracingOff() {
+		return ctx, noopSpan
 	}
-	return start(ctx, trace.SpanKindClient, "receive", "receive", queue)
+	return startSpan(ctx, trace.SpanKindClient, "receive", "receive", queue)
 }
 
-// has says what was received.
-func (s span) has(deliveries []*Delivery) {
+// recordReceived records the received messages and links to their send spans.
+func (s span) recordReceived(deliveries []*Delivery) {
 	s.SetAttributes(attribute.Int("messaging.batch.message_count", len(deliveries)))
 	for _, delivery := range deliveries {
-		if created := creation(delivery.Attributes); created.IsValid() {
+		if created := creationContext(delivery.Attributes); created.IsValid() {
 			s.AddLink(trace.Link{SpanContext: created})
 		}
 	}
 }
 
-// settleAll begins to settle messages by their receipts.
-func settleAll(ctx context.Context, queue string, receipts []string, verdict verdict) (context.Context, span) {
-	if isOff() {
-		return ctx, none
+// startSettle starts the span of settling a list of receipts.
+func startSettle(ctx context.Context, queue string, receipts []string, disposition disposition) (context.Context, span) {
+	if isTracingOff() {
+		return ctx, noopSpan
 	}
 	count := trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(receipts)))
-	return start(ctx, trace.SpanKindClient, "settle", verdict.name(), queue, count)
+	return startSpan(ctx, trace.SpanKindClient, "settle", disposition.name(), queue, count)
 }
 
-func (v verdict) name() string {
+func (v disposition) name() string {
 	if v.ack {
 		return "ack"
 	}
 	return "nack"
 }
 
-// about begins something with one message. Its span is linked to the one that sent the message. It is a child of the current span,
-// or else of that one.
-func about(ctx context.Context, kind trace.SpanKind, operation, name string, job *Delivery) (context.Context, span) {
-	if isOff() {
-		return ctx, none
+// startDeliverySpan starts a span for one delivery, linked to the message's send span. Its parent is the
+// current span if there is one, else the send span.
+func startDeliverySpan(ctx context.Context, kind trace.SpanKind, operation, name string, job *Delivery) (context.Context, span) {
+	if isTracingOff() {
+		return ctx, noopSpan
 	}
-	created := creation(job.Attributes)
+	created := creationContext(job.Attributes)
 	options := []trace.SpanStartOption{trace.WithAttributes(attribute.String("messaging.message.id", fmt.Sprint(job.Sequence)))}
 	if created.IsValid() {
 		options = append(options, trace.WithLinks(trace.Link{SpanContext: created}))
@@ -143,10 +141,10 @@ func about(ctx context.Context, kind trace.SpanKind, operation, name string, job
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		ctx = contextOf(ctx, job.Attributes)
 	}
-	return start(ctx, kind, operation, name, job.Queue, options...)
+	return startSpan(ctx, kind, operation, name, job.Queue, options...)
 }
 
-func start(ctx context.Context, kind trace.SpanKind, operation, name, destination string, options ...trace.SpanStartOption) (context.Context, span) {
+func startSpan(ctx context.Context, kind trace.SpanKind, operation, name, destination string, options ...trace.SpanStartOption) (context.Context, span) {
 	options = append(options, trace.WithSpanKind(kind), trace.WithAttributes(
 		attribute.String("messaging.system", "bbq"),
 		attribute.String("messaging.operation.type", operation),
@@ -157,7 +155,7 @@ func start(ctx context.Context, kind trace.SpanKind, operation, name, destinatio
 	return ctx, span{started}
 }
 
-// contextOf adds the context that a message was sent with.
+// contextOf adds the trace context in a message's attributes to ctx.
 func contextOf(ctx context.Context, attributes map[string]string) context.Context {
 	if len(attributes) == 0 {
 		return ctx
@@ -165,14 +163,14 @@ func contextOf(ctx context.Context, attributes map[string]string) context.Contex
 	return otel.GetTextMapPropagator().Extract(ctx, propagation.MapCarrier(attributes))
 }
 
-// creation is the span that a message was sent with.
-func creation(attributes map[string]string) trace.SpanContext {
+// creationContext returns the span that sent a message.
+func creationContext(attributes map[string]string) trace.SpanContext {
 	return trace.SpanContextFromContext(contextOf(context.Background(), attributes))
 }
 
-// carrying adds a context where there is room for it: a message is worth more than its trace.
-func carrying(attributes, carried map[string]string) map[string]string {
-	both := maps.Clone(carried)
+// withTraceContext adds carrier to attributes, unless that would exceed the server's limits.
+func withTraceContext(attributes, carrier map[string]string) map[string]string {
+	both := maps.Clone(carrier)
 	maps.Copy(both, attributes)
 	size := 0
 	for key, value := range both {

@@ -21,7 +21,7 @@ import (
 
 const elsewhere = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
-// A provider is set once in a process.
+// The global provider can be set only once per process.
 var exporting = sync.OnceValue(func() *tracetest.InMemoryExporter {
 	exporter := tracetest.NewInMemoryExporter()
 	otel.SetTracerProvider(sdk.NewTracerProvider(sdk.WithSyncer(exporter)))
@@ -29,36 +29,36 @@ var exporting = sync.OnceValue(func() *tracetest.InMemoryExporter {
 	return exporter
 })
 
-// finished is the one span with this name, once it has ended.
+// finished waits for the span with this name to end, and returns it.
 func finished(t *testing.T, name string) tracetest.SpanStub {
 	t.Helper()
 	var found tracetest.SpanStub
 	until(t, "the span "+name, func() bool {
 		spans := exporting().GetSpans()
-		at := slices.IndexFunc(spans, func(span tracetest.SpanStub) bool { return span.Name == name })
-		if at >= 0 {
-			found = spans[at]
+		i := slices.IndexFunc(spans, func(span tracetest.SpanStub) bool { return span.Name == name })
+		if i >= 0 {
+			found = spans[i]
 		}
-		return at >= 0
+		return i >= 0
 	})
 	return found
 }
 
-// header is the span as the W3C writes it.
+// header formats the span as a W3C traceparent.
 func header(of tracetest.SpanStub) string {
 	carrier := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(trace.ContextWithSpanContext(context.Background(), of.SpanContext), carrier)
 	return carrier["traceparent"]
 }
 
-// said are the attributes of a span, without what all have.
-func said(span tracetest.SpanStub) string {
-	var said []string
+// attributesOf returns a span's attributes, without those that all spans share.
+func attributesOf(span tracetest.SpanStub) string {
+	var attributesOf []string
 	for _, one := range span.Attributes {
-		said = append(said, strings.TrimPrefix(string(one.Key), "messaging.")+"="+one.Value.Emit())
+		attributesOf = append(attributesOf, strings.TrimPrefix(string(one.Key), "messaging.")+"="+one.Value.Emit())
 	}
-	slices.Sort(said)
-	return strings.Join(said, " ")
+	slices.Sort(attributesOf)
+	return strings.Join(attributesOf, " ")
 }
 
 func is[Value comparable](t *testing.T, what string, actual, expected Value) {
@@ -68,7 +68,7 @@ func is[Value comparable](t *testing.T, what string, actual, expected Value) {
 	}
 }
 
-// deliverTraced sends a message that was sent elsewhere.
+// deliverTraced delivers a message that carries another process's trace context.
 func (s *server) deliverTraced(receipt string) {
 	s.outgoing <- &bbqv1.SubscribeResponse{Deliveries: []*bbqv1.Delivery{{
 		Receipt: receipt, Sequence: 7, Attempt: 1, LeaseRemaining: duration(time.Hour),
@@ -99,7 +99,7 @@ func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 		send := finished(t, "send "+queue)
 		is(t, "the parent", send.Parent.SpanID(), order.SpanContext().SpanID())
 		is(t, "the kind", send.SpanKind, trace.SpanKindProducer)
-		is(t, "the attributes", said(send), "destination.name="+queue+" message.id=1 operation.name=send operation.type=send system=bbq")
+		is(t, "the attributes", attributesOf(send), "destination.name="+queue+" message.id=1 operation.name=send operation.type=send system=bbq")
 		carried := server.calls[len(server.calls)-1].GetMessages()[0].GetAttributes()
 		is(t, "what the message carries", fmt.Sprint(carried), fmt.Sprint(map[string]string{"color": "red", "traceparent": header(send)}))
 		is(t, "the trace of the call", server.traces["Publish"], header(send))
@@ -111,8 +111,8 @@ func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	exporting().Reset()
 	server := newServer()
 	full := map[string]string{}
-	for at := range attributesMax {
-		full[fmt.Sprint(at)] = ""
+	for i := range attributesMax {
+		full[fmt.Sprint(i)] = ""
 	}
 	_, err := server.serve(t).PublishAll(t.Context(), "q", Message{Attributes: map[string]string{"traceparent": elsewhere}}, Message{}, Message{Attributes: full})
 	if err != nil {
@@ -126,7 +126,7 @@ func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	same(t, "what the messages carry", carried, []string{elsewhere, header(send), ""})
 	is(t, "links", len(send.Links), 1)
 	is(t, "the link", send.Links[0].SpanContext.SpanID().String(), strings.Split(elsewhere, "-")[2])
-	is(t, "the attributes", said(send), "batch.message_count=3 destination.name=q operation.name=send operation.type=send system=bbq")
+	is(t, "the attributes", attributesOf(send), "batch.message_count=3 destination.name=q operation.name=send operation.type=send system=bbq")
 }
 
 func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
@@ -145,7 +145,7 @@ func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
 	is(t, "the kind", process.SpanKind, trace.SpanKindConsumer)
 	is(t, "the parent of the ack", ack.Parent.SpanID(), process.SpanContext.SpanID())
 	is(t, "the parent of the publish", send.Parent.SpanID(), process.SpanContext.SpanID())
-	is(t, "the attributes", said(ack), "destination.name=q message.id=7 operation.name=ack operation.type=settle system=bbq")
+	is(t, "the attributes", attributesOf(ack), "destination.name=q message.id=7 operation.name=ack operation.type=settle system=bbq")
 	is(t, "the trace of the call", server.traces["Transact"], header(send))
 
 	exporting().Reset()
@@ -157,7 +157,7 @@ func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
 	working.end(t)
 }
 
-func TestWhatIsTakenByHandIsReceived(t *testing.T) {
+func TestManualConsumptionRecordsReceiveSpans(t *testing.T) {
 	exporting().Reset()
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")

@@ -12,116 +12,120 @@ import (
 )
 
 const (
-	// Only handlers this quick share calls. Slower ones don't end together, and would wait for each other's calls.
-	quick = time.Millisecond
-	// A larger transaction gains little from sharing a call, and would delay the others.
-	sharedBytesMax = 16 << 10
-	// So many fit the server's default limit for a request.
-	sharedMax = 256
+	// Only handlers this fast are batched. Slower ones finish at different times and would only wait for each
+	// other.
+	batchWindow = time.Millisecond
+	// A larger transaction gains little from batching and would delay the others.
+	batchedBytesMax = 16 << 10
+	// This many transactions fit the server's default request size limit.
+	batchMax = 256
 )
 
-// transactor sends the transactions of one worker's handlers in shared calls, because a call costs far more than a message.
+// transactor batches the transactions of one worker's handlers, because a call costs far more than a message.
 //
-// One handler's mistake never fails another: if the server refuses a shared call, each handler makes its own.
-// Only transactions with an ack are shared. The server takes a receipt once, so the second call can't publish twice.
+// One handler's invalid transaction never fails another's: if the server rejects a batch, each handler sends
+// its own. That cannot publish twice, because only transactions with an ack are batched and the server
+// accepts a receipt once.
 type transactor struct {
 	client  *Client
 	batcher batcher[*transaction, struct{}]
-	// expected is how many handlers were waiting when the last call was answered.
+	// expected is the size of the next batch if every handler of the last one submits again.
 	expected int
 }
 
 type transaction struct {
 	ctx     context.Context
 	request *bbqv1.TransactRequest
-	// The first to set taken decides: the call that sends the transaction, or the handler that gives up.
-	taken atomic.Bool
-	// alone says that its call had no others, so a refusal is about this one.
+	// claimed is set by whichever comes first: the batch that sends the transaction, or the handler that
+	// stops waiting.
+	claimed atomic.Bool
+	// alone is set if the batch had no other transaction, so a rejection is about this one.
 	alone bool
 }
 
 func newTransactor(client *Client) *transactor {
 	t := &transactor{client: client}
-	t.batcher.call, t.batcher.gather, t.batcher.itemsMax = t.callAll, t.gather, sharedMax
+	t.batcher.call, t.batcher.gather, t.batcher.itemsMax = t.callAll, t.gather, batchMax
 	return t
 }
 
-func isShareable(request *bbqv1.TransactRequest) bool {
-	return len(request.GetAcks()) > 0 && proto.Size(request) <= sharedBytesMax
+func isBatchable(request *bbqv1.TransactRequest) bool {
+	return len(request.GetAcks()) > 0 && proto.Size(request) <= batchedBytesMax
 }
 
 func (t *transactor) transact(ctx context.Context, request *bbqv1.TransactRequest) error {
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	// A handler that gives up may reuse its body while the call goes on.
+	// Clone, because a handler that stops waiting may reuse its body while the call is in flight.
 	one := &transaction{ctx: ctx, request: proto.CloneOf(request)}
-	shared := t.share(ctx, one)
-	if shared == nil {
+	batchErr := t.submit(ctx, one)
+	if batchErr == nil {
 		return nil
 	}
-	if ctx.Err() != nil || !isRefusal(shared.Code) || (one.alone && !shared.passes()) {
-		return shared
+	if ctx.Err() != nil || !isRejection(batchErr.Code) || (one.alone && !batchErr.isTransient()) {
+		return batchErr
 	}
 	_, err := t.client.Queues.Transact(ctx, request)
 	if err == nil {
 		return nil
 	}
-	own := typed(ctx, err)
-	own.unprocessed = own.unprocessed && shared.unprocessed
+	own := toError(ctx, err)
+	own.unprocessed = own.unprocessed && batchErr.unprocessed
 	return own
 }
 
-func (t *transactor) share(ctx context.Context, own *transaction) *Error {
-	answer := make(chan error, 1)
-	t.batcher.put(own, func(outcome outcome[struct{}]) { answer <- outcome.err })
+func (t *transactor) submit(ctx context.Context, own *transaction) *Error {
+	result := make(chan error, 1)
+	t.batcher.put(own, func(outcome outcome[struct{}]) { result <- outcome.err })
 	select {
-	case err := <-answer:
+	case err := <-result:
 		if err == nil {
 			return nil
 		}
 		if ctx.Err() == nil {
-			return typed(ctx, err)
+			return toError(ctx, err)
 		}
 	case <-ctx.Done():
 	}
-	ended := typed(ctx, ctx.Err())
-	ended.stores, ended.unprocessed = true, own.taken.CompareAndSwap(false, true)
+	ended := toError(ctx, ctx.Err())
+	ended.stores, ended.unprocessed = true, own.claimed.CompareAndSwap(false, true)
 	return ended
 }
 
-// gather waits for the handlers of the last call. Otherwise they split into two groups that wait for each other's calls.
+// gather briefly waits for the handlers of the last batch. Otherwise they split into two alternating groups.
 func (t *transactor) gather() {
-	t.batcher.await(t.expected, quick)
+	t.batcher.await(t.expected, batchWindow)
 	t.expected = 0
 }
 
 func (t *transactor) callAll(batch []*transaction) []outcome[struct{}] {
-	var taken []*transaction
-	var places []int
+	var claimed []*transaction
+	var indexes []int
 	outcomes := make([]outcome[struct{}], len(batch))
-	for at, one := range batch {
-		if one.ctx.Err() == nil && one.taken.CompareAndSwap(false, true) {
-			taken, places = append(taken, one), append(places, at)
+	for i, one := range batch {
+		if one.ctx.Err() == nil && one.claimed.CompareAndSwap(false, true) {
+			claimed, indexes = append(claimed, one), append(indexes, i)
 		} else {
-			outcomes[at].err = one.ctx.Err()
+			outcomes[i].err = one.ctx.Err()
 		}
 	}
-	if len(taken) > 0 {
-		err := t.call(taken)
-		for _, at := range places {
-			outcomes[at].err = err
+	if len(claimed) > 0 {
+		err := t.call(claimed)
+		for _, i := range indexes {
+			outcomes[i].err = err
 		}
 	}
-	t.expected = min(len(taken)+t.batcher.count(), sharedMax)
+	t.expected = min(len(claimed)+t.batcher.count(), batchMax)
 	return outcomes
 }
 
-// call lasts until the last of its handlers has given up. It belongs to the trace of the first.
+// call sends a batch, and is cancelled once all its handlers have stopped waiting. It belongs to the trace of
+// the first transaction.
 func (t *transactor) call(all []*transaction) error {
 	ctx := trace.ContextWithSpanContext(context.Background(), trace.SpanContextFromContext(all[0].ctx))
-	ctx, cancel := context.WithDeadline(context.WithValue(ctx, sharing{}, true), lastDeadline(all))
+	ctx, cancel := context.WithDeadline(context.WithValue(ctx, batchedKey{}, true), lastDeadline(all))
 	defer cancel()
-	var gone atomic.Int64
+	var abandoned atomic.Int64
 	acks := &bbqv1.AckRequest{Queue: all[0].request.GetAcks()[0].GetQueue()}
 	request := &bbqv1.TransactRequest{TransactionId: randomID(), Acks: []*bbqv1.AckRequest{acks}}
 	for _, one := range all {
@@ -129,7 +133,7 @@ func (t *transactor) call(all []*transaction) error {
 		acks.Receipts = append(acks.Receipts, one.request.GetAcks()[0].GetReceipts()...)
 		request.Publishes = append(request.Publishes, one.request.GetPublishes()...)
 		stop := context.AfterFunc(one.ctx, func() {
-			if gone.Add(1) == int64(len(all)) {
+			if abandoned.Add(1) == int64(len(all)) {
 				cancel()
 			}
 		})

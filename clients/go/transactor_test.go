@@ -15,7 +15,8 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// transacting is a transactor whose calls the test answers. Its first call is in flight, so that later transactions wait.
+// transacting is a transactor whose calls the test completes. Its first call is in flight, so later
+// transactions are batched.
 type transacting struct {
 	*testing.T
 	transactor *transactor
@@ -30,7 +31,7 @@ func newTransacting(t *testing.T) transacting {
 	server.onTransact = func(request *bbqv1.TransactRequest) error {
 		s.calls <- request
 		if len(request.GetPublishes()) == 1 && request.GetAcks()[0].GetReceipts()[0] == "stale" {
-			return refusal(connect.CodeAborted, "STALE_RECEIPT")
+			return rejection(connect.CodeAborted, "STALE_RECEIPT")
 		}
 		return <-s.answers
 	}
@@ -40,7 +41,7 @@ func newTransacting(t *testing.T) transacting {
 }
 
 func (s transacting) begin(ctx context.Context, receipt string) <-chan error {
-	job := &Delivery{Queue: "q", Receipt: receipt, client: s.transactor.client, transactor: s.transactor, quickUntil: time.Now().Add(time.Hour)}
+	job := &Delivery{Queue: "q", Receipt: receipt, client: s.transactor.client, transactor: s.transactor, batchUntil: time.Now().Add(time.Hour)}
 	ended := make(chan error, 1)
 	go func() { ended <- job.AckAndPublish(ctx, "next", Message{Body: []byte(receipt)}) }()
 	return ended
@@ -79,10 +80,10 @@ func (s transacting) ends(ended <-chan error, cause error, words string) {
 	}
 }
 
-func TestWaitingTransactionsShareACallThatMayBeRepeated(t *testing.T) {
+func TestWaitingTransactionsShareOneRetryableCall(t *testing.T) {
 	s := newTransacting(t)
 	a, b := s.add(t.Context(), "a"), s.add(t.Context(), "b")
-	s.answer(nil, refusal(connect.CodeUnavailable, "AWAY"))
+	s.answer(nil, rejection(connect.CodeUnavailable, "AWAY"))
 	if id, again := s.called("a", "b"), s.called("a", "b"); id == "" || id != again {
 		t.Fatalf("ids %q and %q", id, again)
 	}
@@ -94,8 +95,8 @@ func TestWaitingTransactionsShareACallThatMayBeRepeated(t *testing.T) {
 	s.ends(b, nil, "")
 }
 
-func TestEachHandlerMakesItsOwnCallAfterARefusal(t *testing.T) {
-	stale, full := refusal(connect.CodeAborted, "STALE_RECEIPT"), connect.NewError(connect.CodeResourceExhausted, nil)
+func TestEachHandlerMakesItsOwnCallAfterARejection(t *testing.T) {
+	stale, full := rejection(connect.CodeAborted, "STALE_RECEIPT"), connect.NewError(connect.CodeResourceExhausted, nil)
 	retry, _ := connect.NewErrorDetail(&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Millisecond)})
 	full.AddDetail(retry)
 	for name, shared := range map[string]struct {
@@ -104,7 +105,7 @@ func TestEachHandlerMakesItsOwnCallAfterARefusal(t *testing.T) {
 	}{
 		"a stale receipt":     {[]error{nil, stale, nil}, "nothing was stored"},
 		"a full queue":        {[]error{nil, full, nil}, "nothing was stored"},
-		"after a lost answer": {[]error{nil, refusal(connect.CodeUnavailable, "AWAY"), stale, nil}, "not known"},
+		"after a lost answer": {[]error{nil, rejection(connect.CodeUnavailable, "AWAY"), stale, nil}, "not known"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newTransacting(t)
@@ -116,7 +117,7 @@ func TestEachHandlerMakesItsOwnCallAfterARefusal(t *testing.T) {
 	}
 }
 
-func TestAHandlerThatGivesUpFailsNoOther(t *testing.T) {
+func TestACancelledHandlerDoesNotFailOthers(t *testing.T) {
 	s := newTransacting(t)
 	early, cancelEarly := context.WithCancel(t.Context())
 	late, cancelLate := context.WithCancel(t.Context())
@@ -131,7 +132,7 @@ func TestAHandlerThatGivesUpFailsNoOther(t *testing.T) {
 	s.ends(c, nil, "")
 }
 
-func TestASharedCallEndsWhenAllItsHandlersGaveUp(t *testing.T) {
+func TestABatchIsCancelledWhenAllItsHandlersAre(t *testing.T) {
 	s := newTransacting(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	s.add(ctx, "a")
@@ -142,9 +143,9 @@ func TestASharedCallEndsWhenAllItsHandlersGaveUp(t *testing.T) {
 	s.called("b")
 }
 
-func TestARefusalCountsIfTheTransactionWasAlone(t *testing.T) {
+func TestARejectionIsFinalForABatchOfOne(t *testing.T) {
 	s := newTransacting(t)
 	a := s.add(t.Context(), "a")
-	s.answer(nil, refusal(connect.CodeAborted, "STALE_RECEIPT"), nil)
+	s.answer(nil, rejection(connect.CodeAborted, "STALE_RECEIPT"), nil)
 	s.ends(a, ErrLeaseLost, "nothing was stored")
 }

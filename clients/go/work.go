@@ -15,34 +15,43 @@ import (
 const (
 	concurrencyDefault = 8
 	graceDefault       = 25 * time.Second
-	// How long handlers may take to end once they were cancelled.
-	cancelling = time.Second
+	// How long handlers get to finish after their contexts are cancelled.
+	cancelTimeout = time.Second
 )
 
-// errGraceOver is the cause of a handler's context when it has to end, because the worker ends.
-var errGraceOver = errors.New("the worker ends, and its grace time is over")
+// errGraceOver is the cause of a handler's context when the grace period ends.
+var errGraceOver = errors.New("the worker is stopping and its grace period has ended")
 
-// Handler works on one message. Its context ends when the lease is lost, or the grace time is over.
+var errNilHandler = errors.New("the handler is nil")
+
+// Handler processes one message. The work must be finished when it returns, because a nil error acks the
+// message. Its context is cancelled if the lease is lost or the grace period ends.
 type Handler func(ctx context.Context, job *Delivery) error
 
-// Work calls the handler for each message of a queue, several at once, until the context ends.
+// Work runs the handler for each message of a queue, several at a time, until ctx ends.
 //
-// When the handler returns nil the message is acked. After an error it comes again after the queue's backoff; after [RetryAfter] when
-// that says; after [Permanent] it goes to the dead letters. A panic is an error like any other. Errors are logged with [log/slog]. A handler
-// may settle the delivery itself: then nothing more is done. If the lease is lost, the handler's context ends and its result counts
-// for nothing.
+// If the handler returns nil, the message is acked. After an error or a panic it is retried after the queue's
+// backoff. [RetryAfter] sets another delay, and [Permanent] dead-letters it. Errors are logged with
+// [log/slog]. If the handler settles the delivery itself, Work does nothing more. If the lease is lost, the
+// handler's context is cancelled and its result ignored.
 //
-// When the context ends, or the client is closed, Work takes no more and gives back what no handler began. Handlers may finish within
-// the [GraceTime]. Then their contexts end, and what is left goes back. Work returns nil.
+// When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
+// started. Running handlers get the [GraceTime] to finish. Then their contexts are cancelled, their messages
+// are returned too, and Work returns nil.
 //
-// Work waits for a server that is away. It returns an error if the queue is not there, or the token may not consume from it.
+// Work survives lost connections and server restarts. It returns an error if the handler is nil, the queue
+// does not exist, or the token may not consume from it.
 func (c *Client) Work(ctx context.Context, queue string, handler Handler, options ...WorkOption) error {
-	terms := terms{concurrency: concurrencyDefault, grace: graceDefault}
-	for _, option := range options {
-		option.change(&terms)
+	if handler == nil {
+		// It would panic on, and so use up, every attempt of every message.
+		return errNilHandler
 	}
-	if terms.inFlight == 0 {
-		terms.inFlight = terms.concurrency + terms.concurrency/4
+	consumerOptions := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
+	for _, option := range options {
+		option.apply(&consumerOptions)
+	}
+	if consumerOptions.inFlight == 0 {
+		consumerOptions.inFlight = consumerOptions.concurrency + consumerOptions.concurrency/4
 	}
 	c.mutex.Lock()
 	if c.closed {
@@ -53,42 +62,42 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	c.mutex.Unlock()
 	defer c.workers.Done()
 
-	// Only its values: messages are worked on after its end.
-	lasting, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	// Handlers keep the values of ctx but must outlive it by the grace period.
+	handlerCtx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancel(nil)
-	work := &work{subscription: c.subscribe(context.WithoutCancel(ctx), queue, terms), handler: handler, ctx: lasting}
-	if terms.concurrency > 1 {
-		work.transactor = newTransactor(c)
+	worker := &worker{subscription: c.subscribe(context.WithoutCancel(ctx), queue, consumerOptions), handler: handler, ctx: handlerCtx}
+	if consumerOptions.concurrency > 1 {
+		worker.transactor = newTransactor(c)
 	}
 	finished := make(chan struct{})
 	go func() {
 		defer close(finished)
-		work.run(terms.concurrency)
+		worker.run(consumerOptions.concurrency)
 	}()
 	select {
 	case <-ctx.Done():
 	case <-c.closing:
-	case <-work.subscription.ended:
+	case <-worker.subscription.ended:
 	}
-	work.subscription.stop()
-	if !within(terms.grace, finished) {
+	worker.subscription.stop()
+	if !waitAll(consumerOptions.grace, finished) {
 		cancel(errGraceOver)
-		within(cancelling, finished)
+		waitAll(cancelTimeout, finished)
 	}
-	return work.end()
+	return worker.end()
 }
 
-// work is one call of [Client.Work].
-type work struct {
+// worker is the state of one call of [Client.Work].
+type worker struct {
 	subscription *Subscription
 	handler      Handler
 	transactor   *transactor
-	// The end of ctx cancels all handlers.
+	// Cancelling ctx cancels all handlers.
 	ctx context.Context
 }
 
-// run works until there are no more messages.
-func (w *work) run(concurrency uint32) {
+// run processes messages until the subscription stops.
+func (w *worker) run(concurrency uint32) {
 	var running sync.WaitGroup
 	for range concurrency {
 		running.Go(func() {
@@ -97,19 +106,19 @@ func (w *work) run(concurrency uint32) {
 				if err != nil {
 					return
 				}
-				w.do(job)
+				w.process(job)
 			}
 		})
 	}
 	running.Wait()
 }
 
-// end gives back what handlers still have that did not end, and returns why the subscription failed, if it did.
-func (w *work) end() error {
+// end returns the messages of unfinished handlers, and reports the subscription's error, if any.
+func (w *worker) end() error {
 	for _, job := range w.subscription.leases.deliveries() {
-		job.settlement(w.ctx, interrupted, nil)
+		job.startSettlement(w.ctx, interrupted, nil)
 	}
-	within(closeSettlements, w.subscription.ended)
+	waitAll(closeSettlements, w.subscription.ended)
 	w.subscription.end()
 	if errors.Is(w.subscription.err, ErrClosed) {
 		return nil
@@ -117,80 +126,80 @@ func (w *work) end() error {
 	return w.subscription.err
 }
 
-// interrupted is what becomes of a message whose handler had to end. That is not the message's fault, so the attempt does not count.
-var interrupted = verdict{unstarted: true}
+// interrupted returns a message without counting the attempt, because the message did not cause the stop.
+var interrupted = disposition{unstarted: true}
 
-func (w *work) do(job *Delivery) {
-	ctx, span := about(w.ctx, trace.SpanKindConsumer, "process", "process", job)
+func (w *worker) process(job *Delivery) {
+	ctx, span := startDeliverySpan(w.ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	job.transactor, job.quickUntil = w.transactor, time.Now().Add(quick)
+	job.transactor, job.batchUntil = w.transactor, time.Now().Add(batchWindow)
 	job.onLoss(cancel)
 	err := w.call(ctx, job)
 	if job.isLost() || (job.Settled() && errors.Is(err, ErrLeaseLost)) {
 		span.end(ErrLeaseLost)
-		log(ctx, slog.LevelWarn, "bbq: a lease was lost, and the result of its handler does not count", job, err)
+		log(ctx, slog.LevelWarn, "bbq: a lease was lost, so its handler's result is ignored", job, err)
 		return
 	}
 	span.end(err)
-	verdict := verdict{ack: true}
+	disposition := disposition{ack: true}
 	if err != nil {
-		verdict = w.judge(ctx, job, err)
+		disposition = w.handleFailure(ctx, job, err)
 	}
 	if job.Receipt == "" || job.Settled() {
 		return
 	}
-	settled := job.settlement(ctx, verdict, func(err error) { job.logUnsettled(ctx, err) })
+	settled := job.startSettlement(ctx, disposition, func(err error) { job.logUnsettled(ctx, err) })
 	select {
 	case <-settled.done:
 	case <-w.ctx.Done():
 	}
 }
 
-// judge says what becomes of a message after an error of its handler, and logs it.
-func (w *work) judge(ctx context.Context, job *Delivery, err error) verdict {
+// handleFailure logs a handler's error and chooses the nack for it.
+func (w *worker) handleFailure(ctx context.Context, job *Delivery, err error) disposition {
 	if w.ctx.Err() != nil {
-		log(ctx, slog.LevelWarn, "bbq: a handler was interrupted, and its message goes back", job, err)
+		log(ctx, slog.LevelWarn, "bbq: a handler was interrupted, and its message returns to the queue", job, err)
 		return interrupted
 	}
-	verdict := verdict{reason: cut(err.Error())}
+	disposition := disposition{reason: truncateReason(err.Error())}
 	later, isLater := errors.AsType[RetryAfter](err)
-	_, verdict.deadLetter = errors.AsType[Permanent](err)
+	_, disposition.deadLetter = errors.AsType[Permanent](err)
 	switch {
-	case verdict.deadLetter:
-		log(ctx, slog.LevelError, "bbq: a handler failed for good", job, err)
+	case disposition.deadLetter:
+		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
 	case job.Receipt == "":
-		log(ctx, slog.LevelError, "bbq: a handler failed, and its message is gone", job, err)
+		log(ctx, slog.LevelError, "bbq: a handler failed, and its at-most-once message is lost", job, err)
 	case job.LastAttempt:
 		log(ctx, slog.LevelError, "bbq: a handler failed at the last attempt", job, err)
 	default:
-		verdict.delayed, verdict.delay = isLater, time.Duration(later)
-		log(ctx, slog.LevelWarn, "bbq: a handler failed, and its message comes again", job, err)
+		disposition.delayed, disposition.delay = isLater, time.Duration(later)
+		log(ctx, slog.LevelWarn, "bbq: a handler failed, and its message will be retried", job, err)
 	}
-	return verdict
+	return disposition
 }
 
-// panicked is what a handler panicked with.
-type panicked struct {
+// panicError is the value and stack of a handler's panic.
+type panicError struct {
 	value any
 	stack string
 }
 
-func (p panicked) Error() string { return fmt.Sprintf("panic: %v", p.value) }
+func (p panicError) Error() string { return fmt.Sprintf("panic: %v", p.value) }
 
-func (w *work) call(ctx context.Context, job *Delivery) (err error) {
+func (w *worker) call(ctx context.Context, job *Delivery) (err error) {
 	defer func() {
 		if value := recover(); value != nil {
-			err = panicked{value, string(debug.Stack())}
+			err = panicError{value, string(debug.Stack())}
 		}
 	}()
 	return w.handler(ctx, job)
 }
 
 func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
-	about := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt, "error", err}
-	if panicked, ok := errors.AsType[panicked](err); ok {
-		about = append(about, "stack", panicked.stack)
+	attrs := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt, "error", err}
+	if panicError, ok := errors.AsType[panicError](err); ok {
+		attrs = append(attrs, "stack", panicError.stack)
 	}
-	slog.Log(ctx, level, what, about...)
+	slog.Log(ctx, level, what, attrs...)
 }

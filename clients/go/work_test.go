@@ -16,7 +16,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// working is a call of Work that a test ends.
+// working is a running call of Work.
 type working struct {
 	stop  context.CancelFunc
 	ended chan error
@@ -30,7 +30,7 @@ func begin(t *testing.T, client *Client, handler Handler, options ...WorkOption)
 	return working
 }
 
-// end says that the worker has to end, and waits until it has.
+// end stops the worker and waits for Work to return.
 func (w working) end(t *testing.T) {
 	t.Helper()
 	w.stop()
@@ -45,11 +45,11 @@ func (w working) wait(t *testing.T) {
 			t.Fatal(err)
 		}
 	case <-time.After(bound):
-		t.Fatal("it does not end")
+		t.Fatal("Work did not return")
 	}
 }
 
-// logs are what is logged during a test.
+// logs captures the log output of a test.
 type logs struct {
 	mutex sync.Mutex
 	text  bytes.Buffer
@@ -69,7 +69,7 @@ func logged(t *testing.T) *logs {
 	return logs
 }
 
-// lines are those with this word.
+// lines counts the log lines that contain word.
 func (l *logs) lines(word string) int {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
@@ -95,7 +95,7 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 		}, `dead-letter "reading it: no JSON" a`, 1},
 		"a later attempt": {func(context.Context, *Delivery) error {
 			return RetryAfter(time.Minute)
-		}, `nack for 1m0s "to be tried again after 1m0s" a`, 1},
+		}, `nack for 1m0s "retry after 1m0s" a`, 1},
 		"a panic":    {func(context.Context, *Delivery) error { panic("no") }, `nack "panic: no" a`, 1},
 		"an own ack": {func(ctx context.Context, job *Delivery) error { return job.Ack(ctx) }, "ack a", 0},
 		"an own nack": {func(ctx context.Context, job *Delivery) error {
@@ -126,17 +126,17 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 	}
 }
 
-func TestAWorkerFetchesLittleMoreThanItWorksOn(t *testing.T) {
+func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
 	server := newServer()
 	client := server.serve(t)
-	for at, expected := range []struct {
+	for i, expected := range []struct {
 		options               []WorkOption
 		concurrency, inFlight uint32
 	}{{nil, 8, 10}, {[]WorkOption{Concurrency(1)}, 1, 1}, {[]WorkOption{Concurrency(4), MaxInFlight(9)}, 4, 9}} {
 		working := begin(t, client, nil, expected.options...)
-		until(t, "it subscribes", func() bool { return len(server.subscriptions()) > at })
+		until(t, "it subscribes", func() bool { return len(server.subscriptions()) > i })
 		working.end(t)
-		request := server.subscriptions()[at]
+		request := server.subscriptions()[i]
 		if request.GetConcurrency() != expected.concurrency || request.GetMaxInFlight() != expected.inFlight {
 			t.Fatal(request)
 		}
@@ -156,7 +156,7 @@ func TestAHandlerIsCancelledWhenItsLeaseIsLost(t *testing.T) {
 	})
 	server.deliver("a")
 	<-began
-	server.lose("a")
+	server.markLost("a")
 	soon(t, "the cancel", func() {
 		if cause := <-causes; !errors.Is(cause, ErrLeaseLost) {
 			t.Error(cause)
@@ -168,9 +168,9 @@ func TestAHandlerIsCancelledWhenItsLeaseIsLost(t *testing.T) {
 	same(t, "settled", server.settlements(), []string{"ack b"})
 }
 
-func TestATransactionThatComesTooLateIsALostLease(t *testing.T) {
+func TestALateTransactionLosesTheLease(t *testing.T) {
 	logs, server := logged(t), newServer()
-	server.onTransact = func(*bbqv1.TransactRequest) error { return refusal(connect.CodeAborted, "STALE_RECEIPT") }
+	server.onTransact = func(*bbqv1.TransactRequest) error { return rejection(connect.CodeAborted, "STALE_RECEIPT") }
 	lost := make(chan error, 1)
 	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
 		err := job.AckAndPublish(ctx, "next", Message{})
@@ -209,7 +209,7 @@ func TestABrokenStreamDoesNotDisturbAHandler(t *testing.T) {
 	working.end(t)
 }
 
-func TestAWorkerThatEndsFinishesWhatItBeganAndNothingElse(t *testing.T) {
+func TestAStoppingWorkerFinishesOnlyStartedMessages(t *testing.T) {
 	for how, stop := range map[string]func(working, *Client){
 		"the context ends": func(working working, _ *Client) { working.stop() },
 		"the client is closed": func(_ working, client *Client) {
@@ -235,7 +235,7 @@ func TestAWorkerThatEndsFinishesWhatItBeganAndNothingElse(t *testing.T) {
 			last := server.subscriptions()[1]
 			same(t, "kept", last.GetReceipts(), []string{"a"})
 			if !last.GetClosing() {
-				t.Fatal("it may get more")
+				t.Fatal("the final stream does not have Closing set")
 			}
 			close(goOn)
 			working.wait(t)
@@ -264,18 +264,18 @@ func TestAHandlerHasNoMoreThanTheGraceTime(t *testing.T) {
 	server.hasOnly(t, "unstarted a", "unstarted b")
 }
 
-func TestAWorkerEndsWithTheErrorOfAQueueThatIsNotThere(t *testing.T) {
+func TestWorkFailsIfTheQueueDoesNotExist(t *testing.T) {
 	server := newServer()
-	server.refusing = refusal(connect.CodeNotFound, "QUEUE_NOT_FOUND")
+	server.refusing = rejection(connect.CodeNotFound, "QUEUE_NOT_FOUND")
 	err := server.serve(t).Work(t.Context(), "q", nil)
 	if own, ok := errors.AsType[*Error](err); !ok || own.Reason != "QUEUE_NOT_FOUND" {
 		t.Fatal(err)
 	}
 }
 
-func TestAWorkerWaitsForAServerThatIsAway(t *testing.T) {
+func TestAWorkerWaitsForAnUnreachableServer(t *testing.T) {
 	server := newServer()
-	server.refusing = refusal(connect.CodeUnavailable, "DRAINING")
+	server.refusing = rejection(connect.CodeUnavailable, "DRAINING")
 	working := begin(t, server.serve(t), func(context.Context, *Delivery) error { return nil })
 	until(t, "it tries again", func() bool { return len(server.subscriptions()) > 3 })
 	server.mutex.Lock()
@@ -286,8 +286,8 @@ func TestAWorkerWaitsForAServerThatIsAway(t *testing.T) {
 	working.end(t)
 }
 
-// Messages of an at-most-once queue can't go back.
-func TestAWorkerThatEndsWorksOffWhatCannotGoBack(t *testing.T) {
+// At-most-once messages cannot be returned to the queue.
+func TestAStoppingWorkerDrainsAtMostOnceMessages(t *testing.T) {
 	server := newServer()
 	began, goOn, done := make(chan struct{}, 3), make(chan struct{}), make(chan struct{}, 3)
 	working := begin(t, server.serve(t), func(context.Context, *Delivery) error {
@@ -303,5 +303,12 @@ func TestAWorkerThatEndsWorksOffWhatCannotGoBack(t *testing.T) {
 	working.wait(t)
 	if len(done) != 3 {
 		t.Fatalf("%d were worked on", len(done))
+	}
+}
+
+func TestWorkRejectsANilHandlerBeforeSubscribing(t *testing.T) {
+	// A zero Client would panic if Work tried to subscribe.
+	if err := new(Client).Work(t.Context(), "q", nil); !errors.Is(err, errNilHandler) {
+		t.Fatal(err)
 	}
 }

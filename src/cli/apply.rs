@@ -1,6 +1,7 @@
-//! `bbq apply`: makes queues, topics and bindings what a file says.
+//! `bbq apply`: creates and updates queues, topics and bindings to match a file.
 //!
-//! It creates what is missing and changes what differs, and never removes anything. Applying a file a second time does nothing.
+//! It plans every step and has the server validate the queue steps before it changes anything. It never
+//! deletes anything, and applying the same file again changes nothing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,39 +15,39 @@ use super::Global;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
 use super::output::Output;
-use super::record::word_of;
-use super::settings::{keep_backoff, settings as shown};
+use super::record::unquoted;
+use super::settings::{merge_backoff, settings as settings_json};
 
-/// With `--dry-run`, something is not as the file says. Exit code 3, and no line on standard error.
+/// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
-#[error("something is not as declared")]
+#[error("the server differs from the file")]
 pub struct Differs;
 
 #[derive(Debug, Args)]
 pub(super) struct Apply {
-    /// The queues and topics that should exist: TOML with [queues.NAME] and [topics.NAME]; - for standard input
+    /// A TOML file with [queues.NAME] and [topics.NAME] sections; - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-    /// Show what differs and change nothing; exit code 3 if something does
+    /// Show the differences without changing anything; exit with code 3 if there are any
     ///
-    /// With or without it, the server checks the whole file before anything is changed.
+    /// The server validates the file before any change is made, also without this flag.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// One thing that is declared, and what it takes to have it.
+/// A declared queue, topic or binding, and the operation that brings the server in line with it.
 struct ApplyStep {
     kind: &'static str,
     name: String,
-    work: Work,
-    /// Field, what it is, what it should be.
+    operation: Operation,
+    /// The field name, current value and desired value of each difference.
     changes: Vec<(String, Value, Value)>,
 }
 
-/// Settings that are on or off.
-const FLAGS: [&str; 2] = ["single_active_consumer", "paused"];
+/// The boolean settings.
+const BOOLEANS: [&str; 2] = ["single_active_consumer", "paused"];
 
-enum Work {
+enum Operation {
     Nothing,
     CreateQueue(proto::QueueSettings),
     UpdateQueue(proto::QueueSettings),
@@ -64,13 +65,13 @@ impl Apply {
             let steps = plan(&client, declaration).await?;
             let count = steps.len();
             for (done, step) in steps.into_iter().enumerate() {
-                differs |= !matches!(step.work, Work::Nothing);
+                differs |= !matches!(step.operation, Operation::Nothing);
                 if !self.dry_run {
                     let failed = || {
                         let left = count - done;
-                        format!("{done} of {count} steps are done, {left} are not; mend this and apply the file again: {} {}", step.kind, step.name)
+                        format!("{done} of {count} steps are done, {left} are not; fix this and apply the file again: {} {}", step.kind, step.name)
                     };
-                    step.carry_out(&client).await.with_context(failed)?;
+                    step.apply(&client).await.with_context(failed)?;
                 }
                 output.record(step.text(), &step.json(self.dry_run))?;
             }
@@ -85,19 +86,19 @@ async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep
     let mut names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let mut steps = Vec::new();
     for queue in queues {
-        let there = match client.get_queue(&queue.name).await {
-            Ok(there) => Some(there.settings.unwrap_or_default()),
+        let existing = match client.get_queue(&queue.name).await {
+            Ok(existing) => Some(existing.settings.unwrap_or_default()),
             Err(Error::NotFound(_)) => None,
             Err(error) => return Err(error).context(format!("queue {}", queue.name)),
         };
-        steps.push(queue_step(queue, there.as_ref()));
+        steps.push(queue_step(queue, existing.as_ref()));
     }
     if !topics.is_empty() {
-        let there = client.all_topics().await?;
+        let existing = client.all_topics().await?;
         names.extend(client.all_queues("").await?.into_iter().map(|queue| queue.name));
         for topic in topics {
             topic.check(&names)?;
-            let known = there.iter().find(|known| known.name == topic.name);
+            let known = existing.iter().find(|known| known.name == topic.name);
             steps.extend(topic_steps(topic, known));
         }
     }
@@ -105,102 +106,105 @@ async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep
     Ok(steps)
 }
 
-/// Lets the server refuse what it would refuse later, before anything is changed.
+/// Has the server validate each step, so that an invalid file changes nothing.
 async fn check(client: &Client, steps: &[ApplyStep]) -> Result<()> {
     let mut rerouted = false;
     for step in steps {
         match step.check(client).await {
-            // A step before this one may open the circle that the server sees now.
+            // An earlier step may break the dead-letter cycle that the server sees now.
             Err(error) if rerouted && error.reason() == Some("DEAD_LETTER_CYCLE") => {}
             checked => checked.with_context(|| format!("{} {}", step.kind, step.name))?,
         }
-        rerouted |= step.changes.iter().any(|(field, is, _)| field == "dead_letter_queue" && !is.is_null());
+        rerouted |=
+            step.changes.iter().any(|(field, current, _)| field == "dead_letter_queue" && !current.is_null());
     }
     Ok(())
 }
 
-fn queue_step(declared: DeclaredQueue, there: Option<&proto::QueueSettings>) -> ApplyStep {
+fn queue_step(declared: DeclaredQueue, existing: Option<&proto::QueueSettings>) -> ApplyStep {
     let DeclaredQueue { name, mut settings, fields } = declared;
-    if let Some(there) = there {
-        keep_backoff(&mut settings, there);
+    if let Some(existing) = existing {
+        merge_backoff(&mut settings, existing);
     }
-    let (wanted, has) = (shown(&settings), there.map(shown).unwrap_or_default());
+    let (wanted, actual) = (settings_json(&settings), existing.map(settings_json).unwrap_or_default());
     let mut changes = Vec::new();
     for field in fields {
-        // A flag that is off is off, and not unset.
-        let unset = if FLAGS.contains(&field.as_str()) { Value::Bool(false) } else { Value::Null };
+        // The JSON form omits a boolean that is false.
+        let unset = if BOOLEANS.contains(&field.as_str()) { Value::Bool(false) } else { Value::Null };
         let of = |settings: &Map<String, Value>| settings.get(&field).cloned().unwrap_or(unset.clone());
-        let (is, should) = (of(&has), of(&wanted));
-        if !agrees(&is, &should) {
-            changes.push((field, is, should));
+        let (current, desired) = (of(&actual), of(&wanted));
+        if !satisfies(&current, &desired) {
+            changes.push((field, current, desired));
         }
     }
-    let work = match there {
-        None => Work::CreateQueue(settings),
-        Some(_) if changes.is_empty() => Work::Nothing,
-        Some(_) => Work::UpdateQueue(settings),
+    let operation = match existing {
+        None => Operation::CreateQueue(settings),
+        Some(_) if changes.is_empty() => Operation::Nothing,
+        Some(_) => Operation::UpdateQueue(settings),
     };
-    ApplyStep { kind: "queue", name, work, changes }
+    ApplyStep { kind: "queue", name, operation, changes }
 }
 
-/// Whether a value is as it should be; of an object, only what is named counts.
-fn agrees(is: &Value, should: &Value) -> bool {
-    match (is, should) {
-        (Value::Object(is), Value::Object(should)) => {
-            should.iter().all(|(key, value)| is.get(key) == Some(value))
+/// Whether `current` matches `desired`. For objects, only the keys of `desired` are compared.
+fn satisfies(current: &Value, desired: &Value) -> bool {
+    match (current, desired) {
+        (Value::Object(current), Value::Object(desired)) => {
+            desired.iter().all(|(key, value)| current.get(key) == Some(value))
         }
-        // So a setting is taken away.
+        // A duration of "0s" unsets the setting.
         (Value::Null, Value::String(none)) if none == "0s" => true,
-        (is, should) => is == should,
+        (current, desired) => current == desired,
     }
 }
 
-fn topic_steps(declared: DeclaredTopic, there: Option<&proto::Topic>) -> Vec<ApplyStep> {
+fn topic_steps(declared: DeclaredTopic, existing: Option<&proto::Topic>) -> Vec<ApplyStep> {
     let DeclaredTopic { name, bindings } = declared;
-    let work = if there.is_some() { Work::Nothing } else { Work::CreateTopic };
-    let mut steps = vec![ApplyStep { kind: "topic", name: name.clone(), work, changes: Vec::new() }];
+    let operation = if existing.is_some() { Operation::Nothing } else { Operation::CreateTopic };
+    let mut steps = vec![ApplyStep { kind: "topic", name: name.clone(), operation, changes: Vec::new() }];
     for binding in bindings {
-        let bound = there.is_some_and(|topic| topic.bindings.contains(&binding));
-        let should = json!({
+        let bound = existing.is_some_and(|topic| topic.bindings.contains(&binding));
+        let desired = json!({
             "queue": binding.queue, "pattern": binding.pattern, "attributes": binding.attributes,
         });
-        let is = if bound { should.clone() } else { Value::Null };
-        let changes = if bound { Vec::new() } else { vec![("binding".to_owned(), is, should)] };
-        let work = if bound { Work::Nothing } else { Work::Bind(binding.clone()) };
+        let current = if bound { desired.clone() } else { Value::Null };
+        let changes = if bound { Vec::new() } else { vec![("binding".to_owned(), current, desired)] };
+        let operation = if bound { Operation::Nothing } else { Operation::Bind(binding.clone()) };
         let name = format!("{name} to {}", binding.queue);
-        steps.push(ApplyStep { kind: "binding", name, work, changes });
+        steps.push(ApplyStep { kind: "binding", name, operation, changes });
     }
     steps
 }
 
 impl ApplyStep {
-    /// Asks the server whether it would do this.
+    /// Validates this step on the server without applying it.
     async fn check(&self, client: &Client) -> Result<(), Error> {
-        match &self.work {
-            Work::CreateQueue(settings) => {
+        match &self.operation {
+            Operation::CreateQueue(settings) => {
                 client.check_create_queue(&self.name, settings.clone()).await.map(drop)
             }
-            Work::UpdateQueue(settings) => {
+            Operation::UpdateQueue(settings) => {
                 client.check_update_queue(&self.name, settings.clone(), self.mask()).await.map(drop)
             }
-            Work::Nothing | Work::CreateTopic | Work::Bind(_) => Ok(()),
+            Operation::Nothing | Operation::CreateTopic | Operation::Bind(_) => Ok(()),
         }
     }
 
-    /// The settings that it changes.
+    /// The update mask: the names of the changed settings.
     fn mask(&self) -> Vec<String> {
         self.changes.iter().map(|(field, ..)| field.clone()).collect()
     }
 
-    async fn carry_out(&self, client: &Client) -> Result<(), Error> {
-        match &self.work {
-            Work::Nothing => Ok(()),
-            Work::CreateQueue(settings) => client.create_queue(&self.name, settings.clone()).await.map(drop),
-            Work::UpdateQueue(settings) => {
+    async fn apply(&self, client: &Client) -> Result<(), Error> {
+        match &self.operation {
+            Operation::Nothing => Ok(()),
+            Operation::CreateQueue(settings) => {
+                client.create_queue(&self.name, settings.clone()).await.map(drop)
+            }
+            Operation::UpdateQueue(settings) => {
                 client.update_queue(&self.name, settings.clone(), self.mask()).await.map(drop)
             }
-            Work::CreateTopic => client.create_topic(&self.name).await.map(drop),
-            Work::Bind(binding) => {
+            Operation::CreateTopic => client.create_topic(&self.name).await.map(drop),
+            Operation::Bind(binding) => {
                 let topic = self.name.split(' ').next().unwrap_or_default();
                 client.create_binding(topic, binding.clone()).await
             }
@@ -208,10 +212,10 @@ impl ApplyStep {
     }
 
     fn action(&self) -> &'static str {
-        match self.work {
-            Work::Nothing => "none",
-            Work::CreateQueue(_) | Work::CreateTopic | Work::Bind(_) => "create",
-            Work::UpdateQueue(_) => "update",
+        match self.operation {
+            Operation::Nothing => "none",
+            Operation::CreateQueue(_) | Operation::CreateTopic | Operation::Bind(_) => "create",
+            Operation::UpdateQueue(_) => "update",
         }
     }
 
@@ -222,11 +226,11 @@ impl ApplyStep {
             _ => '=',
         };
         let mut text = format!("{sign} {} {}", self.kind, self.name);
-        for (field, is, should) in &self.changes {
-            for (name, is, should) in parts(field, is, should) {
+        for (field, current, desired) in &self.changes {
+            for (name, current, desired) in split_change(field, current, desired) {
                 text += &match self.action() {
-                    "create" => format!("\n    {name}: {}", shown_value(&should)),
-                    _ => format!("\n    {name}: {} -> {}", shown_value(&is), shown_value(&should)),
+                    "create" => format!("\n    {name}: {}", display_value(&desired)),
+                    _ => format!("\n    {name}: {} -> {}", display_value(&current), display_value(&desired)),
                 };
             }
         }
@@ -234,53 +238,55 @@ impl ApplyStep {
     }
 
     fn json(&self, dry_run: bool) -> Value {
-        let change = |(field, is, should): &(String, Value, Value)| {
-            (field.clone(), json!({"from": is.clone(), "to": should.clone()}))
+        let change = |(field, current, desired): &(String, Value, Value)| {
+            (field.clone(), json!({"from": current.clone(), "to": desired.clone()}))
         };
         let changes: Map<String, Value> = self.changes.iter().map(change).collect();
-        let done = !dry_run && !matches!(self.work, Work::Nothing);
+        let done = !dry_run && !matches!(self.operation, Operation::Nothing);
         json!({"kind": self.kind, "name": self.name, "action": self.action(), "changes": changes, "done": done})
     }
 }
 
-/// Splits a change into one row per nested field, for display. Leaves out nested fields that are unchanged or empty.
-fn parts(field: &str, is: &Value, should: &Value) -> Vec<(String, Value, Value)> {
+/// Splits a change into one display row per nested field, omitting unchanged and empty ones.
+fn split_change(field: &str, current: &Value, desired: &Value) -> Vec<(String, Value, Value)> {
     let none = Map::new();
-    let (before, after) = match (is, should) {
-        (Value::Object(is), Value::Object(should)) => (is, should),
-        (Value::Null, Value::Object(should)) => (&none, should),
-        (Value::Object(is), Value::Null) => (is, &none),
-        _ => return vec![(field.to_owned(), is.clone(), should.clone())],
+    let (before, after) = match (current, desired) {
+        (Value::Object(current), Value::Object(desired)) => (current, desired),
+        (Value::Null, Value::Object(desired)) => (&none, desired),
+        (Value::Object(current), Value::Null) => (current, &none),
+        _ => return vec![(field.to_owned(), current.clone(), desired.clone())],
     };
-    // Where a binding leads is in its name.
-    let is_told = |name: &&String| field == "binding" && name.as_str() == "queue";
-    let names: BTreeSet<&String> = before.keys().chain(after.keys()).filter(|name| !is_told(name)).collect();
-    let of = |parts: &Map<String, Value>, name: &str| parts.get(name).cloned().unwrap_or_default();
+    // The step's name already shows the binding's queue.
+    let is_redundant = |name: &&String| field == "binding" && name.as_str() == "queue";
+    let names: BTreeSet<&String> =
+        before.keys().chain(after.keys()).filter(|name| !is_redundant(name)).collect();
+    let of =
+        |split_change: &Map<String, Value>, name: &str| split_change.get(name).cloned().unwrap_or_default();
     let changed = names.into_iter().map(|name| (name, of(before, name), of(after, name)));
     let prefix = if field == "retry_backoff" { "retry_" } else { "" };
     changed
-        .filter(|(_, is, should)| is != should && !is_empty(should))
-        .map(|(name, is, should)| (format!("{prefix}{name}"), is, should))
+        .filter(|(_, current, desired)| current != desired && !is_empty(desired))
+        .map(|(name, current, desired)| (format!("{prefix}{name}"), current, desired))
         .collect()
 }
 
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::String(text) => text.is_empty(),
-        Value::Object(parts) => parts.is_empty(),
+        Value::Object(split_change) => split_change.is_empty(),
         _ => false,
     }
 }
 
-fn shown_value(value: &Value) -> String {
+fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
-        Value::Object(parts) => {
+        Value::Object(split_change) => {
             let pairs: Vec<_> =
-                parts.iter().map(|(key, value)| format!("{key}={}", word_of(value))).collect();
+                split_change.iter().map(|(key, value)| format!("{key}={}", unquoted(value))).collect();
             pairs.join(" ")
         }
-        value => word_of(value),
+        value => unquoted(value),
     }
 }
 
@@ -299,16 +305,20 @@ mod tests {
         }
     }
 
-    fn step(there: Option<&proto::QueueSettings>) -> ApplyStep {
+    fn step(existing: Option<&proto::QueueSettings>) -> ApplyStep {
         let fields = ["max_attempts", "retry_backoff"].map(str::to_owned).to_vec();
-        queue_step(DeclaredQueue { name: "q".into(), settings: settings(3, 2.0, None), fields }, there)
+        queue_step(DeclaredQueue { name: "q".into(), settings: settings(3, 2.0, None), fields }, existing)
     }
 
     #[test]
-    fn only_what_is_declared_and_differs_is_changed() {
+    fn only_declared_settings_that_differ_are_changed() {
         assert_eq!(step(None).action(), "create");
         let same = proto::QueueSettings { paused: false, ..settings(3, 2.0, Some(60)) };
-        assert_eq!(step(Some(&same)).action(), "none", "what the file does not name is left alone");
+        assert_eq!(
+            step(Some(&same)).action(),
+            "undeclared settings must not change",
+            "what the file does not name is left alone"
+        );
         let update = step(Some(&settings(5, 2.0, None)));
         assert_eq!(update.text(), "~ queue q\n    max_attempts: 5 -> 3");
         assert_eq!(update.json(true)["changes"], json!({"max_attempts": {"from": 5, "to": 3}}));
@@ -326,24 +336,24 @@ mod tests {
         );
     }
 
-    /// To the server a backoff is one setting; to a file it is three.
+    /// The server treats the backoff as one setting, but a file has three keys for it.
     #[test]
-    fn of_a_backoff_what_is_not_named_stays_and_what_changes_is_shown() {
+    fn undeclared_backoff_fields_are_kept_and_changed_ones_are_shown() {
         let backoff = |initial, multiplier, max| {
             let seconds = |seconds| prost_types::Duration { seconds, nanos: 0 };
             let (initial, max) = (Some(seconds(initial)), Option::map(max, seconds));
             let retry_backoff = Some(proto::RetryBackoff { initial, multiplier, max });
             proto::QueueSettings { retry_backoff, ..Default::default() }
         };
-        let there = backoff(1, 3.0, Some(10));
+        let existing = backoff(1, 3.0, Some(10));
         let changed = |settings| {
             let fields = vec!["retry_backoff".to_owned()];
-            queue_step(DeclaredQueue { name: "q".into(), settings, fields }, Some(&there))
+            queue_step(DeclaredQueue { name: "q".into(), settings, fields }, Some(&existing))
         };
         assert_eq!(changed(backoff(1, 0.0, None)).action(), "none");
         let step = changed(backoff(2, 0.0, None));
         assert_eq!(step.text(), "~ queue q\n    retry_initial: 1s -> 2s");
-        let Work::UpdateQueue(settings) = step.work else { panic!("it differs") };
+        let Operation::UpdateQueue(settings) = step.operation else { panic!("expected an update") };
         assert_eq!(settings, backoff(2, 3.0, Some(10)));
         let none = changed(proto::QueueSettings::default());
         let gone = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    retry_multiplier: 3.0 -> none";
@@ -351,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_is_shown_without_what_it_does_not_say() {
+    fn a_binding_is_shown_without_its_empty_fields() {
         let binding = proto::Binding {
             queue: "q".into(),
             pattern: String::new(),

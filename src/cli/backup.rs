@@ -1,6 +1,9 @@
-//! `bbq backup` and `bbq restore`: a file with everything that a server has, and a data directory made of it.
+//! `bbq backup`, `bbq restore` and `bbq check`.
 //!
-//! Always true: what there is under the name that was asked for is whole, checked and on disk, or was not touched.
+//! `backup` streams a running server's state into a file, and `restore` creates a data directory from that
+//! file. `check` verifies a stopped server's data directory: damage makes it fail, harmless leftovers do not.
+//!
+//! Invariant: a backup is written to `FILE.partial`, and renamed only after it is synced and verified.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -10,37 +13,38 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
+use bbq_store::check::{Finding, Findings, Report, check};
 use bbq_store::{Restored, StoreOptions, restore, verify};
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::Global;
 use super::connection::{stop_signal, with_client};
-use super::output::Output;
-use super::progress::bar;
+use super::output::{Output, bar};
 use super::record::{counted, time};
+use crate::server;
 
-/// Read and written by its owner, as what is in the data directory.
+/// The same mode as the files in the data directory.
 const OWNER_ONLY: u32 = 0o600;
 
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
-    /// The file to make, readable by its owner alone; there must be none
+    /// The file to create, readable only by its owner; it must not exist
     file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Restore {
-    /// A file that `bbq backup` made
+    /// A file created by `bbq backup`
     file: PathBuf,
-    /// The data directory to make; new, or empty
+    /// The data directory to create; it must be new or empty
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: PathBuf,
 }
 
-/// A file that is removed unless it gets its name.
-struct Partial {
+/// A temporary file that is removed on drop unless `kept` is set.
+struct PartialFile {
     path: PathBuf,
     kept: bool,
 }
@@ -49,52 +53,52 @@ impl BackupArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| {
             let stop = stop_signal()?;
-            let held = self.take(&client, &stop).await?;
+            let backup = self.download(&client, &stop).await?;
             let shown = self.file.display();
             let text = format!(
                 "{shown} holds entry {}: {}, {}",
-                held.applied.index,
-                counted(held.rows, "row"),
-                counted(held.bytes, "byte")
+                backup.applied.index,
+                counted(backup.rows, "row"),
+                counted(backup.bytes, "byte")
             );
-            Output::new(global).record(text, &summary(&self.file, held))
+            Output::new(global).record(text, &summary(&self.file, backup))
         })
         .await
     }
 
-    async fn take(&self, client: &Client, stop: &CancellationToken) -> Result<Restored> {
+    async fn download(&self, client: &Client, stop: &CancellationToken) -> Result<Restored> {
         let path = &self.file;
         if fs::symlink_metadata(path).is_ok() {
-            bail!("{} is there already; name another file, or remove it first", path.display());
+            bail!("{} already exists; name another file, or remove it first", path.display());
         }
         let name = path.file_name().with_context(|| format!("{} names no file", path.display()))?;
-        let mut beside = name.to_owned();
-        beside.push(".partial");
-        let mut partial = Partial { path: path.with_file_name(beside), kept: false };
-        let failed = |what: &str| format!("{} can't be {what}", partial.path.display());
-        let mut file = private(&partial.path).with_context(|| failed("made"))?;
-        let mut pieces = client.backup().await?;
+        let mut partial_name = name.to_owned();
+        partial_name.push(".partial");
+        let mut partial = PartialFile { path: path.with_file_name(partial_name), kept: false };
+        let failed = |what: &str| format!("cannot {what} {}", partial.path.display());
+        let mut file = create_private(&partial.path).with_context(|| failed("create"))?;
+        let mut chunks = client.backup().await?;
         let bar = bar();
         loop {
-            let piece = tokio::select! {
+            let chunk = tokio::select! {
                 biased;
                 () = stop.cancelled() => bail!("interrupted; no backup was made"),
-                piece = pieces.next() => piece.context("no backup was made")?,
+                chunk = chunks.next() => chunk.context("no backup was made")?,
             };
-            let Some(piece) = piece else { break };
-            bar.set_length(piece.total_bytes);
-            bar.inc(u64::try_from(piece.data.len()).unwrap_or_default());
-            file.write_all(&piece.data).with_context(|| failed("written"))?;
+            let Some(chunk) = chunk else { break };
+            bar.set_length(chunk.total_bytes);
+            bar.inc(u64::try_from(chunk.data.len()).unwrap_or_default());
+            file.write_all(&chunk.data).with_context(|| failed("write"))?;
         }
-        file.sync_all().with_context(|| failed("written to the disk"))?;
-        // A proxy could have ended the stream early, and the disk could have taken something else.
-        let held =
-            verify(&partial.path, |_, _| {}).context("what came from the server is no whole backup")?;
+        file.sync_all().with_context(|| failed("sync"))?;
+        // Verify the file itself: a proxy may have ended the stream early, or the disk corrupted the data.
+        let backup =
+            verify(&partial.path, |_, _| {}).context("the received backup is incomplete or corrupt")?;
         bar.finish_and_clear();
-        fs::rename(&partial.path, path).with_context(|| failed("renamed"))?;
+        fs::rename(&partial.path, path).with_context(|| failed("rename"))?;
         partial.kept = true;
-        sync(path)?;
-        Ok(held)
+        sync_parent(path)?;
+        Ok(backup)
     }
 }
 
@@ -123,41 +127,125 @@ impl Restore {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         if !self.kept {
-            // If removing fails, the next try overwrites the file.
+            // If this fails, the next backup overwrites the file.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// A new file that its owner alone may read: in it is every message of every queue.
-fn private(path: &Path) -> io::Result<File> {
+/// Creates a file that only its owner can read, because a backup contains every message.
+fn create_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)?;
-    // A file left by an earlier try still has its old mode.
+    // A file left by an earlier attempt would keep its old mode.
     file.set_permissions(Permissions::from_mode(OWNER_ONLY))?;
     Ok(file)
 }
 
-fn summary(file: &Path, held: Restored) -> serde_json::Value {
-    let made_at = std::time::UNIX_EPOCH + Duration::from_millis(held.made_at.0);
+fn summary(file: &Path, backup: Restored) -> serde_json::Value {
+    let made_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.made_at.0);
     json!({
         "file": file.display().to_string(),
-        "applied_index": held.applied.index,
+        "applied_index": backup.applied.index,
         "created_at": time(made_at),
-        "rows": held.rows,
-        "bytes": held.bytes,
+        "rows": backup.rows,
+        "bytes": backup.bytes,
     })
 }
 
-/// Brings a file's name onto the disk.
-fn sync(file: &Path) -> Result<()> {
+/// Syncs the parent directory, which makes the rename durable.
+fn sync_parent(file: &Path) -> Result<()> {
     let parent = match file.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
     let synced = File::open(parent).and_then(|directory| directory.sync_all());
-    synced.with_context(|| format!("{} can't be brought to the disk", parent.display()))
+    synced.with_context(|| format!("cannot sync the directory {}", parent.display()))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Check {
+    /// The data directory; the server must be stopped
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+}
+
+impl Check {
+    pub(super) async fn run(self, global: &Global) -> Result<()> {
+        let path = self.data_dir.clone();
+        let checked = tokio::task::spawn_blocking(move || {
+            let bar = bar();
+            let report = check(&path, |read, summary_json| {
+                bar.set_length(summary_json);
+                bar.set_position(read);
+            });
+            bar.finish_and_clear();
+            report.map(|mut report| {
+                server::check(&path, &mut report);
+                report
+            })
+        });
+        let report = checked.await.context("the check failed")??;
+        let mut output = Output::new(global);
+        for (kind, title, findings) in
+            [("damage", "DAMAGED", &report.damage), ("leftover", "left over", &report.leftovers)]
+        {
+            for finding in &findings.first {
+                output.record(finding_text(title, finding), &finding_json(kind, finding))?;
+            }
+        }
+        let shown = self.data_dir.display();
+        output
+            .record(summary_text(&report, &shown.to_string()), &summary_json(&report, &shown.to_string()))?;
+        let Findings { count, .. } = report.damage;
+        if count > 0 {
+            bail!(
+                "{shown} is damaged in {count} {places}; see above what to do about each. A backup can be restored into a new \
+                 directory (`bbq restore`)",
+                places = if count == 1 { "place" } else { "places" }
+            );
+        }
+        Ok(())
+    }
+}
+
+fn finding_text(title: &str, Finding { file, place, what, advice }: &Finding) -> String {
+    format!("{title}: {}, {place}: {what}; {advice}", file.display())
+}
+
+fn finding_json(kind: &str, Finding { file, place, what, advice }: &Finding) -> Value {
+    json!({ "kind": kind, "file": file.display().to_string(), "location": place, "problem": what, "advice": advice })
+}
+
+fn summary_text(report: &Report, shown: &str) -> String {
+    let Report { applied, last, queues, messages, chunks, entries, damage, leftovers } = report;
+    let verdict = if damage.count == 0 { "no damage" } else { "DAMAGED" };
+    format!(
+        "{shown}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",
+        counted(*queues, "queue"),
+        counted(*messages, "message"),
+        counted(*chunks, "chunk"),
+        applied.index,
+        counted(*entries, "entry"),
+        last.index,
+        leftovers.count
+    )
+}
+
+fn summary_json(report: &Report, shown: &str) -> Value {
+    json!({
+        "kind": "summary",
+        "data_dir": shown,
+        "applied_index": report.applied.index,
+        "last_index": report.last.index,
+        "queues": report.queues,
+        "messages": report.messages,
+        "chunks": report.chunks,
+        "journal_entries": report.entries,
+        "damage": report.damage.count,
+        "leftovers": report.leftovers.count,
+    })
 }

@@ -1,4 +1,6 @@
 //! `bbq cluster invite|status|transfer-leader|remove|force-new`.
+//!
+//! `force-new` works offline on a stopped node's data directory. The others are calls of `ClusterService`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,48 +16,48 @@ use tokio::time::Instant;
 use super::Global;
 use super::argument::duration;
 use super::connection::with_client;
-use super::output::Output;
+use super::output::{Column, Output, print_stderr};
 use super::record::{object, wire_time};
-use super::table::Column;
-use super::terminal::tell;
 use crate::server;
 
-/// How often the status is looked at while somebody waits.
-const PAUSE: Duration = Duration::from_millis(200);
-/// How long all must be well before it is believed: a node that has just been killed may still seem to live.
-const SETTLED: Duration = Duration::from_secs(1);
-/// A node that can't be reached for so long may not come back.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// A node that lacks more entries than this is not counted on.
-const BEHIND_MAX: u64 = 1000;
-/// How long `status` may take. Without a leader there is no answer, and whoever looks wants to know that at once.
-const STATUS_MAX: Duration = Duration::from_secs(5);
+/// How often `status --wait` polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the cluster must stay healthy for `--wait`, because a node that was just killed can still look
+/// reachable.
+const STABLE_FOR: Duration = Duration::from_secs(1);
+/// After a node has been unreachable this long, `--wait` suggests removing it.
+const REMOVAL_HINT_AFTER: Duration = Duration::from_secs(10);
+/// A node that lags the commit index by more entries than this is not healthy.
+const LAG_MAX: u64 = 1000;
+/// The deadline of a status call. It is short because there is no response without a leader, and the user
+/// should learn that quickly.
+const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Print the command with which one more node joins; it is valid for an hour
+    /// Print the command that joins a new node; its join token is valid for an hour
     Invite,
-    /// Show the nodes, and what the cluster survives
+    /// Show the nodes, and how many failures the cluster tolerates
     Status {
-        /// Wait until all nodes are there and have everything, so that one may fail
+        /// Wait until all nodes are reachable and caught up, and the cluster tolerates a failure
         #[arg(long)]
         wait: bool,
-        /// Give up waiting after so long [default: never]
+        /// Stop waiting after this time [default: never]
         #[arg(long, value_name = "DURATION", requires = "wait", value_parser = duration)]
         timeout: Option<Duration>,
     },
-    /// Let another node lead
+    /// Transfer leadership to another node
     TransferLeader {
-        /// Its number, as `status` shows it [default: the best]
+        /// The node's id, as shown by `status` [default: chosen by the leader]
         node: Option<u64>,
     },
-    /// Take a node out for good
+    /// Remove a node from the cluster permanently
     Remove {
-        /// Its number, as `status` shows it
+        /// The node's id, as shown by `status`
         node: u64,
     },
-    /// Let a stopped node go on without the others, when most of them are gone for good
-    ForcedCluster {
+    /// Make a stopped node a one-node cluster, after a majority of the nodes is permanently lost
+    ForceNew {
         /// The node's data directory
         #[arg(value_name = "DIR")]
         data_dir: PathBuf,
@@ -65,35 +67,35 @@ pub(super) enum ClusterCommand {
 impl ClusterCommand {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
-        if let Self::ForcedCluster { data_dir } = self {
-            return alone(data_dir, &mut output).await;
+        if let Self::ForceNew { data_dir } = self {
+            return force_new(data_dir, &mut output).await;
         }
         with_client(global, async |client| match self {
             Self::Invite => {
                 let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
-                tell(format_args!(
-                    "on the new node, in an hour at the latest; whoever has this line may do everything, so keep it secret:"
+                print_stderr(format_args!(
+                    "run this on the new node within an hour; the join token gives full access, so keep it secret:"
                 ));
                 let json = object([("join_token", join_token.clone().into()), ("expires_at", wire_time(expires_at).into())]);
                 output.record(format_args!("bbq serve --data-dir {} --join {join_token}", directory(node)), &json.into())
             }
             Self::Status { wait, timeout } => {
                 let status = if wait {
-                    let waiting = until_well(&client);
+                    let waiting = wait_until_healthy(&client);
                     match timeout {
                         None => waiting.await?,
-                        Some(most) => tokio::time::timeout(most, waiting).await.context(
+                        Some(limit) => tokio::time::timeout(limit, waiting).await.context(
                             "the cluster is not ready in time (--timeout); `bbq cluster status` shows which node is missing",
                         )??,
                     }
                 } else {
-                    client.with_deadline(STATUS_MAX).cluster().await?
+                    client.with_deadline(STATUS_DEADLINE).cluster().await?
                 };
                 let rows = status.nodes.iter().map(|node| (cells(node), json(node).into())).collect::<Vec<_>>();
                 let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
-                output.rows(columns, &rows, "this server is alone; `bbq cluster invite` begins a cluster")?;
+                output.rows(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
                 if !rows.is_empty() {
-                    tell(format_args!("{}", survives(&status)));
+                    print_stderr(format_args!("{}", describe_tolerance(&status)));
                 }
                 Ok(())
             }
@@ -102,101 +104,102 @@ impl ClusterCommand {
                 let status = client.cluster().await?;
                 let leader = status.nodes.iter().find(|node| node.role() == NodeRole::Leader);
                 let leader = leader.map_or(0, |node| node.id);
-                output.record(format_args!("node {leader} leads"), &json!({"leader": leader}))
+                output.record(format_args!("node {leader} is the leader"), &json!({"leader": leader}))
             }
             Self::Remove { node } => {
                 client.remove_node(node).await?;
-                output.record(format_args!("node {node} is no part of the cluster any more"), &json!({"removed": node}))
+                output.record(format_args!("node {node} was removed from the cluster"), &json!({"removed": node}))
             }
-            Self::ForcedCluster { .. } => Ok(()),
+            Self::ForceNew { .. } => Ok(()),
         })
         .await
     }
 }
 
-async fn alone(data_dir: PathBuf, output: &mut Output) -> Result<()> {
+async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let directory = data_dir.clone();
-    let gone =
+    let forced =
         tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
-    let server::ForcedCluster { node, last_index: last } = gone.await.context("the change failed")??;
+    let server::ForcedCluster { node, last_index: last } = forced.await.context("force-new failed")??;
     let shown = data_dir.display();
-    tell(format_args!(
-        "the other nodes are no part of this cluster any more: never start them again, give new ones an empty directory"
+    print_stderr(format_args!(
+        "the other nodes were removed: never start them again, and give new nodes an empty data directory"
     ));
     let text = format!(
-        "node {node} is alone now, with everything up to entry {last}; start it: bbq serve --data-dir {shown}"
+        "node {node} is now the only node, with the log up to index {last}; start it: bbq serve --data-dir {shown}"
     );
     output.record(text, &json!({"node": node, "last_index": last, "data_dir": shown.to_string()}))
 }
 
-/// A directory for a new node. On one machine, a node that is gone may have left its own here.
+/// Suggests an unused data directory name for a new node. A removed node on this machine may have left its
+/// own.
 fn directory(node: u64) -> String {
     let first = format!("node-{node}");
     let mut names = std::iter::once(first.clone()).chain((2..100).map(|more| format!("{first}-{more}")));
     names.find(|name| !Path::new(name).exists()).unwrap_or(first)
 }
 
-/// Waits until all nodes can be reached and have everything, and one of them may fail. Tells what it waits for.
-async fn until_well(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
-    let (mut told, mut since, mut is_advised) = (None, Instant::now(), false);
+/// Waits until all nodes are healthy and the cluster tolerates a failure, printing what it is waiting for.
+async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
+    let (mut reported, mut since, mut is_hint_shown) = (None, Instant::now(), false);
     loop {
-        let (status, missing) = match client.with_deadline(STATUS_MAX).cluster().await {
+        let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
             Ok(status) => {
-                let missing = missing(&status);
-                (status, missing)
+                let pending = pending(&status);
+                (status, pending)
             }
-            // It may come back, and somebody said for how long to wait.
+            // An election may be in progress. Only `--timeout` ends the wait.
             Err(error @ (bbq_client::Error::Unavailable(_) | bbq_client::Error::DeadlineExceeded(_))) => {
                 (proto::GetClusterResponse::default(), Some(format!("a leader: {error}")))
             }
             Err(error) => return Err(error.into()),
         };
-        if missing != told {
-            (told, since, is_advised) = (missing, Instant::now(), false);
-            if let Some(missing) = &told {
-                tell(format_args!("waiting for {missing}"));
+        if pending != reported {
+            (reported, since, is_hint_shown) = (pending, Instant::now(), false);
+            if let Some(pending) = &reported {
+                print_stderr(format_args!("waiting for {pending}"));
             }
         }
-        if told.is_none() && since.elapsed() >= SETTLED {
+        if reported.is_none() && since.elapsed() >= STABLE_FOR {
             return Ok(status);
         }
         if let Some(node) = status.nodes.iter().find(|node| !node.reachable)
-            && since.elapsed() >= PATIENCE
-            && !is_advised
+            && since.elapsed() >= REMOVAL_HINT_AFTER
+            && !is_hint_shown
         {
-            is_advised = true;
-            tell(format_args!(
-                "if node {number} is gone for good: bbq cluster remove {number}",
+            is_hint_shown = true;
+            print_stderr(format_args!(
+                "if node {number} is permanently lost: bbq cluster remove {number}",
                 number = node.id
             ));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether a node is there and has everything, or nearly.
-fn is_well(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> bool {
-    node.reachable && !node.disk_low && node.match_index + BEHIND_MAX >= status.commit_index
+/// Whether a node is reachable, has disk space and is nearly caught up.
+fn is_healthy(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> bool {
+    node.reachable && !node.disk_low && node.match_index + LAG_MAX >= status.commit_index
 }
 
-/// Names the first thing that the cluster lacks to survive the failure of a node.
-fn missing(status: &proto::GetClusterResponse) -> Option<String> {
-    if let Some(node) = status.nodes.iter().find(|node| !is_well(node, status)) {
+/// Describes the first thing that `--wait` is still waiting for.
+fn pending(status: &proto::GetClusterResponse) -> Option<String> {
+    if let Some(node) = status.nodes.iter().find(|node| !is_healthy(node, status)) {
         let (number, address) = (node.id, &node.address);
         return Some(if node.reachable && node.disk_low {
             format!("node {number} ({address}): its disk is nearly full")
         } else if node.reachable {
             format!("node {number} ({address}): it is catching up")
         } else {
-            format!("node {number} ({address}): it can't be reached")
+            format!("node {number} ({address}): it is unreachable")
         });
     }
-    // One learner may stay so, because the number of votes is odd.
+    // One node may remain a learner, to keep the number of voters odd.
     let learners = status.nodes.iter().filter(|node| node.role() == NodeRole::Learner).count();
     if learners > 1 {
-        return Some(format!("{learners} new nodes to vote"));
+        return Some(format!("{learners} learners to become voters"));
     }
-    (spare(status).0 == 0).then(|| "more nodes that vote".to_owned())
+    (tolerance(status).0 == 0).then(|| "more voters".to_owned())
 }
 
 fn role(node: &proto::ClusterNode) -> &'static str {
@@ -236,29 +239,27 @@ fn json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value>
     ])
 }
 
-/// How many more nodes may fail, how many vote, and how many of these are well.
-fn spare(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
+/// Returns the number of further failures tolerated, of voters, and of healthy voters.
+fn tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
-    let (all, alive) = (voters.clone().count(), voters.filter(|node| is_well(node, status)).count());
-    (alive.saturating_sub(all / 2 + 1), all, alive)
+    let (total, healthy) = (voters.clone().count(), voters.filter(|node| is_healthy(node, status)).count());
+    (healthy.saturating_sub(total / 2 + 1), total, healthy)
 }
 
-/// Says how many node failures the cluster survives, and what it lacks.
-fn survives(status: &proto::GetClusterResponse) -> String {
-    let (spare, all, alive) = spare(status);
-    let learners = status.nodes.len() - all;
-    match (spare, all) {
+/// Describes how many node failures the cluster tolerates.
+fn describe_tolerance(status: &proto::GetClusterResponse) -> String {
+    let (tolerance, total, healthy) = tolerance(status);
+    let learners = status.nodes.len() - total;
+    match (tolerance, total) {
         (0, 1) if learners == 1 => {
-            "1 node votes, and 1 learns: a third node makes the cluster survive a failure".to_owned()
+            "1 voter and 1 learner: a third node makes the cluster survive a failure".to_owned()
         }
-        (0, 1) => "1 node votes: two more make the cluster survive a failure".to_owned(),
+        (0, 1) => "1 voter: two more nodes make the cluster survive a failure".to_owned(),
         (0, _) => {
-            format!(
-                "{alive} of {all} voting nodes can be reached, have everything and have room: no other may fail now"
-            )
+            format!("{healthy} of {total} voters are healthy: no other may fail now")
         }
         (1, _) => "the cluster survives the failure of 1 node".to_owned(),
-        (spare, _) => format!("the cluster survives the failure of {spare} nodes"),
+        (tolerance, _) => format!("the cluster survives the failure of {tolerance} nodes"),
     }
 }

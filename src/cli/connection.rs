@@ -1,7 +1,7 @@
-//! The connection of a client command.
+//! Connection setup and signal handling for the client commands.
 //!
-//! Always true: it is closed before the process ends, whatever happened, so that the server gives back at once what this
-//! process still held.
+//! Invariant: the connection is closed before the command returns, even on an error, so that the server
+//! requeues this process's messages immediately.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -16,12 +16,14 @@ use tracing_subscriber::filter::EnvFilter;
 use super::Global;
 use crate::config::trust::{self, FileOrigin};
 
-/// The log filter for the client. Failed settlements are not logged, because each command reports them itself.
+/// The log filter for the client. Failed settlements are not logged, because each command reports them
+/// itself.
 const LOGS: &str = "warn,bbq_client::settle=off";
 
-/// Connects as the profile says, does the work, and closes the connection.
+/// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) -> Result<()>) -> Result<()> {
-    // The client tells of lost and new connections; if logs are taken care of already, so much the better.
+    // The client logs lost and restored connections. `try_init` fails harmlessly if logging is already set
+    // up.
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
@@ -39,7 +41,7 @@ pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) 
     outcome
 }
 
-/// The profile that is named, by the flag or in the environment, or the one that is found here, and its file.
+/// Loads the profile from `explicit`, else `BBQ_PROFILE`, else the default path. Returns it with its path.
 pub(super) fn profile(explicit: Option<&Path>) -> Result<(PathBuf, Profile)> {
     let variable = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
     let (path, chosen) = match explicit.or(variable.as_deref()) {
@@ -50,10 +52,10 @@ pub(super) fn profile(explicit: Option<&Path>) -> Result<(PathBuf, Profile)> {
     Ok((path.to_owned(), Profile::find(explicit)?))
 }
 
-/// Is cancelled by the first Ctrl-C or SIGTERM; the second one ends the process at once.
+/// Returns a token that the first SIGINT or SIGTERM cancels. A second signal exits immediately.
 pub(super) fn stop_signal() -> Result<CancellationToken> {
-    let mut interrupt = signal(SignalKind::interrupt()).context("signals can't be caught")?;
-    let mut terminate = signal(SignalKind::terminate()).context("signals can't be caught")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
+    let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;
     let stop = CancellationToken::new();
     let stopping = stop.clone();
     tokio::spawn(async move {

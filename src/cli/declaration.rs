@@ -8,8 +8,8 @@
 //! bindings = [{ queue = "jobs", pattern = "eu.#" }]
 //! ```
 //!
-//! The keys of a queue are the flags of `bbq queue create`, with `_` for `-`. An unknown key is an error that suggests a known one.
-//! Anything that the file does not name stays unchanged.
+//! A queue's keys are the flags of `bbq queue create`, with `_` for `-`. An unknown key is an error that
+//! suggests a known one. Anything that the file omits stays unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -29,16 +29,16 @@ pub(super) struct Declaration {
     pub(super) topics: Vec<DeclaredTopic>,
 }
 
-/// A queue with the settings that are named.
+/// A queue and its declared settings.
 #[derive(Debug)]
 pub(super) struct DeclaredQueue {
     pub(super) name: String,
     pub(super) settings: proto::QueueSettings,
-    /// The settings that the file names, as API field names.
+    /// The API field names of the settings that the file sets.
     pub(super) fields: Vec<String>,
 }
 
-/// A topic with the bindings that it should have, among others.
+/// A topic and the bindings that it must have. It may have others too.
 #[derive(Debug)]
 pub(super) struct DeclaredTopic {
     pub(super) name: String,
@@ -77,7 +77,7 @@ impl Declaration {
         let File { queues, topics } = read_toml(path)?;
         let mut declared = Vec::new();
         for (name, settings) in queues {
-            if settings.is_headless() {
+            if settings.lacks_initial_delay() {
                 let path = path.display();
                 bail!("{path}: queues.{name} has retry_multiplier or retry_max; give retry_initial too");
             }
@@ -88,7 +88,7 @@ impl Declaration {
             name,
             bindings: topic.bindings.into_iter().map(proto::Binding::from).collect(),
         });
-        let declaration = Self { queues: in_order(declared)?, topics: topics.collect() };
+        let declaration = Self { queues: dead_letter_queues_first(declared)?, topics: topics.collect() };
         if declaration.queues.is_empty() && declaration.topics.is_empty() {
             bail!("{} declares nothing; give [queues.NAME] or [topics.NAME]", path.display());
         }
@@ -103,18 +103,18 @@ impl From<DeclaredBinding> for proto::Binding {
     }
 }
 
-/// Queues that others name as their dead-letter queue come before these.
-fn in_order(mut rest: Vec<DeclaredQueue>) -> Result<Vec<DeclaredQueue>> {
+/// Sorts queues topologically, so that a dead-letter queue comes before the queues that use it.
+fn dead_letter_queues_first(mut rest: Vec<DeclaredQueue>) -> Result<Vec<DeclaredQueue>> {
     let mut ordered = Vec::with_capacity(rest.len());
     while !rest.is_empty() {
-        let free = |queue: &DeclaredQueue| {
+        let has_no_dependency = |queue: &DeclaredQueue| {
             let target = &queue.settings.dead_letter_queue;
             *target == queue.name || rest.iter().all(|other| other.name != *target)
         };
-        let Some(next) = rest.iter().position(free) else {
-            // The server can't know: neither may be there yet.
-            let ways = rest.iter().map(|it| format!("{} -> {}", it.name, it.settings.dead_letter_queue));
-            bail!("dead letters would go round and round: {}", ways.collect::<Vec<_>>().join(", "));
+        let Some(next) = rest.iter().position(has_no_dependency) else {
+            // The server cannot detect this cycle, because its queues may not exist yet.
+            let edges = rest.iter().map(|it| format!("{} -> {}", it.name, it.settings.dead_letter_queue));
+            bail!("the dead-letter queues form a cycle: {}", edges.collect::<Vec<_>>().join(", "));
         };
         ordered.push(rest.remove(next));
     }
@@ -122,18 +122,18 @@ fn in_order(mut rest: Vec<DeclaredQueue>) -> Result<Vec<DeclaredQueue>> {
 }
 
 impl DeclaredTopic {
-    /// Refuses a topic or a binding that can't be, before anything is made; `queues` are those that will be there.
+    /// Validates the topic and its bindings. `queues` are the existing and the declared queues.
     pub(super) fn check(&self, queues: &BTreeSet<String>) -> Result<()> {
         let topic: TopicName = self.name.parse().with_context(|| format!("topic {:?}", self.name))?;
         for proto::Binding { queue, pattern, .. } in &self.bindings {
-            let place = || format!("topic {topic}, binding of queue {queue}");
-            let name: QueueName = queue.parse().with_context(place)?;
-            let _: RoutingPattern = pattern.parse().with_context(place)?;
+            let location = || format!("topic {topic}, binding of queue {queue}");
+            let name: QueueName = queue.parse().with_context(location)?;
+            let _: RoutingPattern = pattern.parse().with_context(location)?;
             if !queues.contains(queue) {
-                bail!("{}: there is no such queue; add [queues.{queue:?}] to the file", place());
+                bail!("{}: there is no such queue; add [queues.{queue:?}] to the file", location());
             }
             if name.namespace() != topic.namespace() {
-                bail!("{}: a topic and its queues must be of one namespace", place());
+                bail!("{}: a topic and its queues must be in the same namespace", location());
             }
         }
         Ok(())
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_declares_queues_and_topics_in_an_order_that_works() {
+    fn dead_letter_queues_are_ordered_before_their_sources() {
         let declaration = read(
             r#"
             [queues.a]
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_what_would_be_right() {
+    fn errors_name_the_key_and_suggest_a_valid_value() {
         for (text, expected) in [
             ("[queue.a]", "unknown key `queue`; did you mean `queues`?"),
             (

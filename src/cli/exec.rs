@@ -1,45 +1,54 @@
-//! Running a command for a message: body on standard input, everything else in the environment, as [`EXEC_HELP`] tells.
+//! `bbq subscribe --exec`: runs a shell command for each message.
 //!
-//! It never settles anything: how the command ended is for the caller to judge.
+//! The body goes to standard input and the metadata into the environment; see [`EXEC_HELP`].
+//!
+//! Invariant: a message is settled only after its command has exited, according to the exit code.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::process::{ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context as _, Result};
-use bbq_client::Delivery;
+use anyhow::{Context as _, Result, anyhow, bail};
+use bbq_client::{Delivery, Error, Nack, Settlement};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
-use super::record::time;
+use super::output::{Output, print_stderr};
+use super::record::{counted_was, object, time};
 
-/// The exit code of a command that will never succeed with this message: that of `EX_DATAERR` in sysexits.h.
-pub(super) const GIVE_UP: i32 = 65;
+/// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
+pub(super) const EXIT_DEAD_LETTER: i32 = 65;
 
 /// The help text of `--exec`.
 pub(super) const EXEC_HELP: &str = "\
-Run a command for each message, with `sh -c`. Its exit code says what becomes of the message:
-  0      it is done
-  65     it is given up at once: to the dead-letter queue, if there is one
-  other  it is given back, and comes again after the queue's delay
-Where the queue delivers at most once, there is nothing to give back.
+Run a command for each message, with `sh -c`. Its exit code settles the message:
+  0      ack
+  65     dead-letter now, without further attempts
+  other  nack: the message is retried after the queue's backoff
+A message from an at-most-once queue is never retried.
 
-SIGTERM or Ctrl-C takes no more messages and lets the commands end, for --grace. Then they are killed, and their messages given back.
+On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. Then they are killed \
+and their messages return to the queue.
 
 The body is on standard input. The environment has
-  BBQ_QUEUE         where the message is
-  BBQ_SEQUENCE      its number there
-  BBQ_ATTEMPT       1 at first, more when it comes again
+  BBQ_QUEUE         the queue's name
+  BBQ_SEQUENCE      the message's sequence number
+  BBQ_ATTEMPT       the attempt number, starting at 1
   BBQ_PUBLISHED_AT  such as 2026-11-23T17:00:00.000Z
   BBQ_ORDERING_KEY  empty if it has none
   BBQ_PRIORITY      0 to 9
   BBQ_ATTR_<KEY>    each attribute
 
-A <KEY> is in capitals, with _ for all but ASCII letters and digits. Of attributes that so get one name, such as a-b and a_b, the \
-last in the order of their bytes counts: a_b. A value with a NUL byte is left out.";
+<KEY> is the attribute's key in upper case, with _ for everything but ASCII letters and digits. If several \
+keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A value with a NUL byte is \
+omitted.";
 
-/// Runs `sh -c command` for a delivery and waits for its end. Dropping the future kills the command.
+/// Runs `sh -c command` for a delivery and waits for it to exit. Dropping the future kills the command.
 pub(super) async fn exec(command: &str, delivery: &Delivery) -> Result<ExitStatus> {
     let mut variables = attributes(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
@@ -57,12 +66,12 @@ async fn run(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Re
         .arg(command)
         .envs(variables)
         .stdin(Stdio::piped())
-        // Ctrl-C is for us: what runs ends in its own time. And all that it starts can be ended with it.
+        // Its own process group shields the command from Ctrl-C, and lets us kill its children with it.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .context("sh can't be run")?;
-    let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+        .context("cannot run sh")?;
+    let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let input = child.stdin.take();
     let feed = async move {
         if let Some(mut input) = input
@@ -71,34 +80,34 @@ async fn run(command: &str, variables: Vec<(String, String)>, body: &[u8]) -> Re
         {
             return error;
         }
-        // All is written, or the command does not want the rest. Its end decides.
+        // The body is written, or the command closed its input. Either way its exit status decides.
         std::future::pending().await
     };
     tokio::select! {
         biased;
         status = child.wait() => {
             group.0 = None;
-            status.context("the command's end can't be learned")
+            status.context("cannot wait for the command")
         }
-        error = feed => Err(error).context("the command can't be given the body"),
+        error = feed => Err(error).context("cannot write the body to the command"),
     }
 }
 
-/// A command and all that it started. Dropping it kills them; without that only `sh` would end, and its work would go on beside that of
-/// whoever gets the message next.
-struct Group(Option<Pid>);
+/// Kills a command's process group on drop. Killing only `sh` would leave its children working on a message
+/// that another consumer now has.
+struct ProcessGroup(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It may have ended by itself.
+            // The group may have exited already.
             _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
-/// Attributes as variables, in the order of their keys, so that of two with one name the same one counts each time. A value with a NUL
-/// has none: the environment can't hold it.
+/// Converts attributes to environment variables, sorted by key so that name collisions resolve
+/// deterministically. Skips values with a NUL byte, which the environment cannot hold.
 fn attributes(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
     let name = |key: &str| {
         let part = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
@@ -109,12 +118,166 @@ fn attributes(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
     in_order.into_iter().map(|(key, value)| (name(key), value.clone())).collect()
 }
 
+/// Runs the `--exec` command for each message, and settles the message by its exit code.
+pub(super) struct CommandRunner {
+    command: String,
+    /// How many more commands to start; `None` means no limit.
+    remaining: Mutex<Option<u64>>,
+    /// Cancelled when `--count` commands have started, or after an error.
+    pub(super) done: CancellationToken,
+    results: Mutex<Results>,
+}
+
+struct Results {
+    output: Output,
+    tracker: Option<SettlementTracker>,
+    failed: Result<()>,
+}
+
+impl CommandRunner {
+    pub(super) fn new(command: &str, count: Option<u64>, output: Output) -> Arc<Self> {
+        let results = Results { output, tracker: Some(SettlementTracker::start()), failed: Ok(()) };
+        Arc::new(Self {
+            command: command.to_owned(),
+            remaining: Mutex::new(count),
+            done: CancellationToken::new(),
+            results: Mutex::new(results),
+        })
+    }
+
+    /// Counts a message towards `--count`. The returned future runs its command and then settles it.
+    pub(super) fn start(
+        self: &Arc<Self>,
+        delivery: Delivery,
+    ) -> impl Future<Output = Result<(), Error>> + use<> {
+        let mut remaining = self.remaining.lock().unwrap_or_else(PoisonError::into_inner);
+        *remaining = remaining.map(|remaining| remaining.saturating_sub(1));
+        if *remaining == Some(0) {
+            self.done.cancel();
+        }
+        drop(remaining);
+        let runner = Arc::clone(self);
+        async move {
+            let status = exec(&runner.command, &delivery).await;
+            let settled = runner.results().settle(delivery, status);
+            if let Err(error) = settled {
+                runner.done.cancel();
+                let mut results = runner.results();
+                results.failed = std::mem::replace(&mut results.failed, Ok(())).and(Err(error));
+            }
+            Ok(())
+        }
+    }
+
+    /// Waits for all settlements, and returns the first error.
+    pub(super) async fn finish(&self) -> Result<()> {
+        let tracker = self.results().tracker.take();
+        let unsettled = match tracker {
+            Some(tracker) => tracker.finish().await,
+            None => 0,
+        };
+        std::mem::replace(&mut self.results().failed, Ok(()))?;
+        let has_count = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        if has_count && unsettled > 0 {
+            bail!("{} not settled and will be redelivered", counted_was(unsettled, "message"));
+        }
+        Ok(())
+    }
+
+    fn results(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Results {
+    /// Settles a message by its command's exit status, and reports the outcome.
+    fn settle(&mut self, delivery: Delivery, status: Result<ExitStatus>) -> Result<()> {
+        // A message from an at-most-once queue has no receipt and cannot be redelivered.
+        let is_redeliverable = !delivery.receipt().is_empty();
+        let (sequence, attempt, queue) =
+            (delivery.sequence(), delivery.attempt(), delivery.queue().to_owned());
+        let Some(tracker) = &self.tracker else { return Ok(()) };
+        let status = match status {
+            Ok(status) => status,
+            Err(error) => {
+                tracker.send(delivery.nack());
+                let lost = if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
+                return Err(anyhow!("message {sequence}: {error:#}{lost}"));
+            }
+        };
+        let (outcome, note) = match (status.code(), is_redeliverable) {
+            (Some(0), _) => ("acked", ""),
+            (_, false) => ("lost", "delivered at most once and lost"),
+            (Some(EXIT_DEAD_LETTER), true) => ("dead-lettered", "dead-lettered"),
+            (_, true) => ("nacked", "nacked"),
+        };
+        tracker.send(match outcome {
+            "acked" => delivery.ack(),
+            "dead-lettered" => {
+                delivery.nack_with(Nack::dead_letter(format!("the command ended with {status}")))
+            }
+            _ => delivery.nack(),
+        });
+        if !note.is_empty() {
+            print_stderr(format_args!("message {sequence}: the command ended with {status}, {note}"));
+        }
+        let json = object([
+            ("queue", queue.into()),
+            ("sequence", sequence.into()),
+            ("attempt", attempt.into()),
+            ("outcome", outcome.into()),
+            ("exit_code", status.code().into()),
+        ]);
+        self.output.note(&json.into())
+    }
+}
+
+/// Awaits settlements in a background task, and prints a warning for those that fail.
+pub(super) struct SettlementTracker {
+    settlements: mpsc::UnboundedSender<Settlement>,
+    task: JoinHandle<u64>,
+}
+
+impl SettlementTracker {
+    pub(super) fn start() -> Self {
+        // Bounded by the deliveries in flight, which are bounded by credit.
+        let (settlements, mut inbox) = mpsc::unbounded_channel::<Settlement>();
+        let task = tokio::spawn(async move {
+            let (mut failed, mut last_warning) = (0, String::new());
+            while let Some(settlement) = inbox.recv().await {
+                if let Err(error) = settlement.await {
+                    let message = error.to_string();
+                    // A batch fails for one reason, so print it only once.
+                    if message != last_warning {
+                        print_stderr(format_args!("warning: {message}"));
+                        last_warning = message;
+                    }
+                    failed += 1;
+                }
+            }
+            failed
+        });
+        Self { settlements, task }
+    }
+
+    pub(super) fn send(&self, settlement: Settlement) {
+        // The task lives until `finish`.
+        self.settlements.send(settlement).ok();
+    }
+
+    /// Waits for all settlements, and returns how many failed.
+    pub(super) async fn finish(self) -> u64 {
+        drop(self.settlements);
+        self.task.await.unwrap_or_default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    // Commands run in the tests of the binary. Here they would share this process, and a command that is about to begin holds for a
-    // moment whatever lock a store has in it.
+    // Only the integration tests spawn commands. Between fork and exec, a child of this process would hold
+    // the file locks of other tests' stores.
 
     fn named(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         let map: HashMap<_, _> =
@@ -123,15 +286,15 @@ mod tests {
     }
 
     #[test]
-    fn attributes_become_variables_where_the_environment_can_hold_them() {
+    fn attributes_become_variables_unless_they_contain_nul() {
         let variables = named(&[("content-type", "a b"), ("nul", "a\0b"), ("größe", "5")]);
         let expected = [("BBQ_ATTR_CONTENT_TYPE", "a b"), ("BBQ_ATTR_GR__E", "5")];
         assert_eq!(variables, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
 
-    /// However a map happens to be laid out.
+    /// Repeated, because a `HashMap`'s iteration order is random.
     #[test]
-    fn of_attributes_with_one_name_the_last_counts() {
+    fn the_last_of_colliding_attribute_keys_wins() {
         for _ in 0..20 {
             let variables = named(&[("a-b", "1"), ("a.b", "2"), ("a_b", "3"), ("A_B", "0"), ("a b", "4")]);
             assert!(variables.iter().all(|(name, _)| name == "BBQ_ATTR_A_B"), "{variables:?}");

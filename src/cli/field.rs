@@ -1,4 +1,7 @@
-//! Values of a file, refused in the words of whoever writes one: with the bounds, and with what would be right instead.
+//! Serde deserializers for the queue settings in a `bbq apply` file.
+//!
+//! They reuse the parsers of [`super::argument`], so a file gets the same errors as a flag: the allowed range
+//! or an example of a valid value, instead of serde's type mismatch.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,99 +14,102 @@ use super::argument;
 /// A setting's value in a file.
 enum Scalar {
     Text(String),
-    Whole(i128),
-    Flag(bool),
-    /// Another number, as it reads.
-    Other(String),
+    Integer(i128),
+    Bool(bool),
+    /// A float, formatted as text.
+    Float(String),
 }
 
-/// A duration, which is text.
-pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-    let scalar = Scalar::deserialize(from)?;
+/// Deserializes a duration from a string such as `"90s"`.
+pub(super) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
     let parsed = match &scalar {
-        Scalar::Whole(number) if *number >= 0 => {
+        Scalar::Integer(number) if *number >= 0 => {
             Err(format!("give a unit too, in quotes, such as \"{number}s\""))
         }
-        Scalar::Text(_) | Scalar::Whole(_) | Scalar::Flag(_) | Scalar::Other(_) => {
+        Scalar::Text(_) | Scalar::Integer(_) | Scalar::Bool(_) | Scalar::Float(_) => {
             argument::duration(&scalar.text())
         }
     };
-    parsed.map(Some).map_err(|problem| scalar.refused(&problem))
+    parsed.map(Some).map_err(|problem| scalar.error(&problem))
 }
 
-/// A whole number that has no bounds but those of its type.
-pub(super) fn count<'de, T, D>(from: D) -> Result<Option<T>, D::Error>
+/// Deserializes an unsigned integer, bounded only by its type.
+pub(super) fn count<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     T: TryFrom<u64> + HasMax,
     D: Deserializer<'de>,
 {
-    let scalar = Scalar::deserialize(from)?;
-    // A text is not taken for the number in it: the file would work here, and nowhere else that reads it.
+    let scalar = Scalar::deserialize(deserializer)?;
+    // Reject quoted numbers, which other tools that read the file would treat as strings.
     let parsed = match &scalar {
-        Scalar::Whole(number) => argument::whole_number(&number.to_string(), &(0..=T::MOST)),
+        Scalar::Integer(number) => argument::parse_integer(&number.to_string(), &(0..=T::MAX_VALUE)),
         Scalar::Text(_) => Err("give a whole number, without quotes".to_owned()),
-        Scalar::Flag(_) | Scalar::Other(_) => argument::whole_number(&scalar.text(), &(0..=T::MOST)),
+        Scalar::Bool(_) | Scalar::Float(_) => argument::parse_integer(&scalar.text(), &(0..=T::MAX_VALUE)),
     };
-    parsed.map(Some).map_err(|problem| scalar.refused(&problem))
+    parsed.map(Some).map_err(|problem| scalar.error(&problem))
 }
 
-/// Bytes, as a number or with a unit.
-pub(super) fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    let scalar = Scalar::deserialize(from)?;
-    argument::bytes(&scalar.text()).map(Some).map_err(|problem| scalar.refused(&problem))
+/// Deserializes a size, given as a number of bytes or as a string with a unit.
+pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
+    argument::bytes(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
 }
 
-/// By how much something grows.
-pub(super) fn factor<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
-    let scalar = Scalar::deserialize(from)?;
-    argument::factor(&scalar.text()).map(Some).map_err(|problem| scalar.refused(&problem))
+/// Deserializes a growth factor of at least 1.
+pub(super) fn factor<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
+    argument::factor(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
 }
 
-pub(super) fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
-    match Scalar::deserialize(from)? {
-        Scalar::Flag(flag) => Ok(Some(flag)),
-        scalar => Err(scalar.refused("give true or false, without quotes")),
+pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
+    match Scalar::deserialize(deserializer)? {
+        Scalar::Bool(flag) => Ok(Some(flag)),
+        scalar => Err(scalar.error("give true or false, without quotes")),
     }
 }
 
-/// One of some words.
-pub(super) fn choice<'de, T: ValueEnum, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
-    let scalar = Scalar::deserialize(from)?;
+/// Deserializes an enum from the names that its flag accepts.
+pub(super) fn choice<'de, T: ValueEnum, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    let scalar = Scalar::deserialize(deserializer)?;
     T::from_str(&scalar.text(), false).map(Some).map_err(|_| {
         let values = T::value_variants().iter().filter_map(ValueEnum::to_possible_value);
         let names = values.map(|value| value.get_name().to_owned()).collect::<Vec<_>>();
-        scalar.refused(&format!("give one of {}", names.join(", ")))
+        scalar.error(&format!("give one of {}", names.join(", ")))
     })
 }
 
-/// A type of numbers with a largest one.
+/// An unsigned integer type.
 pub(super) trait HasMax {
-    /// The largest one.
-    const MOST: u64;
+    /// The type's largest value.
+    const MAX_VALUE: u64;
 }
 
 impl HasMax for u32 {
-    const MOST: u64 = 0xffff_ffff;
+    const MAX_VALUE: u64 = 0xffff_ffff;
 }
 
 impl HasMax for u64 {
-    const MOST: u64 = u64::MAX;
+    const MAX_VALUE: u64 = u64::MAX;
 }
 
 impl Scalar {
     fn text(&self) -> String {
         match self {
-            Self::Text(text) | Self::Other(text) => text.clone(),
-            Self::Whole(number) => number.to_string(),
-            Self::Flag(flag) => flag.to_string(),
+            Self::Text(text) | Self::Float(text) => text.clone(),
+            Self::Integer(number) => number.to_string(),
+            Self::Bool(flag) => flag.to_string(),
         }
     }
 
-    /// The reader of the file names the key, and a text that is wrong.
-    fn refused<E: Error>(&self, problem: &str) -> E {
+    /// Builds the error. `read_toml` adds the key and quotes a string value, so only other values are shown
+    /// here.
+    fn error<E: Error>(&self, problem: &str) -> E {
         match self {
             Self::Text(_) => E::custom(problem),
-            Self::Whole(_) | Self::Flag(_) | Self::Other(_) => {
+            Self::Integer(_) | Self::Bool(_) | Self::Float(_) => {
                 E::custom(format!("it is {}; {problem}", self.text()))
             }
         }
@@ -111,18 +117,18 @@ impl Scalar {
 }
 
 impl<'de> Deserialize<'de> for Scalar {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_any(AnyScalar)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ScalarVisitor)
     }
 }
 
-struct AnyScalar;
+struct ScalarVisitor;
 
-impl Visitor<'_> for AnyScalar {
+impl Visitor<'_> for ScalarVisitor {
     type Value = Scalar;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text or a number")
+        f.write_str("a string or a number")
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
@@ -130,18 +136,18 @@ impl Visitor<'_> for AnyScalar {
     }
 
     fn visit_i64<E>(self, number: i64) -> Result<Scalar, E> {
-        Ok(Scalar::Whole(number.into()))
+        Ok(Scalar::Integer(number.into()))
     }
 
     fn visit_u64<E>(self, number: u64) -> Result<Scalar, E> {
-        Ok(Scalar::Whole(number.into()))
+        Ok(Scalar::Integer(number.into()))
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<Scalar, E> {
-        Ok(Scalar::Other(number.to_string()))
+        Ok(Scalar::Float(number.to_string()))
     }
 
     fn visit_bool<E>(self, flag: bool) -> Result<Scalar, E> {
-        Ok(Scalar::Flag(flag))
+        Ok(Scalar::Bool(flag))
     }
 }

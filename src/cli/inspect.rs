@@ -1,4 +1,6 @@
-//! `bbq peek` and `bbq leases`: a look inside that changes nothing.
+//! `bbq peek` and `bbq leases`: list a queue's messages and leases.
+//!
+//! Both are read-only, and follow page tokens until they have the requested number of rows.
 
 use anyhow::Result;
 use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
@@ -6,17 +8,17 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::Global;
-use super::argument::{attribute, whole};
+use super::argument::{attribute, integer};
 use super::connection::with_client;
-use super::output::Output;
+use super::output::{
+    Column::{self, Number, Text},
+    Output, escape, print_stderr,
+};
 use super::record::{self, object, wire_time};
-use super::table::Column::{self, Number, Text};
-use super::table::visible;
-use super::terminal::tell;
 
-/// The most that the server gives at once.
+/// The server's largest page size.
 const PAGE_MAX: u32 = 1000;
-/// How much of a body people get to see.
+/// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
 const PEEKED: [Column; 8] = [
@@ -47,14 +49,14 @@ pub(super) struct Peek {
     /// Only messages in this state
     #[arg(long, value_enum)]
     state: Option<StateFlag>,
-    /// Only messages that have this attribute; may be given several times
+    /// Only messages with this attribute; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
     /// The most messages to show
-    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = whole::<u32>(1..=u32::MAX.into()),
+    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     count: u32,
-    /// Go on where an earlier peek ended, as it said
+    /// Continue from the page token that an earlier peek printed
     #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
     page_token: String,
 }
@@ -83,8 +85,8 @@ impl Peek {
             let rows = items.iter().map(peeked).collect::<Vec<_>>();
             Output::new(global).rows(PEEKED, &rows, "no such messages")?;
             if !next_page_token.is_empty() {
-                tell(format_args!(
-                    "more may follow: --page-token {next_page_token} goes on, --count N shows more at once"
+                print_stderr(format_args!(
+                    "more may follow: --page-token {next_page_token} continues, --count N shows more"
                 ));
             }
             Ok(())
@@ -111,13 +113,13 @@ impl Leases {
             let page_of = async |page| client.leases(&self.queue, page).await;
             let leases = collect(u32::MAX, String::new(), page_of).await?.items;
             let rows = leases.iter().map(lease).collect::<Vec<_>>();
-            Output::new(global).rows(LEASES, &rows, "nobody holds a message")
+            Output::new(global).rows(LEASES, &rows, "no messages are leased")
         })
         .await
     }
 }
 
-/// At most `count` items, page by page, and where the next one begins if there may be one.
+/// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
 async fn collect<T>(
     count: u32,
     mut token: String,
@@ -125,8 +127,8 @@ async fn collect<T>(
 ) -> Result<Page<T>, Error> {
     let mut items = Vec::new();
     loop {
-        let missing = count.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
-        let page = page_of(PageRequest { size: missing.min(PAGE_MAX), token }).await?;
+        let remaining = count.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
+        let page = page_of(PageRequest { size: remaining.min(PAGE_MAX), token }).await?;
         items.extend(page.items);
         token = page.next_page_token;
         let is_enough = u32::try_from(items.len()).map_or(true, |collected| collected >= count);
@@ -160,10 +162,10 @@ fn peeked(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
     (cells, json.into())
 }
 
-/// The beginning of a body, on one line.
+/// Returns the start of a body as one escaped line.
 pub(super) fn preview(body: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(body) else { return format!("({} bytes)", body.len()) };
-    let shown = visible(text);
+    let shown = escape(text);
     if shown.chars().count() <= PREVIEW_CHARACTERS {
         return shown;
     }
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peeked_message_reads_the_same_in_both_shapes() {
+    fn a_peeked_message_has_the_same_values_in_text_and_json() {
         let (cells, json) = peeked(&proto::PeekedMessage {
             sequence: 7,
             state: proto::MessageState::Leased.into(),

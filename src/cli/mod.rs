@@ -1,15 +1,14 @@
-//! The command line: what can be typed, one file a family of commands.
+//! The `bbq` command line, with one file per family of commands.
 //!
-//! Everything but `serve`, `restore` and `check` is a client like any other and goes through `bbq-client`. What a script may read goes to
-//! standard output, one JSON object a line with `--json`; everything else goes to standard error.
+//! `serve`, `restore`, `check` and `cluster force-new` work on a data directory. The other commands are
+//! ordinary clients built on `bbq-client`. Results go to standard output, as one JSON object per line with
+//! `--json`. Hints, warnings and errors go to standard error.
 
 mod apply;
 mod argument;
 mod backup;
 mod bench;
-mod check;
 mod cluster;
-mod commands;
 mod connection;
 mod declaration;
 mod exec;
@@ -18,21 +17,15 @@ mod inspect;
 mod live;
 mod message;
 mod output;
-mod progress;
 mod publish;
-mod publish_to_topic;
 mod queue;
-mod receive;
 mod record;
 mod redrive;
 mod serve;
-mod server;
+mod server_info;
 mod settings;
 mod settle;
-mod settling;
 mod subscribe;
-mod table;
-mod terminal;
 mod token;
 mod topic;
 mod watch;
@@ -43,8 +36,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 pub use apply::Differs;
 use clap::{Args, Parser, Subcommand};
-pub use output::OutputClosed;
-pub use terminal::tell;
+pub use output::{OutputClosed, print_stderr};
 
 /// BBQ, a durable message queue over gRPC on HTTP/3.
 #[derive(Debug, Parser)]
@@ -61,18 +53,19 @@ Examples:
   bbq serve                                   start a server here, with its data in ./bbq-data
   bbq queue create jobs
   bbq publish jobs 'hello'
-  bbq subscribe jobs --exec 'wc -c'           run a command for each message; exit code 0 settles it";
+  bbq subscribe jobs --exec 'wc -c'           run a command for each message; exit code 0 acks it";
 
 /// The options of every client command.
 #[derive(Clone, Debug, Args)]
 struct Global {
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long, global = true, help_heading = "Client options")]
     json: bool,
-    /// Where the server is and how to prove who is asking [default: $BBQ_PROFILE, else ./bbq-data/client.toml]
+    /// The file with the server's address and credentials [default: $BBQ_PROFILE, else
+    /// ./bbq-data/client.toml]
     #[arg(long, value_name = "FILE", global = true, help_heading = "Client options")]
     profile: Option<PathBuf>,
-    /// Speak HTTP/2 instead of HTTP/3
+    /// Use HTTP/2 instead of HTTP/3
     #[arg(long, global = true, help_heading = "Client options")]
     http2: bool,
 }
@@ -87,53 +80,53 @@ enum CliCommand {
     /// Create, list, delete, bind and unbind topics
     #[command(subcommand)]
     Topic(topic::TopicSubcommand),
-    /// Publish messages to a queue, or to all queues that a topic chooses
+    /// Publish messages to a queue or a topic
     Publish(publish::Publish),
-    /// Receive messages as they come, and ack them
+    /// Consume messages continuously, and ack them
     Subscribe(subscribe::Subscribe),
-    /// Take some messages and leave them leased
-    Receive(receive::Receive),
-    /// Ack messages, by their receipts
+    /// Fetch messages once, and leave them leased
+    Receive(settle::Receive),
+    /// Ack messages by receipt
     Ack(settle::Ack),
-    /// Nack messages, by their receipts: they are redelivered
+    /// Nack messages by receipt, so that they are redelivered
     Nack(settle::Nack),
-    /// Extend leases, by their receipts
+    /// Extend leases by receipt
     Extend(settle::Extend),
-    /// Show messages without taking them
+    /// Show messages without consuming them
     Peek(inspect::Peek),
     /// Show which consumer has which message, and until when
     Leases(inspect::Leases),
-    /// Say why a message is not delivered, or all of a queue, and what to do
+    /// Explain why a message or a whole queue is not being delivered
     Explain(message::Explain),
     /// Delete single messages, or promote delayed ones
     #[command(subcommand)]
     Message(message::Message),
-    /// Move dead-lettered messages back to where they came from
+    /// Move dead-lettered messages back to their source queues
     Redrive(redrive::Redrive),
-    /// Create, list and revoke bearer tokens
+    /// Create, list, rotate and revoke bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Begin a cluster, show how it is, let another node lead, take one out
+    /// Add and remove nodes, show the cluster's status, transfer leadership
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Show the server's version and limits, and what your token may do
-    Server(server::ServerArgs),
-    /// Open the server's web page, with your token
+    /// Show the server's version and limits, and your token's permissions
+    Server(server_info::ServerArgs),
+    /// Open the server's web page, logged in with your token
     Web(web::WebArgs),
-    /// Create and change queues, topics and bindings as a file says
+    /// Create and update queues, topics and bindings from a file
     Apply(apply::Apply),
     /// Back up a running server into a file
     Backup(backup::BackupArgs),
-    /// Make a data directory from a backup
+    /// Create a data directory from a backup
     Restore(backup::Restore),
-    /// Verify the data directory of a server that does not run
-    Check(check::Check),
-    /// Measure how fast a server is
+    /// Verify the data directory of a stopped server
+    Check(backup::Check),
+    /// Measure a server's throughput and latency
     Bench(bench::Bench),
 }
 
 impl Cli {
-    /// Does what was typed. It needs a tokio runtime with more than one thread: printing may block one.
+    /// Runs the command. Needs a multi-threaded tokio runtime, because printing can block a thread.
     pub async fn run(self) -> Result<()> {
         let global = &self.global;
         match self.command {

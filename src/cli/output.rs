@@ -1,99 +1,96 @@
-//! Standard output: lines for people, or one JSON object a line.
+//! Everything that commands print: results as text, tables or JSON lines, hints, and progress bars.
 //!
-//! Always true: what was printed is with the reader's end of the pipe when the call returns, so a message may be settled
-//! after it. A reader who has had enough is no failure: see [`OutputClosed`].
+//! Invariants:
+//! - A line has been flushed when the call returns, so its message may then be acked.
+//! - Control characters are escaped on a terminal, where a body or a name could otherwise move the cursor or
+//!   hide text. Bodies written to a file or pipe are unchanged.
+//! - A closed pipe is not a failure; see [`OutputClosed`].
 
-use std::fmt;
+use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal as _, Stdout, Write};
+use std::iter::once;
 
 use anyhow::{Result, anyhow};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 
 use super::Global;
-use super::table::{Column, table};
-use super::terminal::{tell, visible};
 
-/// The reader of the output has gone; the process ends quietly.
+/// Standard output was closed, for example by `head`. The process exits quietly.
 #[derive(Debug, thiserror::Error)]
-#[error("the reader of the output has gone")]
+#[error("standard output was closed")]
 pub struct OutputClosed;
 
-/// Where results go.
+/// Writes a command's results in the format that `--json` selects.
 pub(super) struct Output<W = Stdout> {
-    shape: OutputShape,
+    format: Format,
     out: W,
-    /// Lines of the terminal, if it is one.
+    /// The terminal's height in lines; `None` if the output is not a terminal.
     height: Option<usize>,
-    /// Whether a terminal would obey what others wrote.
+    /// Whether control characters must be escaped.
     is_terminal: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OutputShape {
-    People,
+enum Format {
+    Text,
     Json,
 }
 
 impl Output {
-    /// To standard output, as the flags say.
     pub(super) fn new(global: &Global) -> Self {
         let out = io::stdout();
         let size = out.is_terminal().then(|| rustix::termios::tcgetwinsize(&out).ok()).flatten();
-        // Some terminals do not say; then it is the height that they all used to have.
+        // Some terminals report 0 rows; assume the traditional 24.
         let height = size.map(|size| if size.ws_row == 0 { 24 } else { usize::from(size.ws_row) });
         let is_terminal = out.is_terminal();
-        Self {
-            shape: if global.json { OutputShape::Json } else { OutputShape::People },
-            out,
-            height,
-            is_terminal,
-        }
+        Self { format: if global.json { Format::Json } else { Format::Text }, out, height, is_terminal }
     }
 }
 
 impl<W: Write> Output<W> {
-    /// One result.
-    pub(super) fn record(&mut self, people: impl fmt::Display, json: &Value) -> Result<()> {
-        match self.shape {
-            OutputShape::People => self.show(people.to_string().as_bytes()),
-            OutputShape::Json => self.line(json.to_string().as_bytes()),
+    /// Prints one result.
+    pub(super) fn record(&mut self, text: impl Display, json: &Value) -> Result<()> {
+        match self.format {
+            Format::Text => self.show(text.to_string().as_bytes()),
+            Format::Json => self.line(json.to_string().as_bytes()),
         }
     }
 
-    /// One message: its bytes as they are, or all of it.
-    pub(super) fn message(&mut self, people: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
-        match self.shape {
-            OutputShape::People => self.show(people),
-            OutputShape::Json => self.line(json().to_string().as_bytes()),
+    /// Prints a message: its raw bytes as text, or all its fields as JSON.
+    pub(super) fn message(&mut self, text: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
+        match self.format {
+            Format::Text => self.show(text),
+            Format::Json => self.line(json().to_string().as_bytes()),
         }
     }
 
-    /// One result that people need not hear of.
+    /// Prints a result only with `--json`.
     pub(super) fn note(&mut self, json: &Value) -> Result<()> {
-        match self.shape {
-            OutputShape::People => Ok(()),
-            OutputShape::Json => self.line(json.to_string().as_bytes()),
+        match self.format {
+            Format::Text => Ok(()),
+            Format::Json => self.line(json.to_string().as_bytes()),
         }
     }
 
-    /// Many results of a kind. People get no table without rows, but the words in `none`.
+    /// Prints a table, or one JSON line per row. An empty table is replaced by the hint `none`.
     pub(super) fn rows<const N: usize>(
         &mut self,
         columns: [Column; N],
         rows: &[([String; N], Value)],
         none: &str,
     ) -> Result<()> {
-        match self.shape {
-            OutputShape::Json => rows.iter().try_for_each(|(_, json)| self.line(json.to_string().as_bytes())),
-            OutputShape::People if rows.is_empty() => {
-                tell(none);
+        match self.format {
+            Format::Json => rows.iter().try_for_each(|(_, json)| self.line(json.to_string().as_bytes())),
+            Format::Text if rows.is_empty() => {
+                print_stderr(none);
                 Ok(())
             }
-            OutputShape::People => self.line(table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes()),
+            Format::Text => self.line(table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes()),
         }
     }
 
-    /// A table that takes the place of the one before if standard output is a terminal, cut to its height.
+    /// Prints a periodic table. On a terminal it replaces the previous one and is cut to fit.
     pub(super) fn screen<const N: usize>(
         &mut self,
         note: &str,
@@ -101,7 +98,7 @@ impl<W: Write> Output<W> {
         rows: &[[String; N]],
         json: impl FnOnce() -> Value,
     ) -> Result<()> {
-        if self.shape == OutputShape::Json {
+        if self.format == Format::Json {
             return self.line(json().to_string().as_bytes());
         }
         let Some(height) = self.height else {
@@ -109,37 +106,121 @@ impl<W: Write> Output<W> {
         };
         let fitting = rows.len().min(height.saturating_sub(3));
         let cut = if fitting < rows.len() { "\n…" } else { "" };
-        // Home, and nothing below: no flicker, and nothing of the table before is left.
-        let shown = format!("\x1b[H\x1b[2J{note}\n{}{cut}", table(columns, rows[..fitting].iter()));
-        self.line(shown.as_bytes())
+        // Move the cursor home and clear the screen, in the same write as the table to avoid flicker.
+        let frame = format!("\x1b[H\x1b[2J{note}\n{}{cut}", table(columns, rows[..fitting].iter()));
+        self.line(frame.as_bytes())
     }
 
-    /// Something for people, which others may have written.
+    /// Prints untrusted text, escaped if the output is a terminal.
     fn show(&mut self, text: &[u8]) -> Result<()> {
-        if self.is_terminal { self.line(visible(text).as_bytes()) } else { self.line(text) }
+        if self.is_terminal { self.line(escape_bytes(text).as_bytes()) } else { self.line(text) }
     }
 
     fn line(&mut self, text: &[u8]) -> Result<()> {
-        // One write for the whole line: another process on the same pipe does not get between.
+        // Write the line in one call, so that it does not interleave with other writers of the pipe.
         let mut line = Vec::with_capacity(text.len() + 1);
         line.extend_from_slice(text);
         line.push(b'\n');
         self.out.write_all(&line).and_then(|()| self.out.flush()).map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => OutputClosed.into(),
-            _ => anyhow!("standard output can't be written: {error}"),
+            _ => anyhow!("cannot write to standard output: {error}"),
         })
     }
+}
+
+/// A column's title and alignment. The alignment is declared, so that a body of digits is not mistaken for a
+/// number.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Column {
+    /// Left-aligned.
+    Text(&'static str),
+    /// Right-aligned.
+    Number(&'static str),
+}
+
+/// Formats a table without a trailing newline. Escapes control characters, and omits columns that are empty
+/// in every row.
+fn table<'a, const N: usize>(columns: [Column; N], rows: impl Iterator<Item = &'a [String; N]>) -> String {
+    let rows: Vec<[String; N]> =
+        rows.map(|cells| std::array::from_fn(|column| escape(&cells[column]))).collect();
+    let titles = columns.map(|(Column::Text(title) | Column::Number(title))| title.to_owned());
+    let width = |column: usize| {
+        once(&titles).chain(&rows).map(|cells| cells[column].chars().count()).max().unwrap_or_default()
+    };
+    let widths: [usize; N] = std::array::from_fn(width);
+    let is_shown = |column: &usize| rows.is_empty() || rows.iter().any(|cells| !cells[*column].is_empty());
+    let shown: Vec<usize> = (0..N).filter(is_shown).collect();
+    let line = |cells: &[String; N]| {
+        let padded = shown.iter().map(|&column| {
+            let (cell, width) = (&cells[column], widths[column]);
+            match columns[column] {
+                Column::Text(_) => format!("{cell:<width$}"),
+                Column::Number(_) => format!("{cell:>width$}"),
+            }
+        });
+        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    };
+    once(&titles).chain(&rows).map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes all control characters, so that the text fits on one line.
+pub(super) fn escape(text: &str) -> String {
+    escape_except(text, &[])
+}
+
+/// Escapes control characters and bidirectional overrides, other than those in `except`.
+fn escape_except(text: &str, except: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        // These are not control characters, but they reorder the following text and so can disguise it.
+        let is_bidi = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (character.is_control() || is_bidi) && !except.contains(&character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Escapes invalid UTF-8 and all control characters but newline and tab.
+fn escape_bytes(text: &[u8]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
+        escaped += &escape_except(chunk.valid(), &['\n', '\t']);
+        // Some terminals interpret single bytes as C1 control characters.
+        chunk.invalid().iter().for_each(|byte| _ = write!(escaped, "\\x{byte:02x}"));
+    }
+    escaped
+}
+
+/// Prints a line on standard error, escaped if that is a terminal.
+pub fn print_stderr(text: impl Display) {
+    let text = text.to_string();
+    if io::stderr().is_terminal() {
+        eprintln!("{}", escape_bytes(text.as_bytes()));
+    } else {
+        eprintln!("{text}");
+    }
+}
+
+/// Returns a progress bar for bytes, drawn on standard error if that is a terminal.
+pub(super) fn bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
+    use super::Column::{Number, Text};
     use super::*;
 
-    struct Gone;
+    struct BrokenPipe;
 
-    impl Write for Gone {
+    impl Write for BrokenPipe {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::BrokenPipe.into())
         }
@@ -149,34 +230,34 @@ mod tests {
         }
     }
 
-    fn printed(shape: OutputShape, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
-        let mut output = Output { shape, out: Vec::new(), height: None, is_terminal: false };
+    fn printed(format: Format, print: impl FnOnce(&mut Output<Vec<u8>>)) -> String {
+        let mut output = Output { format, out: Vec::new(), height: None, is_terminal: false };
         print(&mut output);
         String::from_utf8(output.out).unwrap()
     }
 
     #[test]
-    fn each_result_is_a_line_in_either_shape() {
+    fn each_result_is_one_line_in_both_formats() {
         let print = |output: &mut Output<Vec<u8>>| {
             output.record("acked 2", &json!({"acked": 2})).unwrap();
             output.message(b"hello", || json!({"body": "a\nb"})).unwrap();
         };
-        assert_eq!(printed(OutputShape::People, print), "acked 2\nhello\n");
-        assert_eq!(printed(OutputShape::Json, print), "{\"acked\":2}\n{\"body\":\"a\\nb\"}\n");
+        assert_eq!(printed(Format::Text, print), "acked 2\nhello\n");
+        assert_eq!(printed(Format::Json, print), "{\"acked\":2}\n{\"body\":\"a\\nb\"}\n");
     }
 
     #[test]
-    fn a_terminal_does_not_obey_a_body_and_a_pipe_gets_its_bytes() {
-        let printed = |shape, is_terminal| {
-            let mut output = Output { shape, out: Vec::new(), height: None, is_terminal };
+    fn a_body_is_escaped_on_a_terminal_and_raw_in_a_pipe() {
+        let printed = |format, is_terminal| {
+            let mut output = Output { format, out: Vec::new(), height: None, is_terminal };
             output.message(b"\x1b[2Jhi\xff", || json!({"body": "\x1b[2Jhi"})).unwrap();
             output.record("queue \x1b[2J", &json!({})).unwrap();
             output.rows([Column::Text("BODY")], &[(["\x1b[2J".to_owned()], json!({}))], "none").unwrap();
             output.out
         };
-        assert!(!printed(OutputShape::People, true).contains(&b'\x1b'));
-        assert!(printed(OutputShape::People, false).starts_with(b"\x1b[2Jhi\xff\nqueue \x1b[2J\n"));
-        assert!(printed(OutputShape::Json, true).starts_with(b"{\"body\":\"\\u001b[2Jhi\"}\n"));
+        assert!(!printed(Format::Text, true).contains(&b'\x1b'));
+        assert!(printed(Format::Text, false).starts_with(b"\x1b[2Jhi\xff\nqueue \x1b[2J\n"));
+        assert!(printed(Format::Json, true).starts_with(b"{\"body\":\"\\u001b[2Jhi\"}\n"));
     }
 
     #[test]
@@ -184,28 +265,74 @@ mod tests {
         let rows = [(["a".to_owned()], json!({"name": "a"})), (["b".to_owned()], json!({"name": "b"}))];
         let print =
             |output: &mut Output<Vec<u8>>| output.rows([Column::Text("NAME")], &rows, "no queues").unwrap();
-        assert_eq!(printed(OutputShape::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
-        assert_eq!(printed(OutputShape::People, print), "NAME\na\nb\n");
-        assert_eq!(printed(OutputShape::Json, |o| o.rows([Column::Text("NAME")], &[], "none").unwrap()), "");
+        assert_eq!(printed(Format::Json, print), "{\"name\":\"a\"}\n{\"name\":\"b\"}\n");
+        assert_eq!(printed(Format::Text, print), "NAME\na\nb\n");
+        assert_eq!(printed(Format::Json, |o| o.rows([Column::Text("NAME")], &[], "none").unwrap()), "");
     }
 
     #[test]
     fn a_screen_is_redrawn_on_a_terminal_and_fits_it() {
         let rows = [["a".to_owned()], ["b".to_owned()], ["c".to_owned()]];
-        let drawn = |shape, height| {
-            let mut output = Output { shape, out: Vec::new(), height, is_terminal: height.is_some() };
+        let drawn = |format, height| {
+            let mut output = Output { format, out: Vec::new(), height, is_terminal: height.is_some() };
             output.screen("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
             String::from_utf8(output.out).unwrap()
         };
-        assert_eq!(drawn(OutputShape::Json, Some(5)), "{\"n\":3}\n");
-        assert_eq!(drawn(OutputShape::People, None), "now\nNAME\na\nb\nc\n\n");
-        assert_eq!(drawn(OutputShape::People, Some(9)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\nc\n");
-        assert_eq!(drawn(OutputShape::People, Some(5)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\n…\n");
+        assert_eq!(drawn(Format::Json, Some(5)), "{\"n\":3}\n");
+        assert_eq!(drawn(Format::Text, None), "now\nNAME\na\nb\nc\n\n");
+        assert_eq!(drawn(Format::Text, Some(9)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\nc\n");
+        assert_eq!(drawn(Format::Text, Some(5)), "\x1b[H\x1b[2Jnow\nNAME\na\nb\n…\n");
     }
 
     #[test]
-    fn a_reader_who_has_gone_is_told_apart() {
-        let mut output = Output { shape: OutputShape::People, out: Gone, height: None, is_terminal: false };
+    fn a_broken_pipe_is_reported_as_output_closed() {
+        let mut output = Output { format: Format::Text, out: BrokenPipe, height: None, is_terminal: false };
         assert!(output.record("x", &Value::Null).unwrap_err().is::<OutputClosed>());
+    }
+
+    #[test]
+    fn columns_line_up() {
+        let rows = [
+            ["jobs".to_owned(), "9".to_owned(), "a".to_owned()],
+            ["grün".to_owned(), "1200".to_owned(), String::new()],
+        ];
+        let expected = "\
+NAME  READY  NOTE
+jobs      9  a
+grün   1200";
+        assert_eq!(table([Text("NAME"), Number("READY"), Text("NOTE")], rows.iter()), expected);
+    }
+
+    #[test]
+    fn a_text_column_of_digits_stays_left_aligned() {
+        let rows = [["1", "5"], ["12", "1234"]].map(|cells| cells.map(str::to_owned));
+        let expected = "\
+BODY  READY
+1         5
+12     1234";
+        assert_eq!(table([Text("BODY"), Number("READY")], rows.iter()), expected);
+    }
+
+    #[test]
+    fn an_empty_column_is_omitted() {
+        let rows = [["a", "", ""], ["b", "", "1"]].map(|cells| cells.map(str::to_owned));
+        let columns = [Text("NAME"), Number("DEAD"), Number("SIZE")];
+        assert_eq!(table(columns, rows.iter()), "NAME  SIZE\na\nb        1");
+        assert_eq!(table(columns, [].iter()), "NAME  DEAD  SIZE");
+    }
+
+    #[test]
+    fn control_characters_in_a_cell_are_escaped() {
+        let rows = [["\u{1b}[2J\n".to_owned()]];
+        assert_eq!(table([Text("BODY")], rows.iter()), "BODY\n\\u{1b}[2J\\n");
+    }
+
+    #[test]
+    fn only_newlines_and_tabs_stay_unescaped() {
+        assert_eq!(escape_bytes("grün\t日本 \u{1f525}\n".as_bytes()), "grün\t日本 \u{1f525}\n");
+        let driving = escape_bytes(b"\x1b]0;title\x07\x1b[2J\r\x7f");
+        assert_eq!(driving, r"\u{1b}]0;title\u{7}\u{1b}[2J\r\u{7f}");
+        assert_eq!(escape_bytes("\u{9b}2J \u{202e}exe.txt".as_bytes()), r"\u{9b}2J \u{202e}exe.txt");
+        assert_eq!(escape_bytes(b"a\x9b2J\xff"), r"a\x9b2J\xff");
     }
 }

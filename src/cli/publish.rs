@@ -1,6 +1,9 @@
-//! `bbq publish`: from the command line, from standard input, or a message a line.
+//! `bbq publish`: publishes arguments, standard input or the lines of a file to a queue or a topic.
 //!
-//! Always true: what is said to be published is confirmed. One failure ends the command and says how far it came.
+//! A single set of bodies is published in one atomic call. `--count` and `--lines` use batches.
+//!
+//! Invariant: only confirmed messages are reported as published. The first failure ends the command, and the
+//! error says how many were published before it.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -10,27 +13,26 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use bbq_client::{Client, Message, Published};
+use bbq_client::{Client, Message, Published, proto};
 use bytes::Bytes;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory as _};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::argument::{attribute, duration, whole};
+use super::argument::{attribute, duration, integer};
 use super::connection::with_client;
 use super::output::Output;
-use super::publish_to_topic::TopicTarget;
-use super::record::{counted, object, were};
+use super::record::{counted, counted_was, object};
 use super::{Cli, Global};
 
-/// No server takes a larger message; a file without line breaks must not fill the memory.
+/// No server accepts a larger message. The limit keeps input without line breaks from filling the memory.
 const BODY_BYTES_MAX: u64 = 256 << 20;
-/// How many confirmations may be awaited: as many as the client lets be unconfirmed.
+/// The most pending confirmations; the same as the publisher's default limit.
 const UNCONFIRMED_MAX: usize = 10_000;
 
 #[derive(Debug, Args)]
@@ -38,23 +40,23 @@ const UNCONFIRMED_MAX: usize = 10_000;
     override_usage = "bbq publish [OPTIONS] <QUEUE> [BODY]...\n       bbq publish [OPTIONS] --topic <TOPIC> [BODY]..."
 )]
 pub(super) struct Publish {
-    /// The queue; left out with --topic
+    /// The queue; omit it with --topic
     #[arg(required_unless_present = "topic", value_name = "QUEUE")]
     queue: Option<OsString>,
-    /// Publish to a topic: every queue that is bound to it gets what its binding matches
+    /// Publish to a topic, which copies each message to the queues whose bindings match
     #[arg(long)]
     topic: Option<String>,
-    /// The key that the topic's bindings match: words joined by dots
+    /// The routing key that bindings match against: words separated by dots
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true, requires = "topic")]
     routing_key: String,
-    /// One message each [default: all of standard input as one message]
+    /// The message bodies [default: all of standard input as one message]
     #[arg(value_name = "BODY")]
     bodies: Vec<OsString>,
     /// Publish each line of a file as a message; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["bodies", "count"])]
     lines: Option<PathBuf>,
-    /// Publish so often
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = whole::<u64>(1..=u64::MAX),
+    /// Publish the bodies this many times
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = integer::<u64>(1..=u64::MAX),
         allow_negative_numbers = true)]
     count: u64,
     #[command(flatten)]
@@ -64,14 +66,14 @@ pub(super) struct Publish {
 /// The properties of every published message.
 #[derive(Debug, Args)]
 struct Properties {
-    /// An attribute of each message; may be given more than once
+    /// An attribute of each message; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
-    /// Messages of one key keep their order in a by-key queue
+    /// A by-key queue delivers the messages of one key in order
     #[arg(long, visible_alias = "key", value_name = "KEY", default_value = "", hide_default_value = true)]
     ordering_key: String,
-    /// 0 to 9; higher goes first
-    #[arg(long, default_value_t = 0, value_parser = whole::<u32>(0..=9), allow_negative_numbers = true)]
+    /// 0 to 9; higher priorities are delivered first
+    #[arg(long, default_value_t = 0, value_parser = integer::<u32>(0..=9), allow_negative_numbers = true)]
     priority: u32,
     /// How long each message waits before it can be delivered
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
@@ -79,7 +81,7 @@ struct Properties {
     /// How long each message may wait for a consumer
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     time_to_live: Option<Duration>,
-    /// The same id within the queue's deduplication window is stored once; for one message
+    /// Store the message only once within the queue's deduplication window; needs a single message
     #[arg(
         long,
         visible_alias = "dedup-id",
@@ -107,36 +109,39 @@ impl Properties {
 
 impl Publish {
     pub(super) async fn run(mut self, global: &Global) -> Result<()> {
-        self.refuse_one_id_for_many()?;
+        self.reject_shared_deduplication_id()?;
         if let Some(topic) = self.topic.take() {
             return self.publish_to_topic(topic, global).await;
         }
         if let Some(path) = self.lines.take() {
             return with_client(global, async |client| self.lines(client, &path, global).await).await;
         }
-        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.given() };
+        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.take_bodies() };
         with_client(global, async |client| match self.count {
-            1 => self.once(client, &bodies, global).await,
+            1 => self.publish_atomically(client, &bodies, global).await,
             _ => self.repeated(client, &bodies, global).await,
         })
         .await
     }
 
-    /// All but the first would be duplicates, which the server confirms and does not store.
-    fn refuse_one_id_for_many(&self) -> Result<()> {
-        let firsts = usize::from(self.topic.is_some() && self.queue.is_some());
-        if self.properties.deduplication_id.is_empty() || self.count == 1 && self.bodies.len() + firsts <= 1 {
+    /// Rejects one deduplication id for several messages: all but the first would be confirmed but not
+    /// stored.
+    fn reject_shared_deduplication_id(&self) -> Result<()> {
+        let body_in_queue_position = usize::from(self.topic.is_some() && self.queue.is_some());
+        if self.properties.deduplication_id.is_empty()
+            || self.count == 1 && self.bodies.len() + body_in_queue_position <= 1
+        {
             return Ok(());
         }
         let other = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
         let message = format!(
             "the argument '--deduplication-id <ID>' cannot be used with {other}: only the first message would be stored; \
-             publish each with an id of its own"
+             publish each with its own id"
         );
         Err(usage_error(ErrorKind::ArgumentConflict, message).into())
     }
 
-    /// With a topic, what stands in the queue's place is the first message.
+    /// With `--topic`, the first positional argument is a body instead of a queue.
     async fn publish_to_topic(mut self, topic: String, global: &Global) -> Result<()> {
         self.bodies.splice(0..0, self.queue.take());
         if self.lines.is_some() && !self.bodies.is_empty() {
@@ -147,31 +152,32 @@ impl Publish {
         if let Some(path) = self.lines.take() {
             let mut reader = source(&path).await?;
             let next = async || Ok(line(&mut reader).await?.map(|body| self.properties.message(body)));
-            return with_client(global, async |client| target.many(client, next, global).await).await;
+            return with_client(global, async |client| target.publish_batched(client, next, global).await)
+                .await;
         }
-        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.given() };
+        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.take_bodies() };
         let messages = bodies.into_iter().map(|body| self.properties.message(body)).collect::<Vec<_>>();
         with_client(global, async |client| match self.count {
-            1 => target.once(client, messages, global).await,
+            1 => target.publish_atomically(client, messages, global).await,
             count => {
-                let mut coming = (0..count).flat_map(|_| messages.iter().cloned());
-                target.many(client, async || Ok(coming.next()), global).await
+                let mut pending = (0..count).flat_map(|_| messages.iter().cloned());
+                target.publish_batched(client, async || Ok(pending.next()), global).await
             }
         })
         .await
     }
 
-    /// The queue's name, which a command line without a topic has.
+    /// The queue's name. clap requires it unless `--topic` is given.
     fn queue(&self) -> String {
         self.queue.as_ref().map(|queue| queue.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
-    fn given(&mut self) -> Vec<Bytes> {
+    fn take_bodies(&mut self) -> Vec<Bytes> {
         self.bodies.drain(..).map(|body| body.into_vec().into()).collect()
     }
 
-    /// All in one call: all or none.
-    async fn once(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
+    /// Publishes all bodies in one atomic call.
+    async fn publish_atomically(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
         let messages = bodies.iter().map(|body| self.properties.message(body.clone())).collect();
         let mut output = Output::new(global);
         let queue = self.queue();
@@ -185,26 +191,26 @@ impl Publish {
 
     async fn repeated(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
         let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
-        let mut coming = (0..self.count).flat_map(|_| bodies).cloned();
-        let next = async || Ok(coming.next());
-        self.many(client, next, ProgressBar::new(total), global).await
+        let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
+        let next = async || Ok(pending.next());
+        self.publish_batched(client, next, ProgressBar::new(total), global).await
     }
 
     async fn lines(&self, client: Client, path: &Path, global: &Global) -> Result<()> {
         let mut reader = source(path).await?;
         let next = async || line(&mut reader).await;
-        self.many(client, next, ProgressBar::no_length(), global).await
+        self.publish_batched(client, next, ProgressBar::no_length(), global).await
     }
 
-    /// Publishes what `next` gives until it gives nothing.
-    async fn many(
+    /// Publishes bodies through a batching publisher until `next` returns `None`.
+    async fn publish_batched(
         &self,
         client: Client,
         mut next: impl AsyncFnMut() -> Result<Option<Bytes>>,
         progress: ProgressBar,
         global: &Global,
     ) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         progress.set_style(style(&progress));
         let publisher = client.publisher(self.queue());
         let (sent, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
@@ -225,12 +231,12 @@ impl Publish {
             }
             Ok::<(), anyhow::Error>(())
         };
-        let outcome = both(feed, collect).await;
+        let outcome = feed_and_collect(feed, collect).await;
         progress.finish_and_clear();
         outcome.map_err(|error| {
-            anyhow!("{error:#}; {} published before it", were(tally.published, "message"))
+            anyhow!("{error:#}; {} published before it", counted_was(tally.published, "message"))
         })?;
-        tally.print(&self.queue(), begun.elapsed(), global)
+        tally.print(&self.queue(), started.elapsed(), global)
     }
 }
 
@@ -244,8 +250,9 @@ fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
     }
 }
 
-/// Ends with what was collected of all that was fed, or at once if collecting fails.
-async fn both(
+/// Runs both futures. If `feed` ends first, even with an error, `collect` still drains what was fed. If
+/// `collect` fails, this returns immediately.
+async fn feed_and_collect(
     feed: impl Future<Output = Result<()>>,
     collect: impl Future<Output = Result<()>>,
 ) -> Result<()> {
@@ -310,23 +317,23 @@ fn style(progress: &ProgressBar) -> ProgressStyle {
     };
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     style.with_key("rate", |state: &ProgressState, line: &mut dyn fmt::Write| {
-        // A line that can't be drawn is no reason to stop.
+        // A failure to draw the progress bar must not stop the publishing.
         let _ = line.write_str(&rate(state.per_sec()));
     })
 }
 
-/// Messages a second, whole ones where there are many.
+/// Formats messages per second, with one decimal below 10.
 fn rate(per_second: f64) -> String {
     if per_second < 10.0 { format!("{per_second:.1}/s") } else { format!("{per_second:.0}/s") }
 }
 
-/// A file of lines, or standard input.
+/// Opens a file, or standard input for `-`.
 async fn source(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpin>>> {
     let source: Box<dyn AsyncRead + Send + Unpin> = if path == Path::new("-") {
         Box::new(tokio::io::stdin())
     } else {
         let file = File::open(path).await;
-        Box::new(file.with_context(|| format!("{} can't be read", path.display()))?)
+        Box::new(file.with_context(|| format!("cannot read {}", path.display()))?)
     };
     Ok(BufReader::new(source))
 }
@@ -338,27 +345,113 @@ async fn standard_input() -> Result<Bytes> {
     }
     let mut body = Vec::new();
     let mut input = tokio::io::stdin().take(BODY_BYTES_MAX + 1);
-    input.read_to_end(&mut body).await.context("standard input can't be read")?;
+    input.read_to_end(&mut body).await.context("cannot read standard input")?;
     if u64::try_from(body.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
-        bail!("standard input is longer than {BODY_BYTES_MAX} bytes, which no server takes as one message");
+        bail!("standard input is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
     }
     Ok(body.into())
 }
 
-/// The next line without its line break; nothing at the end. A last line needs no break.
+/// Reads the next line without its `\n`, which the last line may lack. Returns `None` at the end of input.
 async fn line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
     let mut line = Vec::new();
     let mut limited = reader.take(BODY_BYTES_MAX + 1);
-    let read = limited.read_until(b'\n', &mut line).await.context("lines can't be read")?;
+    let read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
     if read == 0 {
         return Ok(None);
     }
     if line.last() == Some(&b'\n') {
         line.pop();
     } else if u64::try_from(line.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
-        bail!("a line is longer than {BODY_BYTES_MAX} bytes, which no server takes as one message");
+        bail!("a line is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
     }
     Ok(Some(line.into()))
+}
+
+/// A batch for a topic is sent when it reaches this many messages or bytes.
+const BATCH_MESSAGES: usize = 500;
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The destination of `bbq publish --topic`.
+pub(super) struct TopicTarget {
+    pub(super) topic: String,
+    pub(super) routing_key: String,
+}
+
+impl TopicTarget {
+    /// Publishes all messages in one atomic call, and prints the queues that received each.
+    pub(super) async fn publish_atomically(
+        &self,
+        client: Client,
+        messages: Vec<Message>,
+        global: &Global,
+    ) -> Result<()> {
+        let mut output = Output::new(global);
+        for routed in client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await? {
+            let to: Vec<_> = routed
+                .iter()
+                .map(|routed_json| format!("{} {}", routed_json.queue, routed_json.sequence))
+                .collect();
+            let text = if to.is_empty() { "no binding matched".to_owned() } else { to.join(", ") };
+            let json = object([
+                ("topic", self.topic.as_str().into()),
+                ("routing_key", self.routing_key.as_str().into()),
+                ("routed", routed.iter().map(routed_json).collect::<Vec<_>>().into()),
+            ]);
+            output.record(text, &json.into())?;
+        }
+        Ok(())
+    }
+
+    /// Publishes messages in batches until `next` returns `None`, and prints the totals.
+    pub(super) async fn publish_batched(
+        &self,
+        client: Client,
+        mut next: impl AsyncFnMut() -> Result<Option<Message>>,
+        global: &Global,
+    ) -> Result<()> {
+        let started = Instant::now();
+        let (mut published, mut stored, mut unroutable) = (0_u64, 0_u64, 0_u64);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        loop {
+            let message = next().await?;
+            let last = message.is_none();
+            if let Some(message) = message {
+                bytes += message.body.len();
+                batch.push(message);
+            }
+            if last || batch.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
+                let messages = std::mem::take(&mut batch);
+                bytes = 0;
+                let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
+                for routed in routed
+                    .with_context(|| format!("{} published, then", counted_was(published, "message")))?
+                {
+                    published += 1;
+                    stored += u64::try_from(routed.len()).unwrap_or(u64::MAX);
+                    unroutable += u64::from(routed.is_empty());
+                }
+            }
+            if last {
+                break;
+            }
+        }
+        let seconds = started.elapsed().as_secs_f64();
+        let json = json!({
+            "topic": self.topic, "published": published, "stored": stored, "unroutable": unroutable,
+            "seconds": seconds,
+        });
+        let text = format!(
+            "{} published to {} in {seconds:.1} s: {stored} stored, {unroutable} unroutable",
+            counted(published, "message"),
+            self.topic
+        );
+        Output::new(global).record(text, &json)
+    }
+}
+
+fn routed_json(routed: &proto::RoutedMessage) -> Value {
+    json!({"queue": routed.queue, "sequence": routed.sequence})
 }
 
 #[cfg(test)]
@@ -396,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_has_no_more_digits_than_it_means() {
+    fn a_rate_has_a_decimal_only_below_ten() {
         assert_eq!([0.0, 3.26, 1055.3235].map(rate), ["0.0/s", "3.3/s", "1055/s"]);
     }
 }

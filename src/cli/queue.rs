@@ -1,4 +1,6 @@
 //! `bbq queue create|show|list|watch|update|pause|resume|delete|purge`.
+//!
+//! The settings flags are in [`super::settings`], and `watch` is in [`super::watch`].
 
 use std::path::{Path, PathBuf};
 
@@ -12,13 +14,14 @@ use serde_json::{Value, json};
 use super::Global;
 use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue};
-use super::output::Output;
-use super::record::{counted, none_of, object, wire_time, word_of};
-use super::settings::{SettingsArgs, as_flags, keep_backoff, settings};
-use super::table::Column::{self, Number, Text};
-use super::terminal::tell;
+use super::output::{
+    Column::{self, Number, Text},
+    Output, print_stderr,
+};
+use super::record::{counted, empty_list_hint, object, unquoted, wire_time};
+use super::settings::{SettingsArgs, as_flags, merge_backoff, settings};
 
-/// The columns of a list. The last counts are shown only if some queue has such messages.
+/// The columns of `list`. BLOCKED, DEAD, STATE and DESCRIPTION appear only if some queue has a value.
 const COLUMNS: [Column; 10] = [
     Text("NAME"),
     Number("READY"),
@@ -32,7 +35,7 @@ const COLUMNS: [Column; 10] = [
     Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
-const FACTS: [&str; 12] = [
+const LEADING_FIELDS: [&str; 12] = [
     "name",
     "description",
     "paused",
@@ -51,37 +54,37 @@ const FACTS: [&str; 12] = [
 pub(super) enum QueueCommand {
     /// Create a queue; nothing happens if it exists with the same settings
     Create(CreateQueueArgs),
-    /// Show a queue's settings and what is in it
+    /// Show a queue's settings and message counts
     Show {
         /// The queue
         name: String,
     },
-    /// List queues and what is in them
+    /// List queues with their message counts
     List {
-        /// Only queues whose name begins so
+        /// Only queues whose name starts with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
-    /// Show what queues hold and do, again and again
+    /// Show message counts and rates continuously
     Watch(super::watch::WatchArgs),
-    /// Change some settings of a queue; the others stay
+    /// Change the given settings of a queue
     Update(Update),
-    /// Let publishes in and nothing out
+    /// Stop delivery; the queue still accepts messages
     Pause {
         /// The queue
         name: String,
     },
-    /// Let messages out again
+    /// Resume delivery
     Resume {
         /// The queue
         name: String,
     },
-    /// Remove a queue and all that is in it
+    /// Delete a queue and all its messages
     Delete {
         /// The queue
         name: String,
     },
-    /// Remove all messages that nobody holds
+    /// Delete all messages that are not leased
     Purge {
         /// The queue
         name: String,
@@ -91,7 +94,7 @@ pub(super) enum QueueCommand {
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("what").required(true),
-    // A new queue has no delay that these could change.
+    // A new queue has no initial delay for these to build on.
     mut_arg("retry_multiplier", |arg| arg.requires("retry_initial")),
     mut_arg("retry_max", |arg| arg.requires("retry_initial")),
 )]
@@ -99,7 +102,7 @@ pub(super) struct CreateQueueArgs {
     /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
     #[arg(group = "what")]
     name: Option<String>,
-    /// Make all queues that a file declares, see `bbq apply`, and none of its topics; one that is there with other settings is an error
+    /// Create the queues, but not the topics, of a `bbq apply` file; fails if one exists with other settings
     #[arg(long, value_name = "FILE", group = "what", conflicts_with = "SettingsArgs")]
     from: Option<PathBuf>,
     #[command(flatten)]
@@ -136,7 +139,7 @@ impl QueueCommand {
             Self::List { prefix } => {
                 let queues = client.all_queues(&prefix).await?;
                 let rows = queues.iter().map(|queue| (cells(queue), json(queue))).collect::<Vec<_>>();
-                output.rows(COLUMNS, &rows, &none_of(&prefix, "queue"))
+                output.rows(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
             }
             Self::Watch(_) => Ok(()),
             Self::Update(Update { name, settings }) => update(&client, &name, settings, &mut output).await,
@@ -172,8 +175,8 @@ async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result
     }
     if !topics.is_empty() {
         let file = file.display();
-        tell(format_args!(
-            "{} of {file} left out; `bbq apply -f {file}` makes topics too",
+        print_stderr(format_args!(
+            "{} of {file} skipped; `bbq apply -f {file}` creates topics too",
             counted(topics.len(), "topic")
         ));
     }
@@ -187,12 +190,10 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
     }
     let mut settings = proto::QueueSettings::from(settings);
     if settings.retry_backoff.is_some() {
-        keep_backoff(&mut settings, &client.get_queue(name).await?.settings.unwrap_or_default());
+        merge_backoff(&mut settings, &client.get_queue(name).await?.settings.unwrap_or_default());
     }
     if settings.retry_backoff.is_some_and(|backoff| backoff.initial.is_none()) {
-        bail!(
-            "queue {name} has no delay before the second attempt that could grow; give --retry-initial too"
-        );
+        bail!("queue {name} has no initial retry delay; give --retry-initial too");
     }
     let queue = client.update_queue(name, settings, mask).await?;
     output.record(format_args!("queue {name} is changed"), &json(&queue))
@@ -228,29 +229,29 @@ fn cells(queue: &proto::Queue) -> [String; 10] {
     [queue.name.clone(), ready, delayed, leased, blocked, dead, consumers, size, state, description]
 }
 
-/// One fact a line; the same facts as in JSON, settings under the names of their flags.
+/// Formats the fields of `json` one per line, with settings under the names of their flags.
 fn text(queue: &proto::Queue) -> String {
-    let Value::Object(mut facts) = json(queue) else { return queue.name.clone() };
-    if let Some(Value::Object(settings)) = facts.remove("settings") {
-        facts.extend(settings.into_iter().flat_map(as_flags));
+    let Value::Object(mut fields) = json(queue) else { return queue.name.clone() };
+    if let Some(Value::Object(settings)) = fields.remove("settings") {
+        fields.extend(settings.into_iter().flat_map(as_flags));
     }
     let mut lines = Vec::new();
-    for key in FACTS.into_iter().chain(settings_shown()) {
-        lines.extend(facts.remove(key).map(|value| fact(key, &value)));
+    for key in LEADING_FIELDS.into_iter().chain(setting_names()) {
+        lines.extend(fields.remove(key).map(|value| field_line(key, &value)));
     }
     lines.join("\n")
 }
 
-/// The names of all settings as they are shown: a backoff has three.
-fn settings_shown() -> impl Iterator<Item = &'static str> {
+/// The display names of all settings, with the backoff split into its three flags.
+fn setting_names() -> impl Iterator<Item = &'static str> {
     SettingsField::ALL.iter().flat_map(|field| match field {
         SettingsField::RetryBackoff => vec!["retry_initial", "retry_multiplier", "retry_max"],
         other => vec![other.name()],
     })
 }
 
-fn fact(key: &str, value: &Value) -> String {
-    format!("{key:<24}{}", word_of(value))
+fn field_line(key: &str, value: &Value) -> String {
+    format!("{key:<24}{}", unquoted(value))
 }
 
 #[cfg(test)]
@@ -258,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_shows_what_is_set() {
+    fn unset_settings_are_omitted() {
         let queue = proto::Queue {
             name: "jobs".into(),
             settings: Some(proto::QueueSettings {
@@ -281,9 +282,8 @@ mod tests {
         assert!(text.contains("ready                   7"), "{text}");
         assert!(text.starts_with("name                    jobs\nready "), "{text}");
     }
-    /// Users find them under the names that they typed.
     #[test]
-    fn every_fact_has_its_place() {
+    fn every_field_is_shown_in_order_under_its_flag_name() {
         let length = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let settings = proto::QueueSettings {
             ordering: 1,
@@ -312,8 +312,8 @@ mod tests {
         };
         let text = text(&queue);
         let names: Vec<_> = text.lines().filter_map(|line| line.split_whitespace().next()).collect();
-        let settings = settings_shown().filter(|name| !FACTS.contains(name));
-        assert_eq!(names, FACTS.into_iter().chain(settings).collect::<Vec<_>>());
+        let settings = setting_names().filter(|name| !LEADING_FIELDS.contains(name));
+        assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
         assert_eq!(cells(&queue)[4..], ["1", "1", "0", "0 B", "paused", "work"]);
     }

@@ -1,4 +1,6 @@
-//! `bbq serve`.
+//! `bbq serve`: loads the configuration, runs the server, and prints a banner with its addresses.
+//!
+//! Flags override `BBQ_*` environment variables, which override the configuration file.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,37 +12,37 @@ use super::output::OutputClosed;
 use crate::config::{self, Override};
 use crate::server::{self, Addresses};
 
-/// Flags beat `BBQ_*` variables, and these beat the file.
 #[derive(Debug, Args)]
 pub(super) struct Serve {
-    /// The configuration file [default: ./bbq.toml if it is there]
+    /// The configuration file [default: ./bbq.toml if it exists]
     #[arg(long, value_name = "FILE", env = "BBQ_CONFIG")]
     config: Option<PathBuf>,
-    /// Where calls come in, over UDP and TCP [default: 127.0.0.1:6789]
+    /// The address for gRPC, over UDP and TCP [default: 127.0.0.1:6789]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
-    /// Where /healthz, /readyz and /metrics are; '' for nowhere [default: 127.0.0.1:6790]
+    /// The address for /healthz, /readyz and /metrics; '' disables them [default: 127.0.0.1:6790]
     #[arg(long, value_name = "ADDRESS")]
     operations_listen: Option<String>,
-    /// Where everything is kept [default: ./bbq-data]
+    /// The data directory [default: ./bbq-data]
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<String>,
     /// Join a cluster with this join token, which `bbq cluster invite` prints
     #[arg(long, value_name = "JOIN_TOKEN", env = "BBQ_JOIN", hide_env_values = true)]
     join: Option<String>,
-    /// The same with the join token in a file
+    /// Like --join, but read the join token from a file
     #[arg(long, value_name = "FILE", env = "BBQ_JOIN_FILE", conflicts_with = "join")]
     join_file: Option<PathBuf>,
-    /// The log level: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default: info]
+    /// The log level: error, warn, info, debug, trace, or directives such as info,bbq::store=debug [default:
+    /// info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
-    /// The shape of the logs: auto, human or json [default: auto]
+    /// The log format: auto, human or json [default: auto]
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<String>,
-    /// Any key of the configuration, such as limits.calls=1000; may be given more than once
+    /// Set any configuration key, such as limits.calls=1000; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Print the configuration that results, as TOML, and exit
+    /// Print the effective configuration as TOML, and exit
     #[arg(long)]
     print_config: bool,
 }
@@ -54,12 +56,12 @@ impl Serve {
         let data_dir = config.data_dir.clone();
         let read = |file: PathBuf| {
             std::fs::read_to_string(&file)
-                .with_context(|| format!("{} can't be read (--join-file)", file.display()))
+                .with_context(|| format!("cannot read {} (--join-file)", file.display()))
         };
-        let ticket = self.join_file.map(read).transpose()?.or(self.join);
-        let ticket = ticket.as_deref().map(str::trim);
-        // Nobody may be reading: a server goes on without its greeting.
-        server::run(config, ticket, |addresses| _ = print(&greeting(addresses, &data_dir))).await
+        let join_token = self.join_file.map(read).transpose()?.or(self.join);
+        let join_token = join_token.as_deref().map(str::trim);
+        // A closed standard output must not stop the server.
+        server::run(config, join_token, |addresses| _ = print(&banner(addresses, &data_dir))).await
     }
 
     /// The overrides from the flags. A named flag such as `--listen` wins over `--set`.
@@ -78,8 +80,8 @@ impl Serve {
     }
 }
 
-/// Where the server is, and what to type next.
-fn greeting(addresses: &Addresses, data_dir: &Path) -> String {
+/// Lists the server's addresses and suggests the next commands.
+fn banner(addresses: &Addresses, data_dir: &Path) -> String {
     let Addresses { calls, operations, plaintext, web } = addresses;
     let mut text =
         format!("bbq serves https://{calls} (HTTP/3 and HTTP/2), data in {}\n", data_dir.display());
@@ -95,11 +97,11 @@ fn greeting(addresses: &Addresses, data_dir: &Path) -> String {
     let profile = data_dir.join("client.toml");
     text.push_str("next, in another terminal:\n");
     if !profile.exists() {
-        // Nobody gets a token by joining.
+        // A node that joined a cluster writes no profile, because joining grants no token.
         text.push_str("  bbq --profile DIR/client.toml cluster status    # DIR: data of the first node\n");
         return text;
     }
-    // The commands look there by themselves.
+    // Client commands find the default profile without a flag.
     let found = data_dir == Path::new("bbq-data");
     let flag = if found { String::new() } else { format!("--profile {} ", profile.display()) };
     let commands = ["queue create jobs", "publish jobs hello", "subscribe jobs --count 1", "web"];

@@ -1,4 +1,7 @@
-//! A queue's settings as they are typed, as a file has them, and as they are shown.
+//! A queue's settings as flags, as keys of a `bbq apply` file, and as JSON output.
+//!
+//! [`SettingsArgs`] serves both clap and serde, so flags and keys cannot diverge. A setting that is not given
+//! stays unset: the server then uses its default, or keeps the current value in an update.
 
 use std::time::Duration;
 
@@ -7,9 +10,9 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::argument::{bytes, duration, factor, whole, wire};
+use super::argument::{bytes, duration, factor, integer, to_proto};
 use super::field;
-use super::record::{object, wire_length, word};
+use super::record::{enum_name, object, wire_duration};
 
 /// The settings of a queue, as flags or as keys of a file.
 #[derive(Debug, Default, Args, Deserialize)]
@@ -23,7 +26,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     delivery: Option<DeliveryFlag>,
-    /// Whether a confirmed message survives a power cut, or only a kill of the server
+    /// Whether a confirmed message survives a power failure (synced) or only a server crash (buffered)
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     durability: Option<DurabilityFlag>,
@@ -31,23 +34,23 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     lease_duration: Option<Duration>,
-    /// After so many attempts a message becomes a dead letter; 0 for no limit
-    #[arg(long, value_name = "COUNT", value_parser = whole::<u32>(0..=u32::MAX.into()), allow_negative_numbers = true)]
+    /// Dead-letter a message after this many attempts; 0 for no limit
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()), allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_attempts: Option<u32>,
     /// The delay before the second attempt; 0s for none [default: none]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     retry_initial: Option<Duration>,
-    /// By how much each further delay grows
+    /// The factor by which each further delay grows
     #[arg(long, value_name = "FACTOR", value_parser = factor, allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::factor")]
     retry_multiplier: Option<f64>,
-    /// No delay is longer than this
+    /// The longest delay between attempts
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     retry_max: Option<Duration>,
-    /// Where dead letters go; '' for none
+    /// The queue that receives dead letters; '' for none
     #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<String>,
     /// How long a message may wait for a consumer; 0s for no limit [default: no limit]
@@ -55,7 +58,7 @@ pub(super) struct SettingsArgs {
     #[serde(deserialize_with = "field::duration")]
     time_to_live: Option<Duration>,
     /// The most messages the queue may hold; 0 for no limit
-    #[arg(long, value_name = "COUNT", value_parser = whole::<u64>(0..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(0..=u64::MAX), allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_messages: Option<u64>,
     /// The most bytes the queue may hold, such as 64MiB; 0 for no limit
@@ -66,7 +69,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_enum)]
     #[serde(deserialize_with = "field::choice")]
     overflow: Option<OverflowFlag>,
-    /// For how long deduplication ids are remembered, at most 24h
+    /// How long deduplication ids are remembered, at most 24h
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::duration")]
     deduplication_window: Option<Duration>,
@@ -74,11 +77,11 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[serde(deserialize_with = "field::flag")]
     single_active_consumer: Option<bool>,
-    /// Publishing goes on, delivery stops
+    /// Stop delivery; the queue still accepts messages
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[serde(deserialize_with = "field::flag")]
     paused: Option<bool>,
-    /// The purpose of the queue, in up to 256 bytes
+    /// Free text that describes the queue, at most 256 bytes
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
 }
@@ -109,12 +112,12 @@ enum OverflowFlag {
 }
 
 impl SettingsArgs {
-    /// Whether it says how the delay grows, and not where it begins.
-    pub(super) fn is_headless(&self) -> bool {
+    /// Whether `retry_multiplier` or `retry_max` is given without `retry_initial`.
+    pub(super) fn lacks_initial_delay(&self) -> bool {
         self.retry_initial.is_none() && (self.retry_multiplier.is_some() || self.retry_max.is_some())
     }
 
-    /// The names of those that were given.
+    /// The API field names of the given settings, for an update mask.
     pub(super) fn named(&self) -> Vec<String> {
         let given = [
             ("ordering", self.ordering.is_some()),
@@ -122,7 +125,7 @@ impl SettingsArgs {
             ("durability", self.durability.is_some()),
             ("lease_duration", self.lease_duration.is_some()),
             ("max_attempts", self.max_attempts.is_some()),
-            ("retry_backoff", self.retry_initial.is_some() || self.is_headless()),
+            ("retry_backoff", self.retry_initial.is_some() || self.lacks_initial_delay()),
             ("dead_letter_queue", self.dead_letter_queue.is_some()),
             ("time_to_live", self.time_to_live.is_some()),
             ("max_messages", self.max_messages.is_some()),
@@ -162,27 +165,27 @@ impl From<SettingsArgs> for proto::QueueSettings {
         };
         let has_backoff = match settings.retry_initial {
             Some(initial) => !initial.is_zero(),
-            None => settings.is_headless(),
+            None => settings.lacks_initial_delay(),
         };
         // A setting that is not given stays unset, so the server uses its default.
         let retry_backoff = has_backoff.then(|| proto::RetryBackoff {
-            initial: settings.retry_initial.map(wire),
+            initial: settings.retry_initial.map(to_proto),
             multiplier: settings.retry_multiplier.unwrap_or_default(),
-            max: settings.retry_max.map(wire),
+            max: settings.retry_max.map(to_proto),
         });
         Self {
             ordering: ordering.into(),
             delivery: delivery.into(),
             durability: durability.into(),
-            lease_duration: settings.lease_duration.map(wire),
+            lease_duration: settings.lease_duration.map(to_proto),
             max_attempts: settings.max_attempts.unwrap_or_default(),
             retry_backoff,
             dead_letter_queue: settings.dead_letter_queue.unwrap_or_default(),
-            time_to_live: settings.time_to_live.map(wire),
+            time_to_live: settings.time_to_live.map(to_proto),
             max_messages: settings.max_messages.unwrap_or_default(),
             max_bytes: settings.max_bytes.unwrap_or_default(),
             overflow: overflow.into(),
-            deduplication_window: settings.deduplication_window.map(wire),
+            deduplication_window: settings.deduplication_window.map(to_proto),
             single_active_consumer: settings.single_active_consumer.unwrap_or_default(),
             paused: settings.paused.unwrap_or_default(),
             description: settings.description.unwrap_or_default(),
@@ -190,28 +193,29 @@ impl From<SettingsArgs> for proto::QueueSettings {
     }
 }
 
-/// Lets what is not named of a backoff stay as the queue has it: to the server a backoff is one setting, changed as a whole.
-pub(super) fn keep_backoff(wanted: &mut proto::QueueSettings, there: &proto::QueueSettings) {
-    if let (Some(wanted), Some(there)) = (&mut wanted.retry_backoff, &there.retry_backoff) {
-        wanted.initial = wanted.initial.or(there.initial);
-        wanted.max = wanted.max.or(there.max);
-        if wanted.multiplier == 0.0 {
-            wanted.multiplier = there.multiplier;
+/// Fills the unset parts of `desired`'s backoff from `existing`, because the server replaces a backoff as a
+/// whole.
+pub(super) fn merge_backoff(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
+    if let (Some(desired), Some(existing)) = (&mut desired.retry_backoff, &existing.retry_backoff) {
+        desired.initial = desired.initial.or(existing.initial);
+        desired.max = desired.max.or(existing.max);
+        if desired.multiplier == 0.0 {
+            desired.multiplier = existing.multiplier;
         }
     }
 }
 
-/// The settings that are set, by their names.
+/// Returns the settings as JSON, omitting unset ones.
 pub(super) fn settings(settings: &proto::QueueSettings) -> serde_json::Map<String, Value> {
     let count = |count: u64| if count == 0 { Value::Null } else { count.into() };
-    let choice = |name: &str, prefix| match word(name, prefix).as_str() {
+    let choice = |name: &str, prefix| match enum_name(name, prefix).as_str() {
         "unspecified" => Value::Null,
-        word => word.into(),
+        enum_name => enum_name.into(),
     };
     let flag = |flag: bool| if flag { Value::Bool(true) } else { Value::Null };
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     let backoff = settings.retry_backoff.as_ref().map(|backoff| {
-        let RetryTexts { initial, max } = RetryTexts::of(backoff);
+        let (initial, max) = (wire_duration(backoff.initial), wire_duration(backoff.max));
         let multiplier = if backoff.multiplier == 0.0 { Value::Null } else { backoff.multiplier.into() };
         object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
     });
@@ -219,38 +223,27 @@ pub(super) fn settings(settings: &proto::QueueSettings) -> serde_json::Map<Strin
         ("ordering", choice(settings.ordering().as_str_name(), "ORDERING_")),
         ("delivery", choice(settings.delivery().as_str_name(), "DELIVERY_MODE_")),
         ("durability", choice(settings.durability().as_str_name(), "DURABILITY_")),
-        ("lease_duration", wire_length(settings.lease_duration).into()),
+        ("lease_duration", wire_duration(settings.lease_duration).into()),
         ("max_attempts", count(settings.max_attempts.into())),
         ("retry_backoff", backoff.into()),
         ("dead_letter_queue", text(&settings.dead_letter_queue)),
-        ("time_to_live", wire_length(settings.time_to_live).into()),
+        ("time_to_live", wire_duration(settings.time_to_live).into()),
         ("max_messages", count(settings.max_messages)),
         ("max_bytes", count(settings.max_bytes)),
         ("overflow", choice(settings.overflow().as_str_name(), "OVERFLOW_")),
-        ("deduplication_window", wire_length(settings.deduplication_window).into()),
+        ("deduplication_window", wire_duration(settings.deduplication_window).into()),
         ("single_active_consumer", flag(settings.single_active_consumer)),
         ("paused", flag(settings.paused)),
         ("description", text(&settings.description)),
     ])
 }
 
-/// A setting under the names of the flags that set it: a backoff has three.
+/// Splits `retry_backoff` into its three flag names. Other settings pass through unchanged.
 pub(super) fn as_flags((name, value): (String, Value)) -> Vec<(String, Value)> {
     match value {
         Value::Object(parts) if name == "retry_backoff" => {
             parts.into_iter().map(|(part, value)| (format!("retry_{part}"), value)).collect()
         }
         value => vec![(name, value)],
-    }
-}
-
-struct RetryTexts {
-    initial: Option<String>,
-    max: Option<String>,
-}
-
-impl RetryTexts {
-    fn of(backoff: &proto::RetryBackoff) -> Self {
-        Self { initial: wire_length(backoff.initial), max: wire_length(backoff.max) }
     }
 }

@@ -1,6 +1,7 @@
-//! `bbq ack|nack|extend QUEUE RECEIPT..`.
+//! `bbq receive`, and `bbq ack|nack|extend QUEUE RECEIPT..` for the receipts that it prints.
 //!
-//! A receipt that settled nothing is a failure of the command, told after the others were settled.
+//! `receive` is one long poll. Its leases outlive the process and end only by expiry or a settlement. The
+//! other commands process all receipts, and then fail if the server rejected any.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use bbq_client::{FailedReceipt, ReceiptFailure};
 use clap::Args;
 use serde_json::json;
 
-use super::Global;
-use super::argument::duration;
+use super::argument::{duration, integer};
 use super::connection::with_client;
 use super::output::Output;
+use super::{Global, record};
 
 #[derive(Debug, Args)]
 struct ReceiptArgs {
     /// The queue
     queue: String,
-    /// Receipts, as deliveries show them
+    /// The receipts, as printed by `bbq receive`
     #[arg(required = true, value_name = "RECEIPT")]
     receipts: Vec<String>,
 }
@@ -36,10 +37,10 @@ pub(super) struct Nack {
     /// How long the messages wait before their next attempt [default: the queue's backoff]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     delay: Option<Duration>,
-    /// Dead-letter now instead of another attempt
+    /// Dead-letter the messages instead of retrying them
     #[arg(long)]
     dead_letter: bool,
-    /// Kept with a dead-lettered message
+    /// The reason to store with a dead-lettered message
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
 }
@@ -92,7 +93,7 @@ fn report(mut output: Output, done: &str, receipts: &[String], failed: &[FailedR
         let outcome = failed
             .iter()
             .find(|failed| failed.receipt == *receipt)
-            .map_or(done, |failed| word(failed.reason));
+            .map_or(done, |failed| outcome_name(failed.reason));
         let json = json!({"receipt": receipt, "outcome": outcome});
         output.record(format_args!("{receipt} {outcome}"), &json)?;
     }
@@ -109,11 +110,56 @@ fn report(mut output: Output, done: &str, receipts: &[String], failed: &[FailedR
     }
 }
 
-fn word(reason: ReceiptFailure) -> &'static str {
+fn outcome_name(reason: ReceiptFailure) -> &'static str {
     match reason {
         ReceiptFailure::Superseded => "superseded",
         ReceiptFailure::Expired => "expired",
         ReceiptFailure::Gone => "gone",
         ReceiptFailure::Invalid => "invalid",
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Receive {
+    /// The queue
+    queue: String,
+    /// The most messages to fetch, up to 1000
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = integer::<u32>(1..=1000),
+        allow_negative_numbers = true)]
+    max: u32,
+    /// How long to wait for the first message, up to 60s
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true, default_value = "0s")]
+    wait: Duration,
+    /// How long each lease lasts, 1s to 12h [default: the queue's setting]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    lease_duration: Option<Duration>,
+    /// The consumer name that `bbq leases` shows
+    #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
+    name: String,
+    /// Ack the messages after printing them
+    #[arg(long)]
+    ack: bool,
+}
+
+impl Receive {
+    pub(super) async fn run(self, global: &Global) -> Result<()> {
+        let mut output = Output::new(global);
+        with_client(global, async |client| {
+            let client = client.with_consumer_name(&self.name);
+            let deliveries = client.receive(&self.queue, self.max, self.wait, self.lease_duration).await?;
+            let mut settlements = Vec::new();
+            for delivery in deliveries {
+                let line = [delivery.receipt().as_bytes(), b"\t", delivery.body()].concat();
+                output.message(&line, || record::delivery(&delivery))?;
+                if self.ack {
+                    settlements.push(delivery.ack());
+                }
+            }
+            for settlement in settlements {
+                settlement.await?;
+            }
+            Ok(())
+        })
+        .await
     }
 }

@@ -1,12 +1,11 @@
-//! `bbq subscribe`: messages as they come, printed or handed to a command.
+//! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
 //!
-//! Commands are run by a worker of the client. What is printed comes from a Subscribe stream, or with `--count` by Receive, exactly as many
-//! as are missing: a stream would be sent more than it wants, which would have to come back. Of an at-most-once queue that would be
-//! lost, so that commands, which are slower than a stream, get it by Receive in any case. Where there is a single active consumer, only
-//! a stream is one, and with `--no-ack` only a stream's end gives everything back.
+//! Messages normally come from a Subscribe stream. Receive is polled instead where a stream's prefetch would
+//! do harm: when printing with `--count`, which would lease surplus messages, and with `--exec` on an
+//! at-most-once queue, which would lose them. `--no-ack` and a single active consumer need a stream.
 //!
-//! Always true: a message is settled after its line was written or its command has ended, never before; the settlements
-//! are answered before this command ends.
+//! Invariants: a message is settled only after it was printed or its command exited, and the command returns
+//! only after all settlements have completed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,48 +19,48 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::Global;
-use super::argument::{command, duration, whole};
-use super::commands::Commands;
+use super::argument::{command, duration, integer};
 use super::connection::{stop_signal, with_client};
-use super::exec::EXEC_HELP;
+use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker};
 use super::output::Output;
-use super::record::{self, were};
-use super::settling::Settling;
+use super::record::{self, counted_was};
 
-/// How long one Receive waits; the next one follows.
+/// The long-poll time of one Receive call.
 const WAIT: Duration = Duration::from_secs(20);
-/// The most messages of one Receive.
+/// The server's limit on messages per Receive call.
 const RECEIVE_MAX: u64 = 1000;
-/// The pause after a lost connection.
+/// The delay before retrying after a lost connection.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The most messages that a stream may hold.
+/// The server's limit on `max_in_flight`.
 const IN_FLIGHT_MAX: u64 = 10_000;
 
 #[derive(Debug, Args)]
 pub(super) struct Subscribe {
     /// The queue
     queue: String,
-    /// End after so many messages
+    /// Exit after this many messages
     ///
-    /// Killed before that, it leaves what it holds to the leases' deadlines; without --count that comes back when the server notices.
-    #[arg(long, value_name = "COUNT", value_parser = whole::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    /// If the process is killed earlier, its messages may stay leased until their leases expire. Without
+    /// --count, they are requeued when the server notices the disconnect.
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
     count: Option<u64>,
-    /// Settle nothing: the messages stay leased until the end, which gives them back
+    /// Do not ack: messages stay leased until the command exits, and then return to the queue
     #[arg(long, conflicts_with = "exec")]
     no_ack: bool,
-    /// Run a command for each message, its body on standard input; exit code 0 settles it, 65 gives it up, others give it back
+    /// Run a command for each message, with the body on standard input; exit code 0 acks, 65 dead-letters,
+    /// others nack
     #[arg(long, value_name = "COMMAND", value_parser = command, long_help = EXEC_HELP)]
     exec: Option<String>,
     /// With --exec, how many commands run at once
     #[arg(long, value_name = "COUNT", requires = "exec", default_value_t = 1,
-        value_parser = whole::<u32>(1..=1000), allow_negative_numbers = true)]
+        value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     parallel: u32,
-    /// With --exec, how long commands may take to end after SIGTERM or Ctrl-C
+    /// With --exec, how long running commands may continue after SIGTERM or Ctrl-C
     #[arg(long, value_name = "DURATION", requires = "exec", default_value = "25s", value_parser = duration,
         allow_hyphen_values = true)]
     grace: Duration,
-    /// The most messages held unsettled [default: 100; with --exec as many as run at once]
-    #[arg(long, value_name = "COUNT", value_parser = whole::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
+    /// The most messages leased at once [default: 100; with --exec, the value of --parallel]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
     max_in_flight: Option<u32>,
     /// How long each lease lasts, 1s to 12h; extended as long as needed [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
@@ -71,17 +70,16 @@ pub(super) struct Subscribe {
     name: String,
 }
 
-/// Where deliveries come from.
 enum DeliverySource {
     Stream(Subscription),
-    Polls(Polls),
+    Poller(Poller),
 }
 
-struct Polls {
+struct Poller {
     client: Client,
     queue: String,
     lease: Option<Duration>,
-    /// The most messages of one call.
+    /// The most messages per call.
     batch: u64,
     taken: VecDeque<Delivery>,
 }
@@ -93,28 +91,30 @@ impl Subscribe {
             let client = client.with_consumer_name(&self.name);
             let mut output = Output::new(global);
             match &self.exec {
-                Some(command) => self.work(client, Commands::new(command, self.count, output), stop).await,
+                Some(command) => {
+                    self.work(client, CommandRunner::new(command, self.count, output), stop).await
+                }
                 None => self.take(self.source(client).await?, &stop, &mut output).await,
             }
         })
         .await
     }
 
-    /// Runs commands until there were enough or `stop` is cancelled.
-    async fn work(&self, client: Client, commands: Arc<Commands>, stop: CancellationToken) -> Result<()> {
-        let enough = commands.enough.clone();
+    /// Runs commands until `--count` is reached or `stop` is cancelled.
+    async fn work(&self, client: Client, runner: Arc<CommandRunner>, stop: CancellationToken) -> Result<()> {
+        let done = runner.done.clone();
         let until = async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = enough.cancelled() => {}
+                () = done.cancelled() => {}
             }
         };
         let worked = if self.settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
-            self.work_once(client, &commands, until).await
+            self.work_at_most_once(client, &runner, until).await
         } else {
             let handler = {
-                let commands = Arc::clone(&commands);
-                move |delivery| commands.begin(delivery)
+                let runner = Arc::clone(&runner);
+                move |delivery| runner.start(delivery)
             };
             let mut work = client.work(&self.queue, handler).concurrency(self.parallel).grace(self.grace);
             work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(until);
@@ -123,25 +123,26 @@ impl Subscribe {
             }
             work.await
         };
-        let finished = commands.finish().await;
+        let finished = runner.finish().await;
         worked?;
         finished
     }
 
-    /// The same where a message is gone once it is taken, so that no more is taken than runs.
-    async fn work_once(
+    /// Runs commands for an at-most-once queue. A fetched message cannot be returned, so it fetches one only
+    /// when a command slot is free.
+    async fn work_at_most_once(
         &self,
         client: Client,
-        commands: &Arc<Commands>,
+        runner: &Arc<CommandRunner>,
         until: impl Future<Output = ()>,
     ) -> Result<(), Error> {
         let mut polls =
-            Polls { client, queue: self.queue.clone(), lease: None, batch: 1, taken: VecDeque::new() };
-        let most = usize::try_from(self.parallel).unwrap_or(1);
+            Poller { client, queue: self.queue.clone(), lease: None, batch: 1, taken: VecDeque::new() };
+        let parallel = usize::try_from(self.parallel).unwrap_or(1);
         let mut running = JoinSet::new();
         tokio::pin!(until);
         let taken = 'taking: loop {
-            // It must not be dropped while a command ends: what a Receive has taken would be lost.
+            // Keep this future alive when a command finishes: dropping it could lose a fetched message.
             let next = polls.next(1);
             tokio::pin!(next);
             let delivery = loop {
@@ -149,11 +150,11 @@ impl Subscribe {
                     biased;
                     () = &mut until => break 'taking Ok(()),
                     Some(_) = running.join_next() => {}
-                    delivery = &mut next, if running.len() < most => break delivery,
+                    delivery = &mut next, if running.len() < parallel => break delivery,
                 }
             };
             match delivery {
-                Ok(delivery) => running.spawn(commands.begin(delivery)),
+                Ok(delivery) => running.spawn(runner.start(delivery)),
                 Err(error) => break Err(error),
             };
         };
@@ -170,9 +171,15 @@ impl Subscribe {
         if self.polls(&client).await? {
             let batch = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
             let (queue, lease) = (self.queue.clone(), self.lease_duration);
-            return Ok(DeliverySource::Polls(Polls { client, queue, lease, batch, taken: VecDeque::new() }));
+            return Ok(DeliverySource::Poller(Poller {
+                client,
+                queue,
+                lease,
+                batch,
+                taken: VecDeque::new(),
+            }));
         }
-        // With --no-ack nothing is settled, so no more than the credit ever comes.
+        // Credit is never replenished with --no-ack, so it must cover the whole count.
         let wanted = self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
         let mut builder = client.subscribe(&self.queue);
         if let Some(in_flight) = self.max_in_flight.or(wanted) {
@@ -184,7 +191,7 @@ impl Subscribe {
         Ok(DeliverySource::Stream(builder.start().await?))
     }
 
-    /// Whether to take messages call by call; see above.
+    /// Whether to poll with Receive instead of streaming; see the module documentation.
     async fn polls(&self, client: &Client) -> Result<bool> {
         if self.count.is_none() && !self.no_ack {
             return Ok(false);
@@ -193,64 +200,66 @@ impl Subscribe {
         let once = settings.delivery() == DeliveryMode::AtMostOnce;
         if once && self.no_ack {
             bail!(
-                "queue {0} delivers at most once: what is taken is gone, and --no-ack could leave nothing in it; look at it with \
-                 `bbq peek {0}`, or leave --no-ack away",
+                "queue {0} delivers at most once, so --no-ack cannot keep its messages; inspect them with \
+                 `bbq peek {0}`, or omit --no-ack",
                 self.queue
             );
         }
         Ok(once || self.count.is_some() && !self.no_ack && !settings.single_active_consumer)
     }
 
-    /// Takes messages until there were enough or `stop` is cancelled, then waits for settlements.
+    /// Prints messages until `--count` is reached or `stop` is cancelled, then waits for the settlements.
     async fn take(
         &self,
         mut source: DeliverySource,
         stop: &CancellationToken,
         output: &mut Output,
     ) -> Result<()> {
-        let settling = Settling::start();
+        let tracker = SettlementTracker::start();
         let mut held = Vec::new();
-        let mut missing = self.count;
+        let mut remaining = self.count;
         let mut taken = Ok(());
-        while missing != Some(0) && taken.is_ok() {
+        while remaining != Some(0) && taken.is_ok() {
             taken = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                delivery = source.next(missing) => match delivery {
-                    Ok(delivery) => self.print(delivery, &settling, &mut held, output),
+                delivery = source.next(remaining) => match delivery {
+                    Ok(delivery) => self.print(delivery, &tracker, &mut held, output),
                     Err(error) => Err(error.into()),
                 },
             };
-            missing = missing.map(|missing| missing - 1);
+            remaining = remaining.map(|remaining| remaining - 1);
         }
-        source.give_back(&settling);
-        let failed = settling.finish().await;
+        source.requeue_buffered(&tracker);
+        let failed = tracker.finish().await;
         if let DeliverySource::Stream(subscription) = source {
-            // This also gives back the held messages that are not settled.
+            // Closing also requeues the messages that --no-ack left leased.
             drop(held);
             subscription.close().await;
         }
         taken?;
         match (failed, self.count) {
             (0, _) | (_, None) => Ok(()),
-            (failed, Some(_)) => bail!("{} not settled and will come back", were(failed, "message")),
+            (failed, Some(_)) => {
+                bail!("{} not settled and will be redelivered", counted_was(failed, "message"))
+            }
         }
     }
 
     fn print(
         &self,
         delivery: Delivery,
-        settling: &Settling,
+        tracker: &SettlementTracker,
         held: &mut Vec<Delivery>,
         output: &mut Output,
     ) -> Result<()> {
         let printed = output.message(delivery.body(), || record::delivery(&delivery));
         if let Err(error) = printed {
-            settling.send(delivery.nack());
+            tracker.send(delivery.nack());
             return Err(error);
         }
         if !self.no_ack {
-            settling.send(delivery.ack());
+            tracker.send(delivery.ack());
         } else if !delivery.receipt().is_empty() {
             held.push(delivery);
         }
@@ -259,34 +268,35 @@ impl Subscribe {
 }
 
 impl DeliverySource {
-    /// The next delivery; `missing` is how many are wanted. Dropped early, it may leave messages to their leases.
-    async fn next(&mut self, missing: Option<u64>) -> Result<Delivery, Error> {
+    /// Returns the next delivery, fetching at most `remaining`. If the future is dropped during a poll, the
+    /// fetched messages stay leased until they expire.
+    async fn next(&mut self, remaining: Option<u64>) -> Result<Delivery, Error> {
         match self {
             Self::Stream(subscription) => match subscription.next().await {
                 Some(delivery) => delivery,
                 None => std::future::pending().await,
             },
-            Self::Polls(polls) => polls.next(missing.unwrap_or(u64::MAX)).await,
+            Self::Poller(polls) => polls.next(remaining.unwrap_or(u64::MAX)).await,
         }
     }
 
-    /// Gives back what was taken and not handled; a stream's end does that by itself.
-    fn give_back(&mut self, settling: &Settling) {
-        if let Self::Polls(polls) = self {
+    /// Nacks polled messages that were never printed. A stream requeues its own when it closes.
+    fn requeue_buffered(&mut self, tracker: &SettlementTracker) {
+        if let Self::Poller(polls) = self {
             for delivery in polls.taken.drain(..) {
-                settling.send(delivery.nack_with(Nack::unstarted()));
+                tracker.send(delivery.nack_with(Nack::unstarted()));
             }
         }
     }
 }
 
-impl Polls {
-    async fn next(&mut self, missing: u64) -> Result<Delivery, Error> {
+impl Poller {
+    async fn next(&mut self, remaining: u64) -> Result<Delivery, Error> {
         loop {
             if let Some(delivery) = self.taken.pop_front() {
                 return Ok(delivery);
             }
-            let max = u32::try_from(missing.min(self.batch)).unwrap_or(1);
+            let max = u32::try_from(remaining.min(self.batch)).unwrap_or(1);
             match self.client.receive(&self.queue, max, WAIT, self.lease).await {
                 Ok(deliveries) => self.taken.extend(deliveries),
                 Err(error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_))) => {

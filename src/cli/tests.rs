@@ -1,3 +1,5 @@
+//! Tests of argument parsing: valid command lines, usage errors and the wording of value errors.
+
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 
@@ -13,7 +15,7 @@ fn the_command_line_is_consistent() {
 }
 
 #[test]
-fn global_flags_stand_anywhere() {
+fn global_flags_are_accepted_before_and_after_the_subcommand() {
     for line in
         ["bbq --json --http2 --profile p.toml queue list", "bbq queue list --json --http2 --profile p.toml"]
     {
@@ -24,7 +26,7 @@ fn global_flags_stand_anywhere() {
 }
 
 #[test]
-fn what_is_typed_is_what_is_meant() {
+fn arguments_parse_into_the_expected_fields() {
     for (line, parts) in [
         (
             "bbq queue create a/b --delivery at-most-once --durability buffered --lease-duration 90s",
@@ -71,7 +73,7 @@ fn what_is_typed_is_what_is_meant() {
 }
 
 #[test]
-fn what_makes_no_sense_is_a_usage_error() {
+fn invalid_command_lines_are_usage_errors() {
     for (line, kind) in [
         ("bbq", ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand),
         ("bbq publish", ErrorKind::MissingRequiredArgument),
@@ -101,15 +103,15 @@ fn what_makes_no_sense_is_a_usage_error() {
 }
 
 #[test]
-fn a_wrong_duration_says_what_a_right_one_looks_like() {
+fn an_invalid_duration_error_gives_examples() {
     let error = parsed("bbq receive q --wait 30").unwrap_err().to_string();
     assert!(error.contains("such as 500ms, 30s, 5m"), "{error}");
 }
 
-/// A bound that is crossed is the bound that people hear of, and no tip about `--`, which helps with none of these.
+/// Negative numbers must reach our parsers. Otherwise clap takes them for flags and suggests `--`.
 #[test]
-fn what_is_out_of_bounds_is_told_the_bounds() {
-    for (line, says) in [
+fn an_out_of_range_value_is_rejected_with_its_range() {
+    for (line, expected) in [
         ("bbq queue create q --max-attempts -1", "give a whole number, 0 to 4294967295"),
         ("bbq queue create q --max-messages -1", "give a whole number, 0 or more"),
         ("bbq queue create q --max-bytes -1", "64KiB, 16MiB or 2GiB"),
@@ -139,12 +141,12 @@ fn what_is_out_of_bounds_is_told_the_bounds() {
     ] {
         let error = parsed(line).expect_err(line);
         assert_eq!(error.kind(), ErrorKind::ValueValidation, "{line}: {error}");
-        assert!(error.to_string().contains(says), "{line}: {error}");
+        assert!(error.to_string().contains(expected), "{line}: {error}");
     }
 }
 
 #[test]
-fn a_queue_without_a_name_is_told_of_files() {
+fn queue_create_without_a_name_mentions_from() {
     let error = parsed("bbq queue create").unwrap_err().to_string();
     assert!(error.contains("--from <FILE>"), "{error}");
 }

@@ -1,4 +1,7 @@
 //! `bbq token create|list|rotate|revoke`.
+//!
+//! A new secret is printed alone on standard output, so that a script can capture it. The server cannot show
+//! it again.
 
 use std::time::Duration;
 
@@ -10,10 +13,8 @@ use serde_json::{Map, Value, json};
 use super::Global;
 use super::argument::{duration, grant};
 use super::connection::with_client;
-use super::output::Output;
+use super::output::{Column, Output, print_stderr};
 use super::record::{self, object, wire_time};
-use super::table::Column;
-use super::terminal::tell;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenCommand {
@@ -21,17 +22,17 @@ pub(super) enum TokenCommand {
     Create(CreateTokenArgs),
     /// List tokens, without their secrets
     List,
-    /// Replace a token by one with a new secret; both work for a while
+    /// Replace a token with a new one; both are valid during the overlap
     Rotate {
-        /// The token's id, as `list` shows it
+        /// The token's id, as shown by `list`
         id: String,
-        /// How long the old one still works
+        /// How long the old token stays valid
         #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
         overlap: Duration,
     },
-    /// End a token at once
+    /// Revoke a token immediately
     Revoke {
-        /// The token's id, as `list` shows it
+        /// The token's id, as shown by `list`
         id: String,
     },
 }
@@ -40,13 +41,15 @@ pub(super) enum TokenCommand {
 pub(super) struct CreateTokenArgs {
     /// The name of the token
     name: String,
-    /// publish, consume, manage or admin, and for some queues only `:NAME` or `:PREFIX*`; may be given more than once
+    /// publish, consume, manage or admin, optionally limited to queues by `:NAME` or `:PREFIX*`; may be
+    /// repeated
     #[arg(long = "grant", value_name = "GRANT", value_parser = grant, required = true)]
     grants: Vec<proto::Grant>,
-    /// No secret: it is for client certificates with this SPIFFE ID or DNS name, such as 'spiffe://prod/ns/mail/*' or '*.example.com'
+    /// Instead of a secret, accept client certificates with this SPIFFE ID or DNS name, such as
+    /// 'spiffe://prod/ns/mail/*' or '*.example.com'
     #[arg(long = "for", value_name = "PATTERN", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     certificate: Option<String>,
-    /// How long it lasts [default: for ever, or the longest that the server allows]
+    /// How long the token is valid [default: forever, or the server's maximum]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 }
@@ -65,7 +68,7 @@ impl TokenCommand {
             }
             Self::Rotate { id, overlap } => {
                 let rotated = client.rotate_token(&id, overlap).await?;
-                tell(format_args!("token {id} ends within {}", record::length(overlap)));
+                print_stderr(format_args!("token {id} expires within {}", record::format_duration(overlap)));
                 show_secret(&mut output, rotated)
             }
             Self::List => {
@@ -90,7 +93,7 @@ fn show_secret(output: &mut Output, (token, secret): (proto::Token, String)) -> 
     let mut json = json(&token);
     json.insert("secret".to_owned(), secret.clone().into());
     let end = wire_time(token.expires_at).map(|end| format!(", valid until {end}")).unwrap_or_default();
-    tell(format_args!("token {}{end}; keep what follows, it is shown this once:", token.id));
+    print_stderr(format_args!("token {}{end}; save this secret, it is shown only once:", token.id));
     output.record(secret, &json.into())
 }
 

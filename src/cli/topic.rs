@@ -1,4 +1,6 @@
 //! `bbq topic create|list|delete|bind|unbind`.
+//!
+//! A topic stores nothing. It copies each published message to the queues whose bindings match.
 
 use anyhow::Result;
 use bbq_client::proto;
@@ -8,31 +10,30 @@ use serde_json::{Value, json};
 use super::Global;
 use super::argument::attribute;
 use super::connection::with_client;
-use super::output::Output;
-use super::record::{none_of, object, wire_time};
-use super::table::Column;
+use super::output::{Column, Output};
+use super::record::{empty_list_hint, object, wire_time};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopicSubcommand {
-    /// Make a topic; one that is there is a success
+    /// Create a topic; succeeds if it already exists
     Create {
         /// 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
         name: String,
     },
     /// List topics and their bindings
     List {
-        /// Only topics whose name begins so
+        /// Only topics whose name starts with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
-    /// Remove a topic and its bindings
+    /// Delete a topic and its bindings
     Delete {
         /// The topic
         name: String,
     },
     /// Bind a queue to a topic
     Bind(BindingArgs),
-    /// Take a binding back, exactly as it was bound
+    /// Delete the binding with exactly this queue, pattern and attributes
     Unbind(BindingArgs),
 }
 
@@ -40,12 +41,12 @@ pub(super) enum TopicSubcommand {
 pub(super) struct BindingArgs {
     /// The topic
     topic: String,
-    /// The queue, of the same namespace
+    /// The queue, in the same namespace
     queue: String,
-    /// Words joined by dots: * stands for one, # for any number [default: all routing keys match]
+    /// Words separated by dots; * matches one word and # any number [default: match every routing key]
     #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
     pattern: String,
-    /// An attribute that a message must have; may be given more than once
+    /// An attribute that a message must have; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
 }
@@ -56,14 +57,14 @@ impl TopicSubcommand {
         with_client(global, async |client| match self {
             Self::Create { name } => {
                 let topic = client.create_topic(&name).await?;
-                output.record(format_args!("topic {name} is ready"), &shown(&topic))
+                output.record(format_args!("topic {name} is ready"), &topic_json(&topic))
             }
             Self::List { prefix } => {
                 let mut topics = client.all_topics().await?;
                 topics.retain(|topic| topic.name.starts_with(&prefix));
                 let rows: Vec<_> = topics.iter().flat_map(rows).collect();
                 let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES"].map(Column::Text);
-                output.rows(columns, &rows, &none_of(&prefix, "topic"))
+                output.rows(columns, &rows, &empty_list_hint(&prefix, "topic"))
             }
             Self::Delete { name } => {
                 client.delete_topic(&name).await?;
@@ -72,12 +73,12 @@ impl TopicSubcommand {
             Self::Bind(binding) => {
                 let (topic, queue, wire) = binding.parts();
                 client.create_binding(&topic, wire.clone()).await?;
-                output.record(format_args!("queue {queue} is bound to {topic}"), &one(&topic, &wire))
+                output.record(format_args!("queue {queue} is bound to {topic}"), &binding_json(&topic, &wire))
             }
             Self::Unbind(binding) => {
                 let (topic, queue, wire) = binding.parts();
                 client.delete_binding(&topic, wire.clone()).await?;
-                let json = json!({"unbound": one(&topic, &wire)});
+                let json = json!({"unbound": binding_json(&topic, &wire)});
                 output.record(format_args!("queue {queue} is unbound from {topic}"), &json)
             }
         })
@@ -97,7 +98,7 @@ fn attributes(binding: &proto::Binding) -> Value {
     if binding.attributes.is_empty() { Value::Null } else { json!(binding.attributes) }
 }
 
-fn one(topic: &str, binding: &proto::Binding) -> Value {
+fn binding_json(topic: &str, binding: &proto::Binding) -> Value {
     let proto::Binding { queue, pattern, .. } = binding;
     object([
         ("topic", topic.into()),
@@ -108,7 +109,7 @@ fn one(topic: &str, binding: &proto::Binding) -> Value {
     .into()
 }
 
-fn shown(topic: &proto::Topic) -> Value {
+fn topic_json(topic: &proto::Topic) -> Value {
     let binding = |binding: &proto::Binding| {
         object([
             ("queue", binding.queue.as_str().into()),
@@ -125,7 +126,7 @@ fn shown(topic: &proto::Topic) -> Value {
     .into()
 }
 
-/// A row for each binding, and one for a topic without.
+/// Returns one row per binding, or a single row for a topic without bindings.
 fn rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
     let name = &topic.name;
     if topic.bindings.is_empty() {
@@ -135,7 +136,7 @@ fn rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
         let proto::Binding { queue, pattern, attributes } = binding;
         let mut pairs: Vec<_> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
         pairs.sort();
-        ([name.clone(), queue.clone(), pattern.clone(), pairs.join(" ")], one(name, binding))
+        ([name.clone(), queue.clone(), pattern.clone(), pairs.join(" ")], binding_json(name, binding))
     };
     topic.bindings.iter().map(row).collect()
 }
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_binding_is_a_row_and_so_is_a_topic_without() {
+    fn a_topic_has_one_row_per_binding_and_at_least_one() {
         let binding = proto::Binding {
             queue: "q".into(),
             pattern: "a.#".into(),

@@ -1,4 +1,7 @@
-//! `bbq queue watch`: what queues hold and do, again and again. On a terminal it is a screen, see [`super::live`]; elsewhere it prints.
+//! `bbq queue watch`: reports the message counts and rates of queues periodically.
+//!
+//! On a terminal it opens the interactive screen of [`super::live`]. With `--json`, `--count` or redirected
+//! input or output, it prints each report instead.
 
 use std::collections::HashSet;
 use std::io::{self, IsTerminal as _};
@@ -13,18 +16,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Global;
-use super::argument::{duration, whole, wire};
+use super::argument::{duration, integer, to_proto};
 use super::connection::{stop_signal, with_client};
 use super::live;
-use super::output::Output;
-use super::record::{length, object, wire_time};
-use super::table::Column::{self, Number, Text};
+use super::output::{
+    Column::{self, Number, Text},
+    Output,
+};
+use super::record::{format_duration, object, wire_time};
 
-/// The pause after a lost connection.
+/// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long it is known which queues are paused; a report does not say.
-const PAUSED_FOR: Duration = Duration::from_secs(1);
+/// How long the set of paused queues is cached. Stats reports do not include it.
+const PAUSED_CACHE_TTL: Duration = Duration::from_secs(1);
 
 const COLUMNS: usize = 13;
 const TITLES: [Column; COLUMNS] = [
@@ -45,16 +50,16 @@ const TITLES: [Column; COLUMNS] = [
 
 #[derive(Debug, Args)]
 pub(super) struct WatchArgs {
-    /// The queue; all queues if there is none
+    /// The queue [default: all queues]
     name: Option<String>,
-    /// Only queues whose name begins so
+    /// Only queues whose name starts with this prefix
     #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "name")]
     prefix: String,
     /// How often to report, 100ms to 1h
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true, default_value = "1s")]
     interval: Duration,
-    /// End after so many reports
-    #[arg(long, value_name = "COUNT", value_parser = whole::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    /// Exit after this many reports
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
     count: Option<u64>,
 }
 
@@ -62,7 +67,7 @@ pub(super) struct WatchArgs {
 #[derive(Default)]
 struct Paused {
     names: HashSet<String>,
-    known_at: Option<Instant>,
+    refreshed_at: Option<Instant>,
 }
 
 impl WatchArgs {
@@ -79,11 +84,11 @@ impl WatchArgs {
         .await
     }
 
-    /// Shows reports, over further connections if the first one is lost.
+    /// Prints reports, reconnecting as needed.
     async fn watch(&self, client: &Client, stop: &CancellationToken, output: &mut Output) -> Result<()> {
-        let mut missing = self.count;
-        while missing != Some(0) && !stop.is_cancelled() {
-            match self.stream(client, stop, &mut missing, output).await {
+        let mut remaining = self.count;
+        while remaining != Some(0) && !stop.is_cancelled() {
+            match self.stream(client, stop, &mut remaining, output).await {
                 Ok(()) => return Ok(()),
                 Err(error) => match error.downcast_ref::<Error>() {
                     Some(Error::Unavailable(_) | Error::Connect { .. }) => {
@@ -104,17 +109,17 @@ impl WatchArgs {
         &self,
         client: &Client,
         stop: &CancellationToken,
-        missing: &mut Option<u64>,
+        remaining: &mut Option<u64>,
         output: &mut Output,
     ) -> Result<()> {
         let request = proto::WatchStatsRequest {
             queue: self.name.clone().unwrap_or_default(),
-            interval: Some(wire(self.interval)),
+            interval: Some(to_proto(self.interval)),
             prefix: self.prefix.clone(),
         };
         let mut paused = Paused::default();
         let mut reports = client.watch_stats(request).await?;
-        while *missing != Some(0) {
+        while *remaining != Some(0) {
             let report = tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -124,20 +129,20 @@ impl WatchArgs {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                () = paused.learn(client, self) => {}
+                () = paused.refresh(client, self) => {}
             }
             show(&report, &paused.names, output)?;
-            *missing = missing.map(|missing| missing - 1);
+            *remaining = remaining.map(|remaining| remaining - 1);
         }
         Ok(())
     }
 }
 
 impl Paused {
-    /// Asks, if what is known is old. Cancel safe. Without an answer nothing changes: who may watch may not always ask, and of a lost
-    /// connection the reports tell.
-    async fn learn(&mut self, client: &Client, watch: &WatchArgs) {
-        if self.known_at.is_some_and(|at| at.elapsed() < PAUSED_FOR) {
+    /// Reloads the set if the cache has expired. Cancel safe. Errors are ignored: the token may lack the
+    /// permission to list queues, and the stats stream reports a lost connection.
+    async fn refresh(&mut self, client: &Client, watch: &WatchArgs) {
+        if self.refreshed_at.is_some_and(|at| at.elapsed() < PAUSED_CACHE_TTL) {
             return;
         }
         let queues = match &watch.name {
@@ -148,7 +153,7 @@ impl Paused {
             let is_paused = |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|set| set.paused);
             self.names = queues.into_iter().filter(is_paused).map(|queue| queue.name).collect();
         }
-        self.known_at = Some(Instant::now());
+        self.refreshed_at = Some(Instant::now());
     }
 }
 
@@ -173,15 +178,15 @@ fn cells(report: &proto::QueueReport, at: Option<SystemTime>, is_paused: bool) -
     let age = at.zip(oldest).map(|(at, oldest)| at.duration_since(oldest).unwrap_or_default());
     let [ready, delayed, leased, consumers] =
         [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
-    // Their columns are there when there are some.
+    // Empty cells hide these columns unless some queue has such messages.
     let [blocked, dead] =
         [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
     let [published, delivered, acked] =
         [report.published_per_second, report.delivered_per_second, report.acked_per_second]
             .map(|rate| format!("{rate:.0}"));
     let size = HumanBytes(stats.bytes).to_string();
-    // Whole seconds: the next report is as far away.
-    let oldest = age.map(|age| length(Duration::from_secs(age.as_secs()))).unwrap_or_default();
+    // Whole seconds are enough at the default interval.
+    let oldest = age.map(|age| format_duration(Duration::from_secs(age.as_secs()))).unwrap_or_default();
     let name = report.queue.clone();
     let state = if is_paused { "paused".to_owned() } else { String::new() };
     [name, ready, delayed, blocked, leased, dead, consumers, size, oldest, published, delivered, acked, state]
@@ -213,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_reads_the_same_in_both_shapes() {
+    fn a_report_has_the_same_values_in_text_and_json() {
         let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
         let stats = proto::QueueStats {
             ready: 3,

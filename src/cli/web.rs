@@ -1,6 +1,7 @@
-//! `bbq web`.
+//! `bbq web`: prints the address of the server's web page, with the token, and opens it in a browser.
 //!
-//! The address holds the token. Other users see what programs are started with, so a browser gets a file that leads there.
+//! Other users can see a process's arguments, so the address is never passed to the browser directly. The
+//! browser gets a private HTML file that redirects to it.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -20,8 +21,8 @@ use super::record::object;
 use crate::config::Config;
 use crate::server::PAGE;
 
-/// The file that leads a browser to the page.
-const LEADS: &str = "web.html";
+/// The redirect file, created beside the profile.
+const REDIRECT_FILE: &str = "web.html";
 
 #[derive(Debug, Args)]
 pub(super) struct WebArgs {
@@ -36,36 +37,36 @@ impl WebArgs {
         let page = match fs::read_to_string(path.with_file_name(PAGE)) {
             Ok(page) => page.trim().to_owned(),
             // The profile was copied from another machine.
-            Err(_) => usual(&profile.url).ok_or_else(|| {
+            Err(_) => guess_address(&profile.url).ok_or_else(|| {
                 anyhow!(
-                    "{} does not say where the page is; open it in a browser and log in with the token",
+                    "{} does not give the web page's address; open it in a browser and log in with the token",
                     path.display()
                 )
             })?,
         };
         let token = profile.token_file.map(std::fs::read_to_string).transpose()?.or(profile.token);
-        // At a guessed address without TLS, another program could get the token.
+        // Never send the token to a guessed address without TLS: another program could be listening there.
         let token = token.filter(|_| page.starts_with("https:") || path.with_file_name(PAGE).exists());
         let address = token.map_or_else(|| page.clone(), |token| format!("{page}/#token={}", token.trim()));
         Output::new(global).record(&address, &object([("address", address.as_str().into())]).into())?;
         let has_browser = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
         if !self.no_open && (has_browser || cfg!(target_os = "macos")) {
-            // The address is printed: whoever has no browser opens it elsewhere.
-            if let Err(error) = open(&path.with_file_name(LEADS), &address).await {
-                super::tell(format_args!("no browser was opened: {error}"));
+            // Not fatal, because the address has been printed.
+            if let Err(error) = open(&path.with_file_name(REDIRECT_FILE), &address).await {
+                super::print_stderr(format_args!("cannot open a browser: {error}"));
             }
         }
         Ok(())
     }
 }
 
-/// Where the page of a server is unless it says otherwise.
-fn usual(url: &str) -> Option<String> {
+/// Guesses the page's address from the server's URL and the default web port.
+fn guess_address(url: &str) -> Option<String> {
     let url: Uri = url.split(',').next()?.parse().ok()?;
     let port = Config::default().web.listen.0?.port();
     let host = url.host()?;
-    let is_here = ["localhost", "127.0.0.1", "[::1]"].contains(&host);
-    Some(format!("http{}://{host}:{port}", if is_here { "" } else { "s" }))
+    let is_loopback = ["localhost", "127.0.0.1", "[::1]"].contains(&host);
+    Some(format!("http{}://{host}:{port}", if is_loopback { "" } else { "s" }))
 }
 
 async fn open(file: &Path, address: &str) -> io::Result<()> {
@@ -81,11 +82,11 @@ async fn open(file: &Path, address: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::usual;
+    use super::guess_address;
 
     #[test]
-    fn the_page_of_another_machine_has_tls() {
-        let page = |url| usual(url).unwrap();
+    fn the_guessed_address_uses_tls_unless_it_is_loopback() {
+        let page = |url| guess_address(url).unwrap();
         assert_eq!(page("https://queue.example:6789,https://b:1"), "https://queue.example:6791");
         assert_eq!(page("https://127.0.0.1:7000"), "http://127.0.0.1:6791");
     }

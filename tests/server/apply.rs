@@ -96,7 +96,7 @@ async fn queues_are_created_from_a_file() {
     let refused = server.run(&["queue", "create", "--from", &changed]).await.refused();
     assert!(refused.contains("other settings"), "{refused}");
     let told = server.run(&["queue", "create", "--from", &path]).await.stderr;
-    assert_eq!(told, format!("1 topic of {path} left out; `bbq apply -f {path}` makes topics too\n"));
+    assert_eq!(told, format!("1 topic of {path} skipped; `bbq apply -f {path}` creates topics too\n"));
     assert_eq!(server.run(&["topic", "list", "--json"]).await.json(), [] as [Value; 0]);
     for words in [
         &["queue", "create"][..],
@@ -136,7 +136,7 @@ async fn a_file_that_cannot_be_is_refused_as_a_whole() {
         ("[queues.a]\ndead_letter_queue = \"a\"", "a -> a"),
         ("[queues.a]\ndead_letter_queue = \"team/b\"", "team/b is in another namespace"),
         ("[topics.t]\nbindings = [{ queue = \"nobody\" }]", "add [queues.\"nobody\"]"),
-        ("[topics.\"team/t\"]\nbindings = [{ queue = \"made\" }]", "of one namespace"),
+        ("[topics.\"team/t\"]\nbindings = [{ queue = \"made\" }]", "in the same namespace"),
         ("[topics.t]\nbindings = [{ queue = \"made\", pattern = \"x..y\" }]", "a word of it is empty"),
         ("[topics.\"t t\"]", "topic \"t t\""),
         ("[queues.a]\ndead_letter_queue = \"b\"\n[queues.b]\ndead_letter_queue = \"a\"", "a -> b, b -> a"),

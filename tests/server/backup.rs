@@ -99,7 +99,7 @@ async fn a_backup_under_load_holds_all_that_was_confirmed_before_it() {
     assert_eq!(made["bytes"].as_u64().unwrap(), fs::metadata(&file).unwrap().len());
     assert_eq!(mode(&file), 0o600, "every message is in it");
     let again = server.run(&["backup", file_text]).await.refused();
-    assert!(again.contains("is there already"), "{again}");
+    assert!(again.contains("already exists"), "{again}");
 
     let restored = Cli::new(&["restore", file_text, "--data-dir", data_text, "--json"]).run().await.json();
     assert_eq!(
@@ -169,7 +169,7 @@ async fn a_backup_that_fails_leaves_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("b");
     let missing = server.run(&["backup", directory.path().join("no/b").to_str().unwrap()]).await.refused();
-    assert!(missing.contains("can't be made"), "{missing}");
+    assert!(missing.contains("cannot create"), "{missing}");
     server.kill().await;
     let mut backup = server.cli(&["backup", file.to_str().unwrap()]).spawn();
     backup.signal(Signal::TERM);

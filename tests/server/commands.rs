@@ -146,7 +146,7 @@ async fn a_command_that_fails_gets_the_message_again() {
         seen.display()
     );
     let output = server.run(&["subscribe", "q", "--exec", &command, "--count", "2", "--json"]).await;
-    assert!(output.stderr.contains("message 1") && output.stderr.contains("given back"), "{output:?}");
+    assert!(output.stderr.contains("message 1") && output.stderr.contains("nacked"), "{output:?}");
     let outcome = |attempt: u32, outcome: &str, code: i32| json!({"queue": "q", "sequence": 1, "attempt": attempt, "outcome": outcome, "exit_code": code});
     assert_eq!(output.json(), [outcome(1, "nacked", 1), outcome(2, "acked", 0)]);
     assert_eq!(std::fs::read_to_string(seen).unwrap(), "q 1 1 text hello\nq 1 2 text hello\n");
@@ -378,7 +378,7 @@ async fn one_deduplication_id_is_for_one_message() {
     ] {
         let output = server.run(&[words, &["--dedup-id", "x"]].concat()).await;
         assert_eq!(output.code, Some(2), "{words:?}: {output:?}");
-        assert!(output.stderr.contains("publish each with an id of its own"), "{output:?}");
+        assert!(output.stderr.contains("publish each with its own id"), "{output:?}");
     }
     assert_eq!(shown(&server).await["ready"], 0);
     server.run(&["publish", "--topic", "t", "a", "--dedup-id", "x"]).await.ok();

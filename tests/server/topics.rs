@@ -400,7 +400,7 @@ async fn the_commands_make_bind_list_and_publish() {
     let lines = server.cli(&[&publish[..], &["--lines", "-"]].concat()).stdin("a\nb\nc\n").run().await.json();
     assert_eq!((&lines[0]["published"], &lines[0]["stored"]), (&json!(3), &json!(3)));
     let none = server.run(&["publish", "--topic", "t", "--routing-key", "orders.eu", "x"]).await.ok();
-    assert_eq!(none, "no queue took it\n");
+    assert_eq!(none, "no binding matched\n");
     let often = server.run(&["publish", "--topic", "t", "x", "--count", "3", "--json"]).await.json();
     assert_eq!((&often[0]["published"], &often[0]["unroutable"]), (&json!(3), &json!(3)));
     let refused = server.run(&["queue", "delete", "q"]).await.refused();

@@ -207,7 +207,7 @@ async fn what_fails_where_nothing_comes_back_is_said_to_be_lost() {
     server.run(&["publish", "once", "x"]).await.ok();
     let output = server.run(&["subscribe", "once", "--exec", "exit 3", "--count", "1", "--json"]).await;
     assert!(output.stderr.contains("at most once and lost"), "{output:?}");
-    assert!(!output.stderr.contains("given back"), "{output:?}");
+    assert!(!output.stderr.contains("nacked"), "{output:?}");
     let expected = json!({"queue": "once", "sequence": 1, "attempt": 1, "outcome": "lost", "exit_code": 3});
     assert_eq!(output.json(), [expected]);
 }
@@ -272,7 +272,7 @@ async fn acks_that_a_lost_server_does_not_get_are_told_once() {
     assert_eq!(worker.ended().await.code(), Some(1));
     let told = worker.stderr.now();
     assert!(!told.contains("settlements failed"), "{told}");
-    assert!(told.ends_with("error: 3 messages were not settled and will come back\n"), "{told}");
+    assert!(told.ends_with("error: 3 messages were not settled and will be redelivered\n"), "{told}");
     let mut warnings: Vec<_> = told.lines().filter(|line| line.starts_with("warning: ")).collect();
     let count = warnings.len();
     warnings.dedup();

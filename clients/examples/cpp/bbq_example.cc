@@ -1,5 +1,5 @@
-// A consumer in C++, over HTTP/2 with what tools/generate-client makes: publish, subscribe, ack, cancel, and get back at once
-// what the cancelled stream still held.
+// A C++ client over HTTP/2, using the code from tools/generate-client. It publishes, subscribes, acks one
+// message, cancels the stream, and receives the messages that the cancel requeued.
 //
 //   bbq_example ADDRESS CA_FILE TOKEN QUEUE
 
@@ -23,8 +23,8 @@ namespace {
 using bbq::v1::AdminService;
 using bbq::v1::QueueService;
 
-// How long a call may take. Without a deadline a call waits for ever for a server that is not there.
-constexpr std::chrono::seconds kPatience{30};
+// The deadline of each call. Without one, a call to an unresponsive server blocks forever.
+constexpr std::chrono::seconds kDeadline{30};
 
 std::string ReadFile(const std::string& path) {
   std::ifstream file(path, std::ios::binary);
@@ -34,15 +34,15 @@ std::string ReadFile(const std::string& path) {
   return text.str();
 }
 
-// TLS with the server's own authority, and the bearer token with every call.
+// Connects over TLS with the server's CA, and sends the bearer token with every call.
 std::shared_ptr<grpc::Channel> Connect(const std::string& address, const std::string& ca_file, const std::string& token) {
   grpc::SslCredentialsOptions tls;
   tls.pem_root_certs = ReadFile(ca_file);
   auto credentials = grpc::CompositeChannelCredentials(grpc::SslCredentials(tls), grpc::AccessTokenCredentials(token));
   grpc::ChannelArguments arguments;
-  // One body may have 4 MiB, the most that gRPC takes by default for a whole response.
+  // A body can be 4 MiB, which is already gRPC's default limit for a whole response.
   arguments.SetMaxReceiveMessageSize(32 << 20);
-  // A stream that waits for messages must notice by itself that the server is gone.
+  // Keep-alive pings let an idle stream detect a dead server.
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, 10'000);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, 5'000);
   arguments.SetInt(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);
@@ -60,7 +60,7 @@ template <typename Stub, typename Request, typename Response>
 Response Call(Stub& stub, grpc::Status (Stub::*method)(grpc::ClientContext*, const Request&, Response*),
               const Request& request) {
   grpc::ClientContext context;
-  context.set_deadline(std::chrono::system_clock::now() + kPatience);
+  context.set_deadline(std::chrono::system_clock::now() + kDeadline);
   Response response;
   Check((stub.*method)(&context, request, &response), Request::descriptor()->name());
   return response;
@@ -70,9 +70,9 @@ void Ack(QueueService::Stub& queues, const std::string& queue, const std::string
   bbq::v1::AckRequest request;
   request.set_queue(queue);
   request.add_receipts(receipt);
-  // The call succeeds even if a receipt no longer counts; then it says so here.
-  const auto answer = Call(queues, &QueueService::Stub::Ack, request);
-  for (const auto& failure : answer.failures()) {
+  // The call succeeds even for a stale receipt, and lists it in `failures`.
+  const auto response = Call(queues, &QueueService::Stub::Ack, request);
+  for (const auto& failure : response.failures()) {
     throw std::runtime_error("not acked: " + bbq::v1::ReceiptFailureReason_Name(failure.reason()));
   }
 }
@@ -115,7 +115,7 @@ void Run(const std::string& address, const std::string& ca_file, const std::stri
   Ack(*queues, queue, held.front().receipt());
   std::cout << "acked " << held.front().sequence() << std::endl;
 
-  // The cancel gives back what is not acked. Reading to the end is what gRPC wants before Finish.
+  // Cancelling requeues the unacked messages. gRPC requires reading to the end before Finish.
   stream_context.TryCancel();
   while (stream->Read(&response)) {
   }

@@ -9,7 +9,7 @@ import (
 	bbq "bbq.internal/client"
 )
 
-// bodyMax is the largest body that a server takes by default.
+// bodyMax is the server's default limit on a body.
 const bodyMax = 4 * 1024 * 1024
 
 func body(length int) []byte {
@@ -20,7 +20,7 @@ func body(length int) []byte {
 	return body
 }
 
-func largeBody(w *world) {
+func largeBody(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	get(w.client.Publish(w.ctx, w.queue, bbq.Message{Body: body(bodyMax)}))
 	subscription := w.subscribe(1)
@@ -40,7 +40,7 @@ func largeBody(w *world) {
 	must(delivery.Ack(w.ctx))
 }
 
-func binaryBodies(w *world) {
+func binaryBodies(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	bodies := [][]byte{{}, nil, make([]byte, 1000), {0xff, 0xfe, 0xc3, 0x28}, []byte("\r\n\r\n")}
 	for value := range 256 {
@@ -59,7 +59,7 @@ func binaryBodies(w *world) {
 	}
 }
 
-func unicode(w *world) {
+func unicode(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	attributes := map[string]string{
 		"ключ":          "значение",

@@ -12,13 +12,13 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func receive(w *world) *bbq.Delivery {
+func receive(w *fixture) *bbq.Delivery {
 	received := get(w.client.Receive(w.ctx, w.queue, 1, 10*time.Second))
 	same("how many came", len(received), 1)
 	return received[0]
 }
 
-func leaseExpiry(w *world) {
+func leaseExpiry(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue, bbq.LeaseDuration(time.Second)))
 	w.publish("late")
 	since := time.Now()
@@ -42,7 +42,7 @@ func leaseExpiry(w *world) {
 	w.counts(0, 0)
 }
 
-func leaseExtension(w *world) {
+func leaseExtension(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue, bbq.LeaseDuration(20*time.Second)))
 	w.publish("slow")
 	subscription := w.client.Subscribe(w.ctx, w.queue)
@@ -55,7 +55,7 @@ func leaseExtension(w *world) {
 	must(delivery.Ack(w.ctx))
 }
 
-func staleReceipt(w *world) {
+func staleReceipt(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	must(w.client.EnsureQueue(w.ctx, w.queue+"-2"))
 	w.publishNumbers(2)
@@ -75,13 +75,13 @@ func staleReceipt(w *world) {
 	current := w.next(w.subscribe(0))
 	failed, ok := errors.AsType[*bbq.ReceiptError](second.Ack(w.ctx))
 	same("whether the ack is refused", ok, true)
-	same("the ack", *failed, bbq.ReceiptError{Receipt: second.Receipt, Why: "SUPERSEDED"})
+	same("the ack", *failed, bbq.ReceiptError{Receipt: second.Receipt, Reason: "SUPERSEDED"})
 	_, err := w.client.Queues.Transact(w.ctx, &bbqv1.TransactRequest{Acks: []*bbqv1.AckRequest{{Queue: w.queue, Receipts: old}}})
 	refused("transact", err, connect.CodeAborted, "STALE_RECEIPT")
 	must(current.Ack(w.ctx))
 }
 
-func noRoom(w *world) {
+func noRoom(w *fixture) {
 	full := w.queue + "-full"
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	must(w.client.EnsureQueue(w.ctx, full, bbq.MaxMessages(1)))
@@ -99,7 +99,7 @@ func noRoom(w *world) {
 	w.counts(0, 0)
 }
 
-func handler(w *world) {
+func handler(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	w.publishNumbers(1)
 	times := make(chan time.Time, 10)
@@ -115,7 +115,7 @@ func handler(w *world) {
 		select {
 		case came[i] = <-times:
 		case <-time.After(bound):
-			panic(failure{fmt.Errorf("it came %d times", i)})
+			panic(failure{fmt.Errorf("it was delivered %d times", i)})
 		}
 	}
 	same("whether the delay lasted", came[1].Sub(came[0]) >= 900*time.Millisecond, true)

@@ -1,4 +1,4 @@
-// The runner of clients/conformance/scenarios.md for this client; the page says what each scenario does and expects.
+// Command conformance runs one scenario of clients/conformance/scenarios.md, which specifies its steps.
 package main
 
 import (
@@ -11,11 +11,11 @@ import (
 	bbq "bbq.internal/client"
 )
 
-var scenarios = map[string]func(*world){
+var scenarios = map[string]func(*fixture){
 	"publish-consume": publishConsume,
 	"cancel":          cancel,
-	"restart":         outlived("restart"),
-	"kill":            outlived("kill"),
+	"restart":         survives("restart"),
+	"kill":            survives("kill"),
 	"idle":            idle,
 	"lease-expiry":    leaseExpiry,
 	"lease-extension": leaseExtension,
@@ -34,24 +34,24 @@ var scenarios = map[string]func(*world){
 }
 
 func main() {
-	world := world{ctx: context.Background()}
+	fixture := fixture{ctx: context.Background()}
 	scenario := flag.String("scenario", "", "what to do")
 	transport := flag.String("transport", "", "h3 or h2")
-	flag.StringVar(&world.queue, "queue", "", "an unused queue")
-	flag.IntVar(&world.messages, "messages", 0, "how many messages")
-	flag.IntVar(&world.subscriptions, "subscriptions", 0, "how many subscriptions")
+	flag.StringVar(&fixture.queue, "queue", "", "an unused queue")
+	flag.IntVar(&fixture.messages, "messages", 0, "how many messages")
+	flag.IntVar(&fixture.subscriptions, "subscriptions", 0, "how many subscriptions")
 	flag.Parse()
-	if err := run(&world, *scenario, *transport); err != nil {
+	if err := run(&fixture, *scenario, *transport); err != nil {
 		say(map[string]string{"result": "failed", "why": strings.Join(strings.Fields(err.Error()), " ")})
 		os.Exit(1)
 	}
-	// A worker goes on until it is told to end, and has no result.
+	// A worker runs until it is signalled, and reports no result.
 	if *scenario != "work" {
 		say(map[string]string{"result": "passed"})
 	}
 }
 
-func run(world *world, scenario, transport string) (err error) {
+func run(fixture *fixture, scenario, transport string) (err error) {
 	defer func() {
 		if raised := recover(); raised != nil {
 			failed, ok := raised.(failure)
@@ -61,16 +61,16 @@ func run(world *world, scenario, transport string) (err error) {
 			err = failed.error
 		}
 	}()
-	world.profile = *get(bbq.FindProfile())
-	world.profile.Transport = map[string]string{"h3": "http3", "h2": "http2"}[transport]
+	fixture.profile = *get(bbq.FindProfile())
+	fixture.profile.Transport = map[string]string{"h3": "http3", "h2": "http2"}[transport]
 	if scenario == "work" {
-		return work(world)
+		return work(fixture)
 	}
 	do, ok := scenarios[scenario]
 	if !ok {
 		return fmt.Errorf("no scenario %s", scenario)
 	}
-	world.client = get(world.profile.Connect(world.ctx))
-	do(world)
-	return world.client.Close()
+	fixture.client = get(fixture.profile.Connect(fixture.ctx))
+	do(fixture)
+	return fixture.client.Close()
 }

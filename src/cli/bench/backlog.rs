@@ -1,4 +1,6 @@
-//! `bbq bench backlog`: fill a queue, restart the server, drain the queue.
+//! `bbq bench backlog`: fills a queue, restarts the server, and drains the queue.
+//!
+//! It reports throughput, restart time, memory and disk use. It always spawns its own server.
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, Message, PublisherOptions};
@@ -9,26 +11,25 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::super::Global;
-use super::super::argument::whole;
+use super::super::argument::integer;
 use super::super::output::Output;
-use super::figures::Figures;
+use super::report::{Report, allocated, status_kib};
 use super::target::BenchServer;
-use super::usage::{allocated, status_kib};
-use super::{At, BenchDurability};
+use super::{BenchDurability, TargetArgs};
 
 /// Fill a queue, restart the server, drain the queue
 #[derive(Debug, Args)]
 pub(super) struct Backlog {
-    /// How many messages
-    #[arg(long, default_value_t = 1_000_000, value_parser = whole::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    /// The number of messages
+    #[arg(long, default_value_t = 1_000_000, value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
     messages: u64,
-    /// Bytes of each body
-    #[arg(long, default_value_t = 256, value_parser = whole::<u32>(0..=4 << 20), allow_negative_numbers = true)]
+    /// The size of each body in bytes
+    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(0..=4 << 20), allow_negative_numbers = true)]
     size: u32,
     /// The kind of message bodies
     #[arg(long, value_enum, default_value_t = Bodies::Text)]
     bodies: Bodies,
-    /// Kill the server instead of ending it in order
+    /// Restart with SIGKILL instead of SIGTERM
     #[arg(long)]
     kill: bool,
 }
@@ -38,47 +39,47 @@ const QUEUE: &str = "backlog";
 /// The kind of message bodies. It matters because the server compresses them on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Bodies {
-    /// Orders as JSON, each different
+    /// JSON orders with varying content
     Text,
-    /// Random bytes, which can't be compressed
+    /// Random bytes, which are incompressible
     Random,
 }
 
 impl Backlog {
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
     pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
-        let at = At { spawn: true, durability: BenchDurability::Synced };
-        let mut target = BenchServer::reach(&at, global).await?;
+        let target_args = TargetArgs { spawn: true, durability: BenchDurability::Synced };
+        let mut target = BenchServer::open(&target_args, global).await?;
         let client = target.connect().await?;
         target.queue(&client, QUEUE).await?;
         let messages = self.messages as f64;
-        let mut figures = Figures::default();
-        figures.add("messages", messages, "");
+        let mut report = Report::default();
+        report.add("messages", messages, "");
 
-        let begun = Instant::now();
+        let started = Instant::now();
         self.fill(&client).await?;
-        figures.add("fill_per_s", messages / begun.elapsed().as_secs_f64(), "msg/s confirmed");
-        figures.add("filled_rss_mib", rss_mib(&target), "MiB");
+        report.add("fill_per_s", messages / started.elapsed().as_secs_f64(), "msg/s confirmed");
+        report.add("filled_rss_mib", rss_mib(&target), "MiB");
         let disk = target.data().map_or(0, |data| allocated(&data));
-        figures.add("disk_per_payload", disk as f64 / (messages * f64::from(self.size.max(1))), "x");
+        report.add("disk_per_payload", disk as f64 / (messages * f64::from(self.size.max(1))), "x");
         drop(client);
 
-        let begun = Instant::now();
+        let started = Instant::now();
         target.restart(if self.kill { Signal::KILL } else { Signal::TERM }).await?;
         let client = target.connect().await?;
         let stats = client.get_queue(QUEUE).await?.stats.unwrap_or_default();
-        figures.add("restart_s", begun.elapsed().as_secs_f64(), "s, from the signal to the first answer");
+        report.add("restart_s", started.elapsed().as_secs_f64(), "s, from the signal to the first response");
         if stats.ready != self.messages {
-            bail!("{} messages are there after the restart, not {}", stats.ready, self.messages);
+            bail!("found {} messages after the restart, expected {}", stats.ready, self.messages);
         }
-        figures.add("restarted_rss_mib", rss_mib(&target), "MiB");
+        report.add("restarted_rss_mib", rss_mib(&target), "MiB");
 
-        let begun = Instant::now();
+        let started = Instant::now();
         self.drain(&client).await?;
-        figures.add("drain_per_s", messages / begun.elapsed().as_secs_f64(), "msg/s acked");
-        figures.add("drained_rss_mib", rss_mib(&target), "MiB");
+        report.add("drain_per_s", messages / started.elapsed().as_secs_f64(), "msg/s acked");
+        report.add("drained_rss_mib", rss_mib(&target), "MiB");
         target.finish().await?;
-        output.record(figures.text(), &figures.json())
+        output.record(report.text(), &report.json())
     }
 
     async fn fill(&self, client: &Client) -> Result<()> {
@@ -86,7 +87,7 @@ impl Backlog {
         let publisher = client.publisher_with(QUEUE, options);
         let mut random = SmallRng::seed_from_u64(1);
         for number in 0..self.messages {
-            // Errors reach the flush.
+            // `flush` reports any error.
             drop(publisher.publish(Message::new(self.body(number, &mut random))).await);
         }
         Ok(publisher.flush().await?)
@@ -126,7 +127,7 @@ impl Backlog {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures for people")]
+#[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
 fn rss_mib(target: &BenchServer) -> f64 {
     let kib = target.pid().and_then(|pid| status_kib(&pid.to_string(), "VmRSS:"));
     kib.unwrap_or_default() as f64 / 1024.0

@@ -1,14 +1,12 @@
-//! `bbq bench`: how fast it is, measured from the outside.
+//! `bbq bench`: measures a server's throughput and latency as an ordinary client.
 //!
-//! Every publish is confirmed and every message acked; the time of sending travels in the body. What it prints was
-//! measured in this run and nothing else.
+//! Every publish is confirmed and every message acked. Each body starts with its send time, from which the
+//! consumer computes the end-to-end latency.
 
 mod backlog;
 mod cancel;
-mod figures;
-mod pace;
+mod report;
 mod target;
-mod usage;
 mod workload;
 
 use anyhow::Result;
@@ -18,21 +16,21 @@ use workload::Workload;
 use super::Global;
 use super::output::Output;
 
-/// How fast a server is.
+/// Measure a server's throughput and latency
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Bench {
     #[command(subcommand)]
-    what: Option<What>,
+    command: Option<BenchCommand>,
     #[command(flatten)]
     workload: Workload,
     #[command(flatten)]
-    at: At,
+    target_args: TargetArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// From the cancel of a stream to the redelivery of all it held
+enum BenchCommand {
+    /// Measure the time from cancelling a stream to the redelivery of its messages
     Cancel(cancel::Cancel),
     /// Fill a queue, restart the server, drain the queue
     Backlog(backlog::Backlog),
@@ -40,11 +38,11 @@ enum What {
 
 /// The server to measure.
 #[derive(Clone, Debug, Args)]
-struct At {
-    /// Start a server of its own, in a directory that is gone afterwards, instead of using the profile's
+struct TargetArgs {
+    /// Start a temporary server instead of using the one in the profile
     #[arg(long, conflicts_with = "profile")]
     spawn: bool,
-    /// The durability of a confirmed publish
+    /// The durability of the benchmark's queue
     #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
     durability: BenchDurability,
 }
@@ -58,10 +56,10 @@ enum BenchDurability {
 impl Bench {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let mut output = Output::new(global);
-        match self.what {
-            None => self.workload.run(&self.at, global, &mut output).await,
-            Some(What::Cancel(cancel)) => cancel.run(global, &mut output).await,
-            Some(What::Backlog(backlog)) => backlog.run(global, &mut output).await,
+        match self.command {
+            None => self.workload.run(&self.target_args, global, &mut output).await,
+            Some(BenchCommand::Cancel(cancel)) => cancel.run(global, &mut output).await,
+            Some(BenchCommand::Backlog(backlog)) => backlog.run(global, &mut output).await,
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The server that is measured: the profile's, or one of its own.
+//! The server under test: the one in the profile, or a child process with a temporary data directory.
+//!
+//! Its process id, metrics and data directory are available only if it was spawned.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -12,47 +14,49 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use super::super::Global;
-use super::{At, BenchDurability};
+use super::{BenchDurability, TargetArgs};
 
-/// A server to measure.
 pub(super) struct BenchServer {
     profile: Profile,
-    own: Option<Own>,
+    spawned: Option<SpawnedServer>,
     durability: BenchDurability,
 }
 
-/// A server of our own. It dies with this process.
-struct Own {
+/// A spawned server. It is killed on drop.
+struct SpawnedServer {
     child: Child,
     directory: TempDir,
     operations: String,
 }
 
 impl BenchServer {
-    pub(super) async fn reach(at: &At, global: &Global) -> Result<Self> {
-        let (own, path) = if at.spawn {
-            let own = Own::start(tempfile::tempdir().context("no room for a data directory")?).await?;
-            let path = own.profile();
-            (Some(own), Some(path))
+    pub(super) async fn open(target_args: &TargetArgs, global: &Global) -> Result<Self> {
+        let (spawned, path) = if target_args.spawn {
+            let spawned = SpawnedServer::start(
+                tempfile::tempdir().context("cannot create a temporary data directory")?,
+            )
+            .await?;
+            let path = spawned.profile();
+            (Some(spawned), Some(path))
         } else {
             (None, global.profile.clone())
         };
         let mut profile = Profile::find(path.as_deref())?;
-        // A fallback to HTTP/2 would measure something else than the reader thinks.
+        // Pin the transport: a silent fallback to HTTP/2 would make the results misleading.
         if global.http2 {
             profile.transport = Transport::Http2;
         } else if profile.transport == Transport::Auto && profile.url.starts_with("https:") {
             profile.transport = Transport::Http3;
         }
-        Ok(Self { profile, own, durability: at.durability })
+        Ok(Self { profile, spawned, durability: target_args.durability })
     }
 
-    /// A connection of its own.
+    /// Opens a new connection.
     pub(super) async fn connect(&self) -> Result<Client> {
         Ok(Client::connect_within(Duration::ZERO, self.profile.clone()).await?)
     }
 
-    /// Makes the queue that is measured; it must be empty.
+    /// Creates the benchmark's queue. Fails if it exists and is not empty.
     pub(super) async fn queue(&self, client: &Client, queue: &str) -> Result<()> {
         let durability = match self.durability {
             BenchDurability::Synced => proto::Durability::Synced,
@@ -69,45 +73,45 @@ impl BenchServer {
         Ok(())
     }
 
-    /// The server's process, if it is ours.
+    /// The process id of a spawned server.
     pub(super) fn pid(&self) -> Option<u32> {
-        self.own.as_ref().and_then(|own| own.child.id())
+        self.spawned.as_ref().and_then(|spawned| spawned.child.id())
     }
 
-    /// Where the server shows its metrics, if it is ours.
+    /// The address of a spawned server's metrics endpoint.
     pub(super) fn operations(&self) -> Option<&str> {
-        self.own.as_ref().map(|own| own.operations.as_str())
+        self.spawned.as_ref().map(|spawned| spawned.operations.as_str())
     }
 
-    /// The data directory, if it is ours.
+    /// The data directory of a spawned server.
     pub(super) fn data(&self) -> Option<PathBuf> {
-        self.own.as_ref().map(Own::data)
+        self.spawned.as_ref().map(SpawnedServer::data)
     }
 
-    /// Ends our server with a signal and starts it again on the same data.
+    /// Stops a spawned server with `signal` and starts it again on the same data directory.
     pub(super) async fn restart(&mut self, signal: Signal) -> Result<()> {
-        let Some(mut own) = self.own.take() else {
-            bail!("a server that is not ours can't be restarted; use --spawn");
+        let Some(mut spawned) = self.spawned.take() else {
+            bail!("only a spawned server can be restarted; use --spawn");
         };
-        own.end(signal).await?;
-        let own = Own::start(own.directory).await?;
-        self.profile.url = Profile::load(own.profile())?.url;
-        self.own = Some(own);
+        spawned.end(signal).await?;
+        let spawned = SpawnedServer::start(spawned.directory).await?;
+        self.profile.url = Profile::load(spawned.profile())?.url;
+        self.spawned = Some(spawned);
         Ok(())
     }
 
-    /// Ends our server in order.
+    /// Shuts a spawned server down gracefully.
     pub(super) async fn finish(mut self) -> Result<()> {
-        match &mut self.own {
-            Some(own) => own.end(Signal::TERM).await,
+        match &mut self.spawned {
+            Some(spawned) => spawned.end(Signal::TERM).await,
             None => Ok(()),
         }
     }
 }
 
-impl Own {
+impl SpawnedServer {
     async fn start(directory: TempDir) -> Result<Self> {
-        let program = std::env::current_exe().context("this program can't be found again")?;
+        let program = std::env::current_exe().context("cannot find the path of this executable")?;
         let mut child = Command::new(program)
             .args([
                 "serve",
@@ -124,7 +128,7 @@ impl Own {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("the server can't be started")?;
+            .context("cannot start the server")?;
         let stdout = child.stdout.take().context("the server has no output")?;
         let mut lines = BufReader::new(stdout).lines();
         let mut operations = None;
@@ -151,7 +155,7 @@ impl Own {
     async fn end(&mut self, signal: Signal) -> Result<()> {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         if let Some(id) = id {
-            kill_process(id, signal).context("the server can't be ended")?;
+            kill_process(id, signal).context("cannot signal the server")?;
         }
         self.child.wait().await?;
         Ok(())

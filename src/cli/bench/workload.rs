@@ -1,4 +1,7 @@
-//! The workload: producers and consumers, each with a connection of its own.
+//! The default benchmark: producers and consumers run concurrently, each on its own connection.
+//!
+//! It reports confirmed and end-to-end throughput, latency percentiles and resource usage, and fails if any
+//! message is missing or left over.
 
 use std::collections::VecDeque;
 use std::io::IsTerminal as _;
@@ -16,52 +19,50 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::super::Global;
-use super::super::argument::{positive, whole};
+use super::super::argument::{integer, positive};
 use super::super::output::Output;
-use super::At;
-use super::figures::{Figures, times};
-use super::pace::Pace;
+use super::TargetArgs;
+use super::report::{Report, Usage, latencies};
 use super::target::BenchServer;
-use super::usage::Usage;
 
-/// Bytes of the sending time, which leads every body.
-const STAMP: usize = 8;
-/// Bodies are cut from this many random bytes, so that they can't be compressed and cost no time to make.
+/// The size of the send timestamp at the start of every body.
+const TIMESTAMP_BYTES: usize = 8;
+/// Bodies are slices of this many random bytes, which makes them incompressible and cheap to build.
 const NOISE_BYTES: usize = 4 << 20;
-/// If nothing arrives for so long, something is wrong.
-const STALLED: Duration = Duration::from_secs(60);
+/// How long consumers may take to finish after the last publish.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct Workload {
-    /// The queue; made if it is not there, and it must be empty
+    /// The queue; it is created if missing and must be empty
     #[arg(long, default_value = "bench")]
     queue: String,
-    /// How many messages in all
-    #[arg(long, default_value_t = 200_000, value_parser = whole::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    /// The total number of messages
+    #[arg(long, default_value_t = 200_000, value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
     messages: u64,
-    /// Bytes of each body, at least 8
-    #[arg(long, default_value_t = 1024, value_parser = whole::<u32>(8..=4 << 20), allow_negative_numbers = true)]
+    /// The size of each body in bytes, at least 8
+    #[arg(long, default_value_t = 1024, value_parser = integer::<u32>(8..=4 << 20), allow_negative_numbers = true)]
     size: u32,
-    /// Producers, each with a connection of its own
-    #[arg(long, default_value_t = 4, value_parser = whole::<u32>(1..=1000), allow_negative_numbers = true)]
+    /// The number of producers, each with its own connection
+    #[arg(long, default_value_t = 4, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     producers: u32,
-    /// Consumers, each with a connection of its own
-    #[arg(long, default_value_t = 4, value_parser = whole::<u32>(1..=1000), allow_negative_numbers = true)]
+    /// The number of consumers, each with its own connection
+    #[arg(long, default_value_t = 4, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     consumers: u32,
-    /// Unconfirmed messages of each producer, unsettled ones of each consumer
-    #[arg(long, default_value_t = 256, value_parser = whole::<u32>(1..=10_000), allow_negative_numbers = true)]
+    /// The most unconfirmed messages per producer, and unacked messages per consumer
+    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true)]
     window: u32,
-    /// Messages a second in all; as fast as it goes if not given
+    /// The total messages per second [default: unlimited]
     #[arg(long, value_parser = positive, allow_negative_numbers = true)]
     rate: Option<f64>,
-    /// The most messages of one Publish call [default: what the window allows]
-    #[arg(long, value_parser = whole::<u32>(1..=10_000), allow_negative_numbers = true)]
+    /// The most messages per Publish call [default: as many as the window allows]
+    #[arg(long, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true)]
     batch: Option<u32>,
-    /// Publish calls in flight for each producer
-    #[arg(long, default_value_t = 1, value_parser = whole::<u32>(1..=1000), allow_negative_numbers = true)]
+    /// The most concurrent Publish calls per producer
+    #[arg(long, default_value_t = 1, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     calls: u32,
 }
 
@@ -79,15 +80,15 @@ struct BenchRun {
 struct Measurement {
     published: Duration,
     delivered: Duration,
-    times: Histogram<u64>,
+    latencies: Histogram<u64>,
 }
 
 impl Workload {
-    pub(super) async fn run(&self, at: &At, global: &Global, output: &mut Output) -> Result<()> {
+    pub(super) async fn run(&self, at: &TargetArgs, global: &Global, output: &mut Output) -> Result<()> {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             bail!("--rate must be above 0");
         }
-        let target = BenchServer::reach(at, global).await?;
+        let target = BenchServer::open(at, global).await?;
         let admin = target.connect().await?;
         target.queue(&admin, &self.queue).await?;
         let before = Usage::now(&target).await?;
@@ -98,20 +99,20 @@ impl Workload {
             bail!("{} messages are left in queue {}", left.ready + left.leased, self.queue);
         }
         target.finish().await?;
-        let figures = self.figures(&outcome, usage);
-        output.record(figures.text(), &figures.json())
+        let report = self.report(&outcome, usage);
+        output.record(report.text(), &report.json())
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    fn figures(&self, outcome: &Measurement, usage: Usage) -> Figures {
+    #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
+    fn report(&self, outcome: &Measurement, usage: Usage) -> Report {
         let messages = self.messages as f64;
-        let mut figures = Figures::default();
-        figures.add("messages", messages, "");
-        figures.add("publish_per_s", messages / outcome.published.as_secs_f64(), "msg/s confirmed");
-        figures.add("end_to_end_per_s", messages / outcome.delivered.as_secs_f64(), "msg/s acked");
-        figures.percentiles("", &outcome.times);
-        figures.usage(usage, messages);
-        figures
+        let mut report = Report::default();
+        report.add("messages", messages, "");
+        report.add("publish_per_s", messages / outcome.published.as_secs_f64(), "msg/s confirmed");
+        report.add("end_to_end_per_s", messages / outcome.delivered.as_secs_f64(), "msg/s acked");
+        report.percentiles("", &outcome.latencies);
+        report.usage(usage, messages);
+        report
     }
 
     async fn drive(&self, target: &BenchServer) -> Result<Measurement> {
@@ -139,20 +140,21 @@ impl Workload {
             clients.push(target.connect().await?);
         }
         // The time spent connecting does not count.
-        let begun = run.started.elapsed();
+        let started = run.started.elapsed();
         let mut producers = JoinSet::new();
-        for (place, client) in (0..).zip(clients) {
-            producers.spawn(produce(Arc::clone(&run), client, self.clone(), place));
+        for (index, client) in (0..).zip(clients) {
+            producers.spawn(produce(Arc::clone(&run), client, self.clone(), index));
         }
         join(&mut producers, |()| {}).await?;
-        let published = run.started.elapsed() - begun;
-        let mut all = times();
-        let waited = tokio::time::timeout(STALLED, join(&mut consumers, |times| _ = all.add(times)));
+        let published = run.started.elapsed() - started;
+        let mut all = latencies();
+        let waited =
+            tokio::time::timeout(DRAIN_TIMEOUT, join(&mut consumers, |latencies| _ = all.add(latencies)));
         waited.await.context("messages are missing")??;
-        let delivered = run.started.elapsed() - begun;
+        let delivered = run.started.elapsed() - started;
         futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
-        Ok(Measurement { published, delivered, times: all })
+        Ok(Measurement { published, delivered, latencies: all })
     }
 
     fn options(&self) -> PublisherOptions {
@@ -175,26 +177,26 @@ async fn join<T: 'static>(tasks: &mut JoinSet<Result<T>>, mut each: impl FnMut(T
     Ok(())
 }
 
-/// How many of `total` fall to one of `parts`.
-fn share(total: u64, parts: u64, place: u64) -> u64 {
-    total / parts + u64::from(place < total % parts)
+/// The size of part `index` when `total` is split evenly into `parts`.
+fn share(total: u64, parts: u64, index: u64) -> u64 {
+    total / parts + u64::from(index < total % parts)
 }
 
-async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, place: u32) -> Result<()> {
-    let share = share(workload.messages, workload.producers.into(), place.into());
+async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: u32) -> Result<()> {
+    let share = share(workload.messages, workload.producers.into(), index.into());
     let publisher = client.publisher_with(&run.queue, workload.options());
-    let size = usize::try_from(workload.size).unwrap_or(STAMP);
+    let size = usize::try_from(workload.size).unwrap_or(TIMESTAMP_BYTES);
     let mut random = SmallRng::seed_from_u64(rand::random());
     let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
-    let mut pace = Pace::new(workload.rate, place, workload.producers);
+    let mut pace = Pacer::new(workload.rate, index, workload.producers);
     for _ in 0..share {
         pace.next().await;
         let mut body = BytesMut::with_capacity(size);
         body.put_u64(run.now_us());
         let at = random.random_range(0..NOISE_BYTES);
-        body.put_slice(&run.noise[at..at + size - STAMP]);
+        body.put_slice(&run.noise[at..at + size - TIMESTAMP_BYTES]);
         unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
-        // The window bounds them. This only ends the run at the first error.
+        // The publisher enforces the window. Awaiting here only ends the run at the first error.
         if unconfirmed.len() > window
             && let Some(oldest) = unconfirmed.pop_front()
         {
@@ -205,7 +207,7 @@ async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, place: 
 }
 
 async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<Histogram<u64>> {
-    let mut times = times();
+    let mut latencies = latencies();
     loop {
         let delivery = tokio::select! {
             biased;
@@ -214,7 +216,7 @@ async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<H
         };
         let delivery = delivery.context("the stream ended")??;
         let sent = delivery.body().first_chunk().map_or(0, |stamp| u64::from_be_bytes(*stamp));
-        times.saturating_record(run.now_us().saturating_sub(sent).max(1));
+        latencies.saturating_record(run.now_us().saturating_sub(sent).max(1));
         delivery.ack_later();
         run.bar.inc(1);
         if run.received.fetch_add(1, Ordering::Relaxed) + 1 >= run.total {
@@ -223,7 +225,7 @@ async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<H
         }
     }
     subscription.close().await;
-    Ok(times)
+    Ok(latencies)
 }
 
 impl BenchRun {
@@ -231,7 +233,7 @@ impl BenchRun {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Ends every consumer, those too that look only later.
+    /// Wakes all consumers so that they exit.
     fn finish(&self) {
         self.done.notify_waiters();
         for _ in 0..1000 {
@@ -240,11 +242,51 @@ impl BenchRun {
     }
 }
 
-/// A progress bar, on a terminal.
+/// Returns a progress bar, hidden unless standard error is a terminal.
 fn bar(total: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} {per_sec} {eta}");
     ProgressBar::new(total).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
+}
+
+/// The send schedule of one producer. It is fixed in advance, so slow sends do not lower the rate.
+pub(super) struct Pacer {
+    started: Instant,
+    interval: Option<Duration>,
+    sent: u32,
+}
+
+impl Pacer {
+    /// `rate` is the total messages per second of all `producers`; `None` means unlimited. Producers are
+    /// staggered by `index`, so that they do not all send at the same instant.
+    pub(super) fn new(rate: Option<f64>, index: u32, producers: u32) -> Self {
+        let gap = rate.map(|rate| Duration::from_secs_f64(1.0 / rate));
+        let started = Instant::now() + gap.unwrap_or_default() * index;
+        Self { started, interval: gap.map(|gap| gap * producers), sent: 0 }
+    }
+
+    /// Waits until the next message is due. A producer that has fallen behind catches up.
+    pub(super) async fn next(&mut self) {
+        if let Some(interval) = self.interval {
+            sleep_until(self.started + interval * self.sent).await;
+            self.sent += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn producers_are_staggered() {
+        let began = Instant::now();
+        let mut paces = [0, 1, 2].map(|index| Pacer::new(Some(100.0), index, 3));
+        for turn in 0..6 {
+            paces[turn % 3].next().await;
+            assert_eq!(began.elapsed().as_millis(), 10 * turn as u128);
+        }
+    }
 }

@@ -1,4 +1,6 @@
-//! Draws the screen. Names, bodies and errors come from others, so no control character of theirs reaches the terminal.
+//! Renders a [`Screen`] with ratatui.
+//!
+//! Names, bodies and errors are untrusted, so their control characters are escaped.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,10 +12,10 @@ use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row, Table, TableState, Wrap};
 
-use super::screen::{Deed, OpenedQueue, Screen};
+use super::screen::{OpenedQueue, Screen, UserAction};
 use crate::cli::inspect::preview;
-use crate::cli::record::{self, length};
-use crate::cli::table::visible;
+use crate::cli::output::escape;
+use crate::cli::record::{self, format_duration};
 
 const HELP: &str = "\
 /        filter queues          esc    back
@@ -21,7 +23,7 @@ enter    open, or explain       up, down, page keys, home, end
 
 p        pause or resume        P      purge the queue
 d        delete the message     f      promote it
-r        send a dead letter back to where it came from
+r        redrive a dead letter to its source queue
 s        show messages in one state only
 
 q        quit                   any key closes this";
@@ -41,7 +43,7 @@ const QUEUES: [(&str, u16); 10] = [
 
 const MESSAGES: [(&str, u16); 5] = [("MESSAGE", 10), ("STATE", 8), ("ATTEMPTS", 8), ("AGE", 11), ("KEY", 14)];
 
-const WARNS: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
+const WARNING: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
 
 pub(super) fn screen(frame: &mut Frame<'_>, screen: &Screen) {
     let rows = [Constraint::Length(1), Constraint::Min(3), Constraint::Length(1)];
@@ -51,7 +53,7 @@ pub(super) fn screen(frame: &mut Frame<'_>, screen: &Screen) {
         Some(opened) => queue(frame, middle, screen, opened),
         None => queues(frame, middle, screen),
     }
-    frame.render_widget(last_line(screen), bottom);
+    frame.render_widget(status_line(screen), bottom);
     if screen.shows_help {
         let area = centred(frame.area(), 70, 13);
         frame.render_widget(Clear, area);
@@ -61,10 +63,13 @@ pub(super) fn screen(frame: &mut Frame<'_>, screen: &Screen) {
 
 fn title(screen: &Screen) -> Line<'_> {
     let name = match &screen.opened {
-        Some(opened) if opened.look.state == proto::MessageState::Unspecified => visible(&opened.look.queue),
+        Some(opened) if opened.selection.state == proto::MessageState::Unspecified => {
+            escape(&opened.selection.queue)
+        }
         Some(opened) => {
-            let state = opened.look.state.as_str_name().trim_start_matches("MESSAGE_STATE_").to_lowercase();
-            format!("{}   only {state} messages", visible(&opened.look.queue))
+            let state =
+                opened.selection.state.as_str_name().trim_start_matches("MESSAGE_STATE_").to_lowercase();
+            format!("{}   only {state} messages", escape(&opened.selection.queue))
         }
         None => {
             let more = if screen.report.truncated { "the first " } else { "" };
@@ -72,30 +77,32 @@ fn title(screen: &Screen) -> Line<'_> {
         }
     };
     let mut spans = vec![" BBQ  ".bold(), name.into()];
-    if let Some(why) = &screen.lost {
+    if let Some(error) = &screen.stream_error {
         let age = screen.read_at().and_then(|at| at.elapsed().ok()).map_or_else(String::new, |age| {
-            format!(", figures are {} old", length(Duration::from_secs(age.as_secs())))
+            format!(", data is {} old", format_duration(Duration::from_secs(age.as_secs())))
         });
-        spans.push(Span::styled(format!("  no connection{age}: {}", visible(why)), WARNS));
+        spans.push(Span::styled(format!("  no connection{age}: {}", escape(error)), WARNING));
     }
     Line::from(spans)
 }
 
-fn last_line(screen: &Screen) -> Line<'_> {
-    if let Some(deed) = &screen.question {
-        let what = match deed {
-            Deed::Purge { queue } => format!("Delete all messages of {queue} that nobody has?"),
-            Deed::Delete { sequence, .. } => format!("Delete message {sequence}?"),
-            Deed::Pause { .. } | Deed::BringForward { .. } | Deed::Redrive { .. } => "Go on?".to_owned(),
+fn status_line(screen: &Screen) -> Line<'_> {
+    if let Some(action) = &screen.pending_action {
+        let what = match action {
+            UserAction::Purge { queue } => format!("Delete all messages of {queue} that are not leased?"),
+            UserAction::Delete { sequence, .. } => format!("Delete message {sequence}?"),
+            UserAction::Pause { .. } | UserAction::Promote { .. } | UserAction::Redrive { .. } => {
+                "Continue?".to_owned()
+            }
         };
-        return Line::styled(format!(" {what} y deletes, any other key does not"), WARNS);
+        return Line::styled(format!(" {what} y deletes, any other key does not"), WARNING);
     }
     if screen.is_typing || !screen.filter.is_empty() && screen.opened.is_none() {
         let cursor = if screen.is_typing { "_" } else { "   esc shows all" };
-        return Line::from(format!(" /{}{cursor}", visible(&screen.filter)));
+        return Line::from(format!(" /{}{cursor}", escape(&screen.filter)));
     }
     if let Some(notice) = &screen.notice {
-        return Line::from(format!(" {}", visible(notice))).bold();
+        return Line::from(format!(" {}", escape(notice))).bold();
     }
     Line::from(" / filter   enter open   p pause   ? help   q quit").dim()
 }
@@ -104,7 +111,7 @@ fn queues(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
     let now = screen.read_at();
     let rows = screen.queues().into_iter().map(|report| {
         let stats = report.stats.unwrap_or_default();
-        let is_abandoned = stats.consumers == 0 && stats.ready > 0;
+        let lacks_consumer = stats.consumers == 0 && stats.ready > 0;
         let paused = if screen.paused.contains(&report.queue) { "paused" } else { "" };
         let cells = [
             count(stats.ready),
@@ -118,22 +125,22 @@ fn queues(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
             format!("{:.0}", report.delivered_per_second),
             paused.to_owned(),
         ];
-        let style = |at: usize| if at == 5 && is_abandoned { WARNS } else { Style::new() };
+        let style = |at: usize| if at == 5 && lacks_consumer { WARNING } else { Style::new() };
         let cells = cells.into_iter().enumerate().map(|(at, text)| cell(text).style(style(at)));
-        Row::new(std::iter::once(Cell::from(visible(&report.queue))).chain(cells))
+        Row::new(std::iter::once(Cell::from(escape(&report.queue))).chain(cells))
     });
     table(frame, area, ("NAME", &QUEUES), rows.collect(), screen.selected);
 }
 
 fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
     let Some(details) = &opened.details else {
-        return frame.render_widget(Paragraph::new(" one moment"), area);
+        return frame.render_widget(Paragraph::new(" loading"), area);
     };
     let below = if opened.message().is_some() { area.height / 3 } else { 0 };
     let rows = [Constraint::Length(4), Constraint::Min(3), Constraint::Length(below)];
     let [top, middle, bottom] = Layout::vertical(rows).areas(area);
     let stats = details.queue.stats.unwrap_or_default();
-    let figures = format!(
+    let counts = format!(
         " {} ready   {} delayed   {} leased   {} blocked   {} dead   {} consumers   {}",
         stats.ready,
         stats.delayed,
@@ -143,9 +150,9 @@ fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueu
         stats.consumers,
         HumanBytes(stats.bytes)
     );
-    let said = &details.explanation;
-    let said = format!(" {} {}", visible(&said.explanation), visible(&said.advice));
-    let text = Text::from(vec![Line::from(figures), Line::from(said).bold()]);
+    let explained = &details.explanation;
+    let explained = format!(" {} {}", escape(&explained.explanation), escape(&explained.advice));
+    let text = Text::from(vec![Line::from(counts), Line::from(explained).bold()]);
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), top);
     let now = screen.read_at();
     let rows = details.messages.iter().map(|peeked| {
@@ -173,21 +180,23 @@ fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueu
     }
 }
 
-/// All of a message, and why it is not delivered if the user has asked.
+/// Renders a message's attributes and body, with the delivery explanation if the user requested it.
 fn message(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static> {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let mut lines = Vec::new();
     match &opened.explained {
-        Some((sequence, said)) if *sequence == peeked.sequence => {
-            lines
-                .push(Line::from(format!("{} {}", visible(&said.explanation), visible(&said.advice))).bold());
+        Some((sequence, explained)) if *sequence == peeked.sequence => {
+            lines.push(
+                Line::from(format!("{} {}", escape(&explained.explanation), escape(&explained.advice)))
+                    .bold(),
+            );
         }
         Some(_) | None => lines.push(Line::from("enter: why is it not delivered?").dim()),
     }
     let attributes = message.attributes.iter();
-    lines.extend(attributes.map(|(key, value)| Line::from(format!("{}: {}", visible(key), visible(value)))));
+    lines.extend(attributes.map(|(key, value)| Line::from(format!("{}: {}", escape(key), escape(value)))));
     match std::str::from_utf8(&message.body) {
-        Ok(text) => lines.extend(text.lines().map(|line| Line::from(visible(line)))),
+        Ok(text) => lines.extend(text.lines().map(|line| Line::from(escape(line)))),
         Err(_) => lines.push(Line::from(format!("({} bytes)", message.body.len()))),
     }
     Text::from(lines)
@@ -208,7 +217,7 @@ fn table(
     frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(selected));
 }
 
-/// A figure, at the right of its column.
+/// A right-aligned cell.
 fn cell(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
@@ -221,9 +230,9 @@ fn count(count: u64) -> String {
 fn age(now: Option<SystemTime>, at: Option<prost_types::Timestamp>) -> String {
     let at = at.and_then(|at| SystemTime::try_from(at).ok());
     let age = now.zip(at).map(|(now, at)| now.duration_since(at).unwrap_or_default().as_secs());
-    // Two units are enough: an hour more or less counts for nothing after days.
+    // From one hour on, drop the seconds.
     let round = |secs: u64| if secs < 3600 { secs } else { secs / 60 * 60 };
-    age.map_or_else(String::new, |secs| length(Duration::from_secs(round(secs))))
+    age.map_or_else(String::new, |secs| format_duration(Duration::from_secs(round(secs))))
 }
 
 fn centred(area: Rect, width: u16, height: u16) -> Rect {
@@ -236,7 +245,7 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::told::{Details, ServerUpdate};
+    use super::super::screen::{Details, ServerUpdate};
     use super::*;
 
     fn drawn(shown: &Screen) -> Terminal<TestBackend> {
@@ -250,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_with_messages_that_nobody_wants_is_red() {
+    fn a_queue_with_ready_messages_and_no_consumer_is_red() {
         let queue = |name: &str, consumers| proto::QueueReport {
             queue: name.to_owned(),
             stats: Some(proto::QueueStats { ready: 1234, consumers, ..Default::default() }),
@@ -258,7 +267,7 @@ mod tests {
         };
         let mut screen = Screen::new(None);
         let queues = vec![queue("served", 2), queue("abandoned", 0)];
-        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
+        screen.on_update(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
         let terminal = drawn(&screen);
         let text = text(&terminal);
         assert!(text.contains("abandoned") && text.contains("1234"), "{text}");
@@ -270,15 +279,15 @@ mod tests {
     }
 
     #[test]
-    fn a_body_can_not_write_to_the_terminal() {
+    fn control_characters_in_a_body_are_escaped() {
         let mut screen = Screen::new(Some("jobs"));
         let body = "\u{1b}[2Jhello\u{7}".to_owned();
         let message = Message::new(body).into();
         let peeked = proto::PeekedMessage { sequence: 7, message: Some(message), ..Default::default() };
-        let look = screen.looks_at().unwrap();
+        let selection = screen.selection().unwrap();
         let (queue, explanation) = Default::default();
-        screen.on_told(ServerUpdate::Details(Box::new(Details {
-            look,
+        screen.on_update(ServerUpdate::Details(Box::new(Details {
+            selection,
             queue,
             explanation,
             messages: vec![peeked],

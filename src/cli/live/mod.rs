@@ -1,11 +1,11 @@
-//! The screen of `bbq queue watch`: what people see on a terminal, live, and what they can do there.
+//! The interactive screen that `bbq queue watch` shows on a terminal.
 //!
-//! [`screen`] decides what a key or a report means, and waits for nothing. [`source`] asks the server. [`draw`] draws.
+//! [`screen`] holds the state and handles keys and updates without I/O. [`source`] makes the calls to the
+//! server, and [`draw`] renders. This file has the event loop that connects them.
 
 mod draw;
 mod screen;
 mod source;
-mod told;
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use bbq_client::Client;
 use crossterm::event::{Event, EventStream, KeyEventKind};
 use futures_util::StreamExt as _;
 use ratatui::DefaultTerminal;
-use screen::{Act, Screen};
+use screen::{Effect, Screen};
 use source::ScreenSource;
 use tokio_util::sync::CancellationToken;
 
-/// Shows all queues, or those with a prefix, or one of them, until the user has seen enough.
+/// Shows one queue, or the list of queues with `prefix`, until the user quits.
 pub(super) async fn run(
     client: &Client,
     (prefix, queue): (&str, Option<&str>),
@@ -27,7 +27,7 @@ pub(super) async fn run(
 ) -> Result<()> {
     let source = ScreenSource::new(client, prefix, interval);
     let mut terminal =
-        ratatui::try_init().context("the terminal can't be drawn on; --count 1 prints a table")?;
+        ratatui::try_init().context("cannot initialize the terminal; --count 1 prints a table")?;
     let outcome = show(&mut terminal, Screen::new(queue), source, stop).await;
     ratatui::restore();
     outcome
@@ -40,25 +40,25 @@ async fn show(
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut keys = EventStream::new();
-    source.look(screen.looks_at());
+    source.selection(screen.selection());
     loop {
         terminal.draw(|frame| draw::screen(frame, &screen))?;
-        let act = tokio::select! {
-            () = stop.cancelled() => Act::Quit,
+        let effect = tokio::select! {
+            () = stop.cancelled() => Effect::Quit,
             key = keys.next() => match key {
                 Some(Ok(Event::Key(key))) if key.kind == KeyEventKind::Press => screen.on_key(key),
-                Some(Ok(_)) => Act::Nothing,
-                Some(Err(error)) => return Err(error).context("the terminal can't be read"),
-                None => Act::Quit,
+                Some(Ok(_)) => Effect::Nothing,
+                Some(Err(error)) => return Err(error).context("cannot read from the terminal"),
+                None => Effect::Quit,
             },
-            told = source.next() => screen.on_told(told),
+            update = source.next() => screen.on_update(update),
         };
-        match act {
-            Act::Nothing => {}
-            Act::Quit => return Ok(()),
-            Act::Look => source.look(screen.looks_at()),
-            Act::Explain(queue, sequence) => source.explain(queue, sequence),
-            Act::Do(deed) => source.carry_out(deed),
+        match effect {
+            Effect::Nothing => {}
+            Effect::Quit => return Ok(()),
+            Effect::Reload => source.selection(screen.selection()),
+            Effect::Explain(queue, sequence) => source.explain(queue, sequence),
+            Effect::Perform(action) => source.perform(action),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The state of the screen, and the meaning of each key. It never waits and never draws.
+//! The state of the live screen, and its transitions on key presses and server updates.
+//!
+//! It does no I/O: each handler returns an [`Effect`] for the event loop to perform.
 
 use std::collections::HashSet;
 use std::time::SystemTime;
@@ -6,12 +8,10 @@ use std::time::SystemTime;
 use bbq_client::proto;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::told::{Details, MessageFilter, ServerUpdate};
-
-/// How far the page keys go.
+/// The number of rows that Page Up and Page Down move.
 const PAGE: usize = 20;
 
-/// The states that `s` goes through.
+/// The state filters that the `s` key cycles through.
 const STATES: [proto::MessageState; 6] = [
     proto::MessageState::Unspecified,
     proto::MessageState::Ready,
@@ -21,24 +21,24 @@ const STATES: [proto::MessageState; 6] = [
     proto::MessageState::Dead,
 ];
 
-/// The next step after a key press or a report.
+/// What the event loop must do after a key press or an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Act {
+pub(super) enum Effect {
     Nothing,
     Quit,
-    /// Another queue is looked at, or none.
-    Look,
+    /// Reload the details of the opened queue, or stop loading them if none is open.
+    Reload,
     Explain(String, u64),
-    Do(Deed),
+    Perform(UserAction),
 }
 
 /// A user's action on a queue or a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Deed {
+pub(super) enum UserAction {
     Pause { queue: String, paused: bool },
     Purge { queue: String },
     Delete { queue: String, sequence: u64 },
-    BringForward { queue: String, sequence: u64 },
+    Promote { queue: String, sequence: u64 },
     Redrive { queue: String, sequence: u64 },
 }
 
@@ -48,34 +48,34 @@ pub(super) struct Screen {
     /// The text typed after `/`.
     pub(super) filter: String,
     pub(super) is_typing: bool,
-    /// The place of the selected queue among those that match.
+    /// The index of the selected queue in the filtered list.
     pub(super) selected: usize,
     pub(super) opened: Option<OpenedQueue>,
-    /// Waits for `y`.
-    pub(super) question: Option<Deed>,
+    /// An action that waits for the user to confirm it with `y`.
+    pub(super) pending_action: Option<UserAction>,
     pub(super) shows_help: bool,
     /// The result of the last action.
     pub(super) notice: Option<String>,
-    /// Why the figures are old.
-    pub(super) lost: Option<String>,
+    /// The error that interrupted the stats stream, while it is down.
+    pub(super) stream_error: Option<String>,
     pub(super) report: proto::WatchStatsResponse,
     pub(super) paused: HashSet<String>,
 }
 
-/// A queue that is looked at.
+/// The queue that is shown in detail.
 #[derive(Debug)]
 pub(super) struct OpenedQueue {
-    pub(super) look: MessageFilter,
+    pub(super) selection: MessageFilter,
     pub(super) details: Option<Box<Details>>,
     pub(super) selected: usize,
-    /// Why the message with that number is not delivered.
+    /// The last requested explanation, with the sequence number of its message.
     pub(super) explained: Option<(u64, proto::ExplainDeliveryResponse)>,
 }
 
 impl OpenedQueue {
     fn new(queue: &str, state: proto::MessageState) -> Self {
-        let look = MessageFilter { queue: queue.to_owned(), state };
-        Self { look, details: None, selected: 0, explained: None }
+        let selection = MessageFilter { queue: queue.to_owned(), state };
+        Self { selection, details: None, selected: 0, explained: None }
     }
 
     pub(super) fn message(&self) -> Option<&proto::PeekedMessage> {
@@ -89,8 +89,8 @@ impl Screen {
         Self { opened, ..Self::default() }
     }
 
-    pub(super) fn looks_at(&self) -> Option<MessageFilter> {
-        self.opened.as_ref().map(|opened| opened.look.clone())
+    pub(super) fn selection(&self) -> Option<MessageFilter> {
+        self.opened.as_ref().map(|opened| opened.selection.clone())
     }
 
     /// The queues that match the filter.
@@ -98,61 +98,63 @@ impl Screen {
         self.report.queues.iter().filter(|queue| queue.queue.contains(&self.filter)).collect()
     }
 
-    /// When the figures were read.
+    /// The server's timestamp of the current report.
     pub(super) fn read_at(&self) -> Option<SystemTime> {
         self.report.at.and_then(|at| SystemTime::try_from(at).ok())
     }
 
-    pub(super) fn on_told(&mut self, told: ServerUpdate) -> Act {
-        match told {
+    pub(super) fn on_update(&mut self, update: ServerUpdate) -> Effect {
+        match update {
             ServerUpdate::Report(report) => {
-                self.lost = None;
+                self.stream_error = None;
                 self.report = report;
                 self.selected = self.selected.min(self.queues().len().saturating_sub(1));
             }
             ServerUpdate::Paused(paused) => self.paused = paused,
-            ServerUpdate::Lost(why) => self.lost = Some(why),
+            ServerUpdate::Disconnected(error) => self.stream_error = Some(error),
             ServerUpdate::Details(details) => {
-                // The user may be elsewhere by now.
-                if let Some(opened) = self.opened.as_mut().filter(|opened| opened.look == details.look) {
+                // Ignore a late response for a queue or filter that is no longer shown.
+                if let Some(opened) =
+                    self.opened.as_mut().filter(|opened| opened.selection == details.selection)
+                {
                     opened.selected = opened.selected.min(details.messages.len().saturating_sub(1));
                     opened.details = Some(details);
                 }
             }
-            ServerUpdate::Explained(sequence, answer) => {
+            ServerUpdate::Explained(sequence, response) => {
                 if let Some(opened) = &mut self.opened {
-                    opened.explained = Some((sequence, answer));
+                    opened.explained = Some((sequence, response));
                 }
             }
             ServerUpdate::Done(what) => {
                 self.notice = Some(what);
-                return Act::Look;
+                return Effect::Reload;
             }
-            ServerUpdate::Failed(why) => self.notice = Some(why),
+            ServerUpdate::Failed(error) => self.notice = Some(error),
         }
-        Act::Nothing
+        Effect::Nothing
     }
 
-    pub(super) fn on_key(&mut self, key: KeyEvent) -> Act {
+    pub(super) fn on_key(&mut self, key: KeyEvent) -> Effect {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
-            return Act::Quit;
+            return Effect::Quit;
         }
         self.notice = None;
         if std::mem::take(&mut self.shows_help) {
-            return Act::Nothing;
+            return Effect::Nothing;
         }
-        if let Some(deed) = self.question.take() {
-            return if key.code == KeyCode::Char('y') { Act::Do(deed) } else { Act::Nothing };
+        if let Some(action) = self.pending_action.take() {
+            return if key.code == KeyCode::Char('y') { Effect::Perform(action) } else { Effect::Nothing };
         }
         if self.is_typing {
             self.on_typed(key.code);
-            return Act::Nothing;
+            return Effect::Nothing;
         }
         match key.code {
-            KeyCode::Char('q') => Act::Quit,
+            KeyCode::Char('q') => Effect::Quit,
             KeyCode::Char('?') => {
                 self.shows_help = true;
-                Act::Nothing
+                Effect::Nothing
             }
             KeyCode::Char('p') => self.pause(),
             _ if self.opened.is_some() => self.on_key_in_queue(key.code),
@@ -162,7 +164,7 @@ impl Screen {
 
     fn on_typed(&mut self, key: KeyCode) {
         match key {
-            KeyCode::Char(letter) => self.filter.push(letter),
+            KeyCode::Char(character) => self.filter.push(character),
             KeyCode::Backspace => _ = self.filter.pop(),
             KeyCode::Esc => {
                 self.filter.clear();
@@ -174,7 +176,7 @@ impl Screen {
         self.selected = 0;
     }
 
-    fn on_key_in_list(&mut self, key: KeyCode) -> Act {
+    fn on_key_in_list(&mut self, key: KeyCode) -> Effect {
         let count = self.queues().len();
         match key {
             KeyCode::Char('/') => self.is_typing = true,
@@ -183,60 +185,60 @@ impl Screen {
                 let name = self.queues().get(self.selected).map(|queue| queue.queue.clone());
                 if let Some(name) = name {
                     self.opened = Some(OpenedQueue::new(&name, proto::MessageState::Unspecified));
-                    return Act::Look;
+                    return Effect::Reload;
                 }
             }
-            other => self.selected = moved(self.selected, other, count),
+            other => self.selected = move_selection(self.selected, other, count),
         }
-        Act::Nothing
+        Effect::Nothing
     }
 
-    fn on_key_in_queue(&mut self, key: KeyCode) -> Act {
-        let Some(opened) = &mut self.opened else { return Act::Nothing };
-        let queue = opened.look.queue.clone();
+    fn on_key_in_queue(&mut self, key: KeyCode) -> Effect {
+        let Some(opened) = &mut self.opened else { return Effect::Nothing };
+        let queue = opened.selection.queue.clone();
         let sequence = opened.message().map(|message| message.sequence);
         match (key, sequence) {
             (KeyCode::Esc | KeyCode::Left, _) => {
                 self.opened = None;
-                Act::Look
+                Effect::Reload
             }
             (KeyCode::Char('s'), _) => {
-                let at = STATES.iter().position(|state| *state == opened.look.state).unwrap_or(0);
-                *opened = OpenedQueue::new(&queue, STATES[(at + 1) % STATES.len()]);
-                Act::Look
+                let index = STATES.iter().position(|state| *state == opened.selection.state).unwrap_or(0);
+                *opened = OpenedQueue::new(&queue, STATES[(index + 1) % STATES.len()]);
+                Effect::Reload
             }
-            (KeyCode::Char('P'), _) => self.ask(Deed::Purge { queue }),
-            (KeyCode::Enter, Some(sequence)) => Act::Explain(queue, sequence),
-            (KeyCode::Char('d'), Some(sequence)) => self.ask(Deed::Delete { queue, sequence }),
-            (KeyCode::Char('f'), Some(sequence)) => Act::Do(Deed::BringForward { queue, sequence }),
-            (KeyCode::Char('r'), Some(sequence)) => Act::Do(Deed::Redrive { queue, sequence }),
+            (KeyCode::Char('P'), _) => self.confirm(UserAction::Purge { queue }),
+            (KeyCode::Enter, Some(sequence)) => Effect::Explain(queue, sequence),
+            (KeyCode::Char('d'), Some(sequence)) => self.confirm(UserAction::Delete { queue, sequence }),
+            (KeyCode::Char('f'), Some(sequence)) => Effect::Perform(UserAction::Promote { queue, sequence }),
+            (KeyCode::Char('r'), Some(sequence)) => Effect::Perform(UserAction::Redrive { queue, sequence }),
             (other, _) => {
                 let count = opened.details.as_ref().map_or(0, |details| details.messages.len());
-                opened.selected = moved(opened.selected, other, count);
-                Act::Nothing
+                opened.selected = move_selection(opened.selected, other, count);
+                Effect::Nothing
             }
         }
     }
 
-    fn ask(&mut self, deed: Deed) -> Act {
-        self.question = Some(deed);
-        Act::Nothing
+    fn confirm(&mut self, action: UserAction) -> Effect {
+        self.pending_action = Some(action);
+        Effect::Nothing
     }
 
-    fn pause(&mut self) -> Act {
+    fn pause(&mut self) -> Effect {
         let selected = || self.queues().get(self.selected).map(|queue| queue.queue.clone());
-        let queue = self.opened.as_ref().map(|opened| opened.look.queue.clone()).or_else(selected);
-        let Some(queue) = queue else { return Act::Nothing };
+        let queue = self.opened.as_ref().map(|opened| opened.selection.queue.clone()).or_else(selected);
+        let Some(queue) = queue else { return Effect::Nothing };
         let paused = !self.paused.remove(&queue);
         if paused {
             self.paused.insert(queue.clone());
         }
-        Act::Do(Deed::Pause { queue, paused })
+        Effect::Perform(UserAction::Pause { queue, paused })
     }
 }
 
-/// Where a key moves the selection among so many lines.
-fn moved(selected: usize, key: KeyCode, count: usize) -> usize {
+/// Returns the selection after a navigation key, in a list of `count` rows.
+fn move_selection(selected: usize, key: KeyCode, count: usize) -> usize {
     let to = match key {
         KeyCode::Up | KeyCode::Char('k') => selected.saturating_sub(1),
         KeyCode::Down | KeyCode::Char('j') => selected + 1,
@@ -249,58 +251,95 @@ fn moved(selected: usize, key: KeyCode, count: usize) -> usize {
     to.min(count.saturating_sub(1))
 }
 
+/// The result of a call to the server.
+#[derive(Debug)]
+pub(super) enum ServerUpdate {
+    Report(proto::WatchStatsResponse),
+    Paused(HashSet<String>),
+    /// The stats stream failed with this error.
+    Disconnected(String),
+    Details(Box<Details>),
+    Explained(u64, proto::ExplainDeliveryResponse),
+    Done(String),
+    Failed(String),
+}
+
+/// One queue in detail.
+#[derive(Debug)]
+pub(super) struct Details {
+    pub(super) selection: MessageFilter,
+    pub(super) queue: proto::Queue,
+    pub(super) explanation: proto::ExplainDeliveryResponse,
+    pub(super) messages: Vec<proto::PeekedMessage>,
+}
+
+/// Selects the messages of one queue; `MessageState::Unspecified` means all states.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MessageFilter {
+    pub(super) queue: String,
+    pub(super) state: proto::MessageState,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn press(screen: &mut Screen, keys: &str) -> Act {
-        let code = |letter| match letter {
+    fn press(screen: &mut Screen, keys: &str) -> Effect {
+        let code = |character| match character {
             '\n' => KeyCode::Enter,
             '\u{1b}' => KeyCode::Esc,
-            letter => KeyCode::Char(letter),
+            character => KeyCode::Char(character),
         };
-        keys.chars().map(|letter| screen.on_key(KeyEvent::from(code(letter)))).last().unwrap()
+        keys.chars().map(|character| screen.on_key(KeyEvent::from(code(character)))).last().unwrap()
     }
 
     fn with_queues(names: &[&str]) -> Screen {
         let report = |name: &&str| proto::QueueReport { queue: (*name).to_owned(), ..Default::default() };
         let queues = names.iter().map(report).collect();
         let mut screen = Screen::new(None);
-        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
+        screen.on_update(ServerUpdate::Report(proto::WatchStatsResponse { queues, ..Default::default() }));
         screen
     }
 
     #[test]
-    fn keys_lead_from_the_list_to_a_message() {
+    fn keys_navigate_from_the_list_to_a_message() {
         let mut screen = with_queues(&["jobs", "mails", "mails-failed"]);
-        assert_eq!(press(&mut screen, "/fail\n\n"), Act::Look);
-        let look = screen.looks_at().unwrap();
-        assert_eq!(look.queue, "mails-failed");
+        assert_eq!(press(&mut screen, "/fail\n\n"), Effect::Reload);
+        let selection = screen.selection().unwrap();
+        assert_eq!(selection.queue, "mails-failed");
         let messages = [7, 8].map(|sequence| proto::PeekedMessage { sequence, ..Default::default() }).into();
         let (queue, explanation) = Default::default();
-        screen.on_told(ServerUpdate::Details(Box::new(Details { look, queue, explanation, messages })));
+        screen.on_update(ServerUpdate::Details(Box::new(Details {
+            selection,
+            queue,
+            explanation,
+            messages,
+        })));
         let queue = "mails-failed".to_owned();
-        assert_eq!(press(&mut screen, "j\n"), Act::Explain(queue.clone(), 8));
-        assert_eq!(press(&mut screen, "r"), Act::Do(Deed::Redrive { queue: queue.clone(), sequence: 8 }));
-        assert_eq!(press(&mut screen, "dn"), Act::Nothing, "it asks before it deletes");
-        assert_eq!(press(&mut screen, "dy"), Act::Do(Deed::Delete { queue, sequence: 8 }));
-        assert_eq!(press(&mut screen, "\u{1b}"), Act::Look);
-        assert_eq!(screen.looks_at(), None);
+        assert_eq!(press(&mut screen, "j\n"), Effect::Explain(queue.clone(), 8));
+        assert_eq!(
+            press(&mut screen, "r"),
+            Effect::Perform(UserAction::Redrive { queue: queue.clone(), sequence: 8 })
+        );
+        assert_eq!(press(&mut screen, "dn"), Effect::Nothing, "deleting needs confirmation");
+        assert_eq!(press(&mut screen, "dy"), Effect::Perform(UserAction::Delete { queue, sequence: 8 }));
+        assert_eq!(press(&mut screen, "\u{1b}"), Effect::Reload);
+        assert_eq!(screen.selection(), None);
     }
 
     #[test]
-    fn p_pauses_the_selected_queue_and_lets_it_go_on() {
+    fn p_pauses_and_resumes_the_selected_queue() {
         let mut screen = with_queues(&["jobs", "mails"]);
-        let pause = |paused| Act::Do(Deed::Pause { queue: "mails".to_owned(), paused });
+        let pause = |paused| Effect::Perform(UserAction::Pause { queue: "mails".to_owned(), paused });
         assert_eq!(press(&mut screen, "jjjp"), pause(true));
         assert_eq!(press(&mut screen, "p"), pause(false));
     }
 
     #[test]
-    fn the_selection_stays_on_the_screen_when_queues_go() {
+    fn the_selection_stays_in_range_when_queues_disappear() {
         let mut screen = with_queues(&["a", "b", "c"]);
         press(&mut screen, "G");
-        screen.on_told(ServerUpdate::Report(proto::WatchStatsResponse::default()));
-        assert_eq!((screen.selected, press(&mut screen, "\n")), (0, Act::Nothing));
+        screen.on_update(ServerUpdate::Report(proto::WatchStatsResponse::default()));
+        assert_eq!((screen.selected, press(&mut screen, "\n")), (0, Effect::Nothing));
     }
 }

@@ -1,6 +1,7 @@
-//! Asks the server for what the screen shows, and does what the user wants.
+//! Makes the live screen's calls to the server, and delivers their results as [`ServerUpdate`]s.
 //!
-//! Each question has a task of its own, so the screen never waits. One look at a queue is under way at a time.
+//! Each call runs in its own task, so the screen never blocks. The opened queue's details are reloaded after
+//! each stats report, unless a reload is still running.
 
 use std::time::Duration;
 
@@ -8,186 +9,194 @@ use bbq_client::{Client, Error, PageRequest, proto};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::screen::Deed;
-use super::told::{Details, MessageFilter, ServerUpdate};
-use crate::cli::argument::wire;
+use super::screen::{Details, MessageFilter, ServerUpdate, UserAction};
+use crate::cli::argument::to_proto;
 
-/// The pause after a lost connection.
+/// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How often it asks which queues are paused.
-const PAUSED_EVERY: Duration = Duration::from_secs(3);
+/// How often to poll for paused queues.
+const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The most queues and messages that are shown.
 const QUEUES_MAX: u32 = 1000;
 const MESSAGES_MAX: u32 = 200;
-/// The most updates that may wait for the screen.
-const TOLD_MAX: usize = 64;
+/// The capacity of the channel to the screen.
+const UPDATES_MAX: usize = 64;
 
 pub(super) struct ScreenSource {
     client: Client,
-    tell: mpsc::Sender<ServerUpdate>,
-    told: mpsc::Receiver<ServerUpdate>,
+    sender: mpsc::Sender<ServerUpdate>,
+    update: mpsc::Receiver<ServerUpdate>,
     tasks: JoinSet<()>,
-    look: Option<MessageFilter>,
-    is_looking: bool,
+    selection: Option<MessageFilter>,
+    is_reloading: bool,
 }
 
 impl ScreenSource {
     pub(super) fn new(client: &Client, prefix: &str, interval: Duration) -> Self {
-        let (tell, told) = mpsc::channel(TOLD_MAX);
+        let (sender, update) = mpsc::channel(UPDATES_MAX);
         let mut tasks = JoinSet::new();
         let request = proto::WatchStatsRequest {
-            interval: Some(wire(interval)),
+            interval: Some(to_proto(interval)),
             prefix: prefix.to_owned(),
             ..Default::default()
         };
-        tasks.spawn(report(client.clone(), request, tell.clone()));
-        tasks.spawn(tell_paused(client.clone(), prefix.to_owned(), tell.clone()));
-        Self { client: client.clone(), tell, told, tasks, look: None, is_looking: false }
+        tasks.spawn(forward_reports(client.clone(), request, sender.clone()));
+        tasks.spawn(poll_paused(client.clone(), prefix.to_owned(), sender.clone()));
+        Self { client: client.clone(), sender, update, tasks, selection: None, is_reloading: false }
     }
 
     /// Waits for the next update. Cancel safe.
     pub(super) async fn next(&mut self) -> ServerUpdate {
-        let told =
-            self.told.recv().await.unwrap_or_else(|| ServerUpdate::Lost("nothing comes any more".to_owned()));
+        let update = self
+            .update
+            .recv()
+            .await
+            .unwrap_or_else(|| ServerUpdate::Disconnected("the update channel closed".to_owned()));
         while self.tasks.try_join_next().is_some() {}
-        match &told {
-            ServerUpdate::Report(_) => self.look_again(),
-            ServerUpdate::Details(_) | ServerUpdate::Failed(_) => self.is_looking = false,
+        match &update {
+            ServerUpdate::Report(_) => self.reload(),
+            ServerUpdate::Details(_) | ServerUpdate::Failed(_) => self.is_reloading = false,
             ServerUpdate::Paused(_)
-            | ServerUpdate::Lost(_)
+            | ServerUpdate::Disconnected(_)
             | ServerUpdate::Explained(..)
             | ServerUpdate::Done(_) => {}
         }
-        told
+        update
     }
 
-    /// Looks at this queue from now on, with each report.
-    pub(super) fn look(&mut self, look: Option<MessageFilter>) {
-        self.look = look;
-        self.is_looking = false;
-        self.look_again();
+    /// Sets the queue whose details are reloaded with each report, and loads them now.
+    pub(super) fn selection(&mut self, selection: Option<MessageFilter>) {
+        self.selection = selection;
+        self.is_reloading = false;
+        self.reload();
     }
 
-    fn look_again(&mut self) {
-        let Some(look) = self.look.clone().filter(|_| !self.is_looking) else { return };
-        self.is_looking = true;
+    fn reload(&mut self) {
+        let Some(selection) = self.selection.clone().filter(|_| !self.is_reloading) else { return };
+        self.is_reloading = true;
         let client = self.client.clone();
-        self.ask(async move {
-            details(&client, look).await.map(|details| ServerUpdate::Details(Box::new(details)))
+        self.spawn_call(async move {
+            details(&client, selection).await.map(|details| ServerUpdate::Details(Box::new(details)))
         });
     }
 
     pub(super) fn explain(&mut self, queue: String, sequence: u64) {
         let client = self.client.clone();
-        self.ask(async move {
+        self.spawn_call(async move {
             Ok(ServerUpdate::Explained(sequence, client.explain_delivery(&queue, sequence).await?))
         });
     }
 
-    pub(super) fn carry_out(&mut self, deed: Deed) {
+    pub(super) fn perform(&mut self, action: UserAction) {
         let client = self.client.clone();
-        self.ask(async move { carry_out(&client, deed).await.map(ServerUpdate::Done) });
+        self.spawn_call(async move { perform(&client, action).await.map(ServerUpdate::Done) });
     }
 
-    fn ask(&mut self, answer: impl Future<Output = Result<ServerUpdate, Error>> + Send + 'static) {
-        let tell = self.tell.clone();
+    fn spawn_call(&mut self, response: impl Future<Output = Result<ServerUpdate, Error>> + Send + 'static) {
+        let sender = self.sender.clone();
         self.tasks.spawn(async move {
-            let told = answer.await.unwrap_or_else(|error| ServerUpdate::Failed(error.to_string()));
+            let update = response.await.unwrap_or_else(|error| ServerUpdate::Failed(error.to_string()));
             // The screen may be gone.
-            _ = tell.send(told).await;
+            _ = sender.send(update).await;
         });
     }
 }
 
-/// Reports for as long as the screen is there, over further connections if the first one is lost.
-async fn report(client: Client, request: proto::WatchStatsRequest, tell: mpsc::Sender<ServerUpdate>) {
+/// Forwards stats reports until the screen closes, reconnecting as needed.
+async fn forward_reports(
+    client: Client,
+    request: proto::WatchStatsRequest,
+    sender: mpsc::Sender<ServerUpdate>,
+) {
     loop {
-        let why = match client.watch_stats(request.clone()).await {
+        let error = match client.watch_stats(request.clone()).await {
             Ok(mut reports) => loop {
                 match reports.next().await {
-                    Ok(Some(report)) => {
-                        if tell.send(ServerUpdate::Report(report)).await.is_err() {
+                    Ok(Some(forward_reports)) => {
+                        if sender.send(ServerUpdate::Report(forward_reports)).await.is_err() {
                             return;
                         }
                     }
-                    Ok(None) => break "the server ended the reports".to_owned(),
+                    Ok(None) => break "the server ended the stats stream".to_owned(),
                     Err(error) => break error.to_string(),
                 }
             },
             Err(error) => error.to_string(),
         };
-        if tell.send(ServerUpdate::Lost(why)).await.is_err() {
+        if sender.send(ServerUpdate::Disconnected(error)).await.is_err() {
             return;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Reports don't say which queues are paused.
-async fn tell_paused(client: Client, prefix: String, tell: mpsc::Sender<ServerUpdate>) {
+/// Polls for paused queues, which stats reports do not include.
+async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<ServerUpdate>) {
     loop {
         let page = PageRequest { size: QUEUES_MAX, token: String::new() };
-        // Without an answer nothing changes: who may watch may not always ask.
+        // Ignore errors: a token that may watch stats may lack the permission to list queues.
         if let Ok(page) = client.list_queues(&prefix, page).await {
             let is_paused = |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|set| set.paused);
             let paused = page.items.into_iter().filter(is_paused).map(|queue| queue.name).collect();
-            if tell.send(ServerUpdate::Paused(paused)).await.is_err() {
+            if sender.send(ServerUpdate::Paused(paused)).await.is_err() {
                 return;
             }
         }
-        tokio::time::sleep(PAUSED_EVERY).await;
+        tokio::time::sleep(PAUSED_POLL_INTERVAL).await;
     }
 }
 
-async fn details(client: &Client, look: MessageFilter) -> Result<Details, Error> {
+async fn details(client: &Client, selection: MessageFilter) -> Result<Details, Error> {
     let page = PageRequest { size: MESSAGES_MAX, token: String::new() };
     let (queue, explanation, messages) = tokio::try_join!(
-        client.get_queue(&look.queue),
-        client.explain_delivery(&look.queue, 0),
-        client.peek(&look.queue, look.state, page),
+        client.get_queue(&selection.queue),
+        client.explain_delivery(&selection.queue, 0),
+        client.peek(&selection.queue, selection.state, page),
     )?;
-    Ok(Details { look, queue, explanation, messages: messages.items })
+    Ok(Details { selection, queue, explanation, messages: messages.items })
 }
 
-/// Does it, and says what came of it.
-async fn carry_out(client: &Client, deed: Deed) -> Result<String, Error> {
-    match deed {
-        Deed::Pause { queue, paused } => {
+/// Performs a user's action and returns the notice to show.
+async fn perform(client: &Client, action: UserAction) -> Result<String, Error> {
+    match action {
+        UserAction::Pause { queue, paused } => {
             let settings = proto::QueueSettings { paused, ..Default::default() };
             client.update_queue(&queue, settings, vec!["paused".to_owned()]).await?;
             Ok(format!("{queue} is {}", if paused { "paused" } else { "resumed" }))
         }
-        Deed::Purge { queue } => {
+        UserAction::Purge { queue } => {
             Ok(format!("{} messages purged from {queue}", client.purge_queue(&queue).await?))
         }
-        Deed::Delete { queue, sequence } => {
+        UserAction::Delete { queue, sequence } => {
             let request =
                 proto::DeleteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
             let deleted = client.delete_messages(request).await?.deleted;
-            Ok(if deleted > 0 { format!("message {sequence} is deleted") } else { gone(sequence) })
+            Ok(if deleted > 0 { format!("message {sequence} is deleted") } else { not_affected(sequence) })
         }
-        Deed::BringForward { queue, sequence } => {
+        UserAction::Promote { queue, sequence } => {
             let request =
                 proto::PromoteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
             let ready = client.promote_messages(request).await?.promoted;
-            Ok(if ready > 0 { format!("message {sequence} is ready") } else { gone(sequence) })
+            Ok(if ready > 0 { format!("message {sequence} is ready") } else { not_affected(sequence) })
         }
-        Deed::Redrive { queue, sequence } => {
+        UserAction::Redrive { queue, sequence } => {
             let request =
                 proto::RedriveMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
-            let mut answers = client.redrive(request).await?;
+            let mut updates = client.redrive(request).await?;
             let mut moved = 0;
-            while let Some(progress) = answers.next().await? {
+            while let Some(progress) = updates.next().await? {
                 moved = progress.moved;
             }
             Ok(match moved {
-                0 => format!("message {sequence} stays: it is no dead letter, or its queue is gone"),
-                _ => format!("message {sequence} is back where it came from"),
+                0 => format!(
+                    "message {sequence} was not moved: it is not a dead letter, or its source queue is gone"
+                ),
+                _ => format!("message {sequence} was moved to its source queue"),
             })
         }
     }
 }
 
-fn gone(sequence: u64) -> String {
-    format!("message {sequence} is in another state by now, or gone")
+fn not_affected(sequence: u64) -> String {
+    format!("message {sequence} has changed state or no longer exists")
 }

@@ -292,7 +292,7 @@ async fn a_last_node_goes_on_alone() {
         cluster.kill(place).await;
     }
     let told = cluster.server(0).run(&["cluster", "force-new", &data]).await.ok();
-    assert!(told.contains("node 2 is alone now"), "{told}");
+    assert!(told.contains("node 2 is now the only node"), "{told}");
     cluster.restart(1).await;
 
     let url = format!("https://{}", cluster.server(1).address);

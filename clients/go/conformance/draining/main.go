@@ -1,4 +1,5 @@
-// Measures how fast each way to consume drains a queue of 1 KiB messages. All options have their defaults.
+// Command draining measures how fast each consumer API drains a queue of 1 KiB messages, with default
+// options.
 package main
 
 import (
@@ -52,9 +53,9 @@ func main() {
 			continue
 		}
 		backlog := fill(ctx, client, path.messages)
-		begun, before := time.Now(), cpu()
+		started, before := time.Now(), cpu()
 		path.drain(backlog, ctx)
-		rate := float64(path.messages) / time.Since(begun).Seconds()
+		rate := float64(path.messages) / time.Since(started).Seconds()
 		cost := float64((cpu() - before).Microseconds()) / float64(path.messages)
 		fmt.Printf("%-22s %8.0f messages/s %7.1f µs CPU/message\n", path.name, rate, cost)
 		backlog.delete(ctx)
@@ -97,9 +98,9 @@ func (b backlog) workAndPublish(ctx context.Context) {
 func (b backlog) workWith(ctx context.Context, handler bbq.Handler) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	var begun atomic.Int64
+	var started atomic.Int64
 	check(b.client.Work(ctx, b.queue, func(ctx context.Context, job *bbq.Delivery) error {
-		if begun.Add(1) == int64(b.messages) {
+		if started.Add(1) == int64(b.messages) {
 			stop()
 		}
 		return handler(ctx, job)

@@ -1,5 +1,5 @@
-// Command tracing works on one message of the queue `jobs`, and sends its spans to a collector, as an application does. It is a module of its
-// own, so that the client does not depend on what sends spans.
+// Command tracing processes one message of the queue `jobs` and exports its spans to a collector. It is a
+// separate module, so that the client does not depend on an exporter.
 package main
 
 import (

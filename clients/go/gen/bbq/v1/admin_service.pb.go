@@ -3799,8 +3799,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"ListTokens\x12\x19.bbq.v1.ListTokensRequest\x1a\x1a.bbq.v1.ListTokensResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\vRotateToken\x12\x1a.bbq.v1.RotateTokenRequest\x1a\x1b.bbq.v1.RotateTokenResponse\x12F\n" +
 	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12>\n" +
-	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01B0\n" +
-	"\x06bbq.v1P\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01BC\n" +
+	"\x06bbq.v1B\x11AdminServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
 	file_bbq_v1_admin_service_proto_rawDescOnce sync.Once

@@ -748,8 +748,8 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12F\n" +
-	"\vJoinCluster\x12\x1a.bbq.v1.JoinClusterRequest\x1a\x1b.bbq.v1.JoinClusterResponseB0\n" +
-	"\x06bbq.v1P\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\vJoinCluster\x12\x1a.bbq.v1.JoinClusterRequest\x1a\x1b.bbq.v1.JoinClusterResponseBE\n" +
+	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
 	file_bbq_v1_cluster_service_proto_rawDescOnce sync.Once

@@ -394,8 +394,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n" +
 	"\x1eRECEIPT_FAILURE_REASON_EXPIRED\x10\x02\x12\x1f\n" +
 	"\x1bRECEIPT_FAILURE_REASON_GONE\x10\x03\x12\"\n" +
-	"\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04B0\n" +
-	"\x06bbq.v1P\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04B>\n" +
+	"\x06bbq.v1B\fMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
 	file_bbq_v1_message_proto_rawDescOnce sync.Once

@@ -725,8 +725,9 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\bOverflow\x12\x18\n" +
 	"\x14OVERFLOW_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fOVERFLOW_REJECT\x10\x01\x12\x18\n" +
-	"\x14OVERFLOW_DROP_OLDEST\x10\x02B0\n" +
-	"\x06bbq.v1P\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\x14OVERFLOW_DROP_OLDEST\x10\x02B<\n" +
+	"\x06bbq.v1B\n" +
+	"QueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
 	file_bbq_v1_queue_proto_rawDescOnce sync.Once

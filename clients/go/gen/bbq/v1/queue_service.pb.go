@@ -1175,8 +1175,8 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x03Ack\x12\x12.bbq.v1.AckRequest\x1a\x13.bbq.v1.AckResponse\"\x03\x90\x02\x02\x126\n" +
 	"\x04Nack\x12\x13.bbq.v1.NackRequest\x1a\x14.bbq.v1.NackResponse\"\x03\x90\x02\x02\x12<\n" +
 	"\x06Extend\x12\x15.bbq.v1.ExtendRequest\x1a\x16.bbq.v1.ExtendResponse\"\x03\x90\x02\x02\x12=\n" +
-	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponseB0\n" +
-	"\x06bbq.v1P\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponseBC\n" +
+	"\x06bbq.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
 
 var (
 	file_bbq_v1_queue_service_proto_rawDescOnce sync.Once

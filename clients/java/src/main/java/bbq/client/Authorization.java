@@ -13,9 +13,9 @@ import java.nio.file.Path;
 import java.time.Duration;
 
 /**
- * Sends the token of a profile with each call.
+ * Adds the profile's bearer token to each call.
  *
- * <p>Always true: a token file that cannot be used is an error at the start. Later the client keeps the last good token.
+ * <p>An unusable token file is an error in the constructor. After that, the last good token stays in use.
  */
 final class Authorization implements ClientInterceptor {
   static final Metadata.Key<String> HEADER = Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
@@ -47,7 +47,7 @@ final class Authorization implements ClientInterceptor {
       try {
         token = read();
       } catch (ProfileException unusable) {
-        // The file may be half replaced.
+        // The file may be in the middle of being replaced; keep the previous token.
       }
     }
     return token;
@@ -57,7 +57,7 @@ final class Authorization implements ClientInterceptor {
     try {
       String text = Files.readString(Path.of(file)).strip();
       if (!text.matches("[!-~]+")) {
-        throw new ProfileException("the token file " + file + " is empty, or has characters that no token has");
+        throw new ProfileException("the token file " + file + " is empty or contains invalid characters");
       }
       return text;
     } catch (IOException error) {

@@ -1,6 +1,6 @@
 package bbq.client;
 
-/** Any failure of a call, a receipt or a profile. */
+/** The base class of this client's exceptions, all of which are unchecked. */
 public abstract sealed class BbqException extends RuntimeException
     permits CallException, ReceiptException, ProfileException {
   private static final long serialVersionUID = 1L;

@@ -20,11 +20,11 @@ import java.util.Locale;
 import java.util.Optional;
 import java.util.Set;
 
-/** A call failed: the server refused it, it came too late, or the connection was lost. */
+/** A call failed: the server rejected it, its deadline passed, or the connection was lost. */
 public final class CallException extends BbqException {
   private static final long serialVersionUID = 1L;
-  /** Refusals that are about some messages of a publish, or about how large it is, under a code that may be about anything. */
-  private static final Set<String> OF_ONE_MESSAGE = Set.of(
+  /** Reasons that blame individual messages or the size of a batch, although their status code is generic. */
+  private static final Set<String> MESSAGE_REASONS = Set.of(
       "PRIORITY_NOT_SUPPORTED",
       "ORDERING_KEY_NOT_SUPPORTED",
       "DEDUPLICATION_DISABLED",
@@ -33,39 +33,39 @@ public final class CallException extends BbqException {
       "TOO_MANY_DELAYED_MESSAGES",
       "TOO_MANY_DEDUPLICATION_IDS");
   private final Status.Code code;
-  private final Facts facts;
+  private final FailureInfo info;
 
   /**
-   * What an exception says besides its code and message.
+   * What is known about a failure besides its code and message.
    *
-   * @param unprocessed it is certain that the call had no effect
-   * @param unreached there was no connection
-   * @param isFinal another try would come to the same, whatever the code says
+   * @param unprocessed the call certainly had no effect
+   * @param connectFailure no connection could be established
+   * @param isPermanent a retry would fail in the same way, whatever the status code
    */
-  private record Facts(String reason, Duration retryAfter, boolean unprocessed, boolean unreached, boolean isFinal)
+  private record FailureInfo(String reason, Duration retryAfter, boolean unprocessed, boolean connectFailure, boolean isPermanent)
       implements Serializable {
-    static final Facts NONE = new Facts(null, null, false, false, false);
-    static final Facts UNPROCESSED = new Facts(null, null, true, false, false);
-    static final Facts UNREACHED = new Facts(null, null, true, true, false);
-    static final Facts FINAL = new Facts(null, null, false, false, true);
-    static final Facts UNPROCESSED_AND_FINAL = new Facts(null, null, true, false, true);
+    static final FailureInfo NONE = new FailureInfo(null, null, false, false, false);
+    static final FailureInfo UNPROCESSED = new FailureInfo(null, null, true, false, false);
+    static final FailureInfo CONNECT_FAILURE = new FailureInfo(null, null, true, true, false);
+    static final FailureInfo PERMANENT = new FailureInfo(null, null, false, false, true);
+    static final FailureInfo UNPROCESSED_AND_PERMANENT = new FailureInfo(null, null, true, false, true);
 
-    Facts withoutCertainty() {
-      return new Facts(reason, retryAfter, false, unreached, isFinal);
+    FailureInfo withUnknownOutcome() {
+      return new FailureInfo(reason, retryAfter, false, connectFailure, isPermanent);
     }
   }
 
-  private CallException(Status.Code code, String message, Facts facts, Throwable cause) {
+  private CallException(Status.Code code, String message, FailureInfo info, Throwable cause) {
     super(message, cause);
     this.code = code;
-    this.facts = facts;
+    this.info = info;
   }
 
   CallException(Status.Code code, String message) {
-    this(code, message, Facts.NONE, null);
+    this(code, message, FailureInfo.NONE, null);
   }
 
-  /** The exception that a call of the generated stubs ended with, as one of these. */
+  /** Converts an exception thrown by a generated stub. */
   public static CallException from(StatusRuntimeException error) {
     Status status = error.getStatus();
     if (status.getCause() instanceof CallException known) {
@@ -73,11 +73,11 @@ public final class CallException extends BbqException {
     }
     boolean unsent = status.getCause() instanceof Unsent;
     Throwable cause = unsent ? status.getCause().getCause() : status.getCause();
-    // grpc-java calls it UNKNOWN when the connection breaks while a call is written.
+    // grpc-java reports UNKNOWN if the connection breaks while it writes a request.
     Status.Code code = cause instanceof ClosedChannelException || isReset(status) ? Status.Code.UNAVAILABLE : status.getCode();
     String reason = null;
     Duration retryAfter = null;
-    for (Any detail : details(error)) {
+    for (Any detail : statusDetails(error)) {
       try {
         if (detail.is(ErrorInfo.class)) {
           reason = detail.unpack(ErrorInfo.class).getReason();
@@ -85,82 +85,84 @@ public final class CallException extends BbqException {
           retryAfter = Times.duration(detail.unpack(RetryInfo.class).getRetryDelay());
         }
       } catch (InvalidProtocolBufferException broken) {
-        // The code and the message stand without it.
+        // The code and message are still usable without this detail.
         error.addSuppressed(broken);
       }
     }
     if (unsent && code == Status.Code.DEADLINE_EXCEEDED) {
-      return new CallException(code, "no connection before the deadline", Facts.UNPROCESSED, error);
+      return new CallException(code, "no connection before the deadline", FailureInfo.UNPROCESSED, error);
     }
-    boolean unreached = unsent && code == Status.Code.UNAVAILABLE;
-    boolean notBegun = "DRAINING".equals(reason) || "NO_LEADER".equals(reason);
-    boolean refused = notBegun || isRefusal(code, reason != null || retryAfter != null);
-    Facts facts = new Facts(reason, retryAfter, unsent || refused, unreached, isOfCertificate(cause));
-    return new CallException(code, message(status, cause, facts), facts, error);
+    boolean connectFailure = unsent && code == Status.Code.UNAVAILABLE;
+    boolean notStarted = "DRAINING".equals(reason) || "NO_LEADER".equals(reason);
+    boolean rejected = notStarted || isRejection(code, reason != null || retryAfter != null);
+    FailureInfo info = new FailureInfo(reason, retryAfter, unsent || rejected, connectFailure, isCertificateError(cause));
+    return new CallException(code, message(status, cause, info), info, error);
   }
 
-  /** No connection could be made in the time that an attempt has; the server did nothing. */
+  /** A full connection attempt timed out, so the server did nothing. */
   static CallException unreachable(String url, Duration attempt) {
     String message = "cannot reach " + url + ": no answer within " + attempt.toSeconds() + " s; is the server running there?";
-    return new CallException(Status.Code.UNAVAILABLE, message, Facts.UNREACHED, null);
+    return new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.CONNECT_FAILURE, null);
   }
 
-  /** The caller's time was over before there was a connection. */
-  static CallException unconnected(String url) {
+  /** The caller's deadline passed before a connection was established. */
+  static CallException connectDeadline(String url) {
     String message = "no connection to " + url + " before the deadline";
-    return new CallException(Status.Code.DEADLINE_EXCEEDED, message, Facts.UNPROCESSED, null);
+    return new CallException(Status.Code.DEADLINE_EXCEEDED, message, FailureInfo.UNPROCESSED, null);
   }
 
-  /** There was no room for another Publish call before the deadline. */
+  /** The producer's window of unconfirmed Publish calls stayed full until the deadline. */
   static CallException tooManyCalls(int max) {
-    String message = max + " Publish calls are open, which is as many as may be; none was answered before the deadline";
-    return new CallException(Status.Code.DEADLINE_EXCEEDED, message, Facts.UNPROCESSED, null);
+    String message = max + " Publish calls are unconfirmed, which is the limit, and none completed before the deadline";
+    return new CallException(Status.Code.DEADLINE_EXCEEDED, message, FailureInfo.UNPROCESSED, null);
   }
 
-  /** Nothing is taken any more; nothing was sent. */
+  /** The client or publisher was already closed, so nothing was sent. */
   static CallException closed(String what) {
-    return new CallException(Status.Code.CANCELLED, "the " + what + " was closed", Facts.UNPROCESSED_AND_FINAL, null);
+    return new CallException(Status.Code.CANCELLED, "the " + what + " was closed", FailureInfo.UNPROCESSED_AND_PERMANENT, null);
   }
 
-  /** The client was closed while the call was under way. */
-  static CallException cutByClosing(Throwable cause) {
-    return new CallException(Status.Code.CANCELLED, "the client was closed before the answer came", Facts.FINAL, cause);
+  /** The client was closed while the call was in flight. */
+  static CallException closedInFlight(Throwable cause) {
+    return new CallException(Status.Code.CANCELLED, "the client was closed before the response arrived", FailureInfo.PERMANENT, cause);
   }
 
-  /** The same after an earlier try whose outcome nobody knows. */
+  /** Returns a copy that is not marked unprocessed, because an earlier attempt may have taken effect. */
   CallException afterUnknownOutcome() {
-    return new CallException(code, getMessage(), facts.withoutCertainty(), getCause());
+    return new CallException(code, getMessage(), info.withUnknownOutcome(), getCause());
   }
 
-  /** The same of a call that publishes: says whether anything was stored. */
-  CallException ofPublishing() {
+  /** Returns a copy whose message says whether anything was stored. For calls that publish. */
+  CallException withStorageOutcome() {
     String stored = isUnprocessed() ? "; nothing was stored" : "; it is not known whether anything was stored";
-    return new CallException(code, getMessage() + stored, facts, getCause());
+    return new CallException(code, getMessage() + stored, info, getCause());
   }
 
-  /** gRPC's code. */
+  /** Returns the gRPC status code. */
   public Status.Code code() {
     return code;
   }
 
-  /** A word for programs, from {@code google.rpc.ErrorInfo}: {@code QUEUE_NOT_FOUND}, for example. */
+  /**
+   * Returns the machine-readable reason from {@code google.rpc.ErrorInfo}, such as {@code QUEUE_NOT_FOUND}.
+   */
   public Optional<String> reason() {
-    return Optional.ofNullable(facts.reason());
+    return Optional.ofNullable(info.reason());
   }
 
-  /** How long the server asks to wait before another try, from {@code google.rpc.RetryInfo}. */
+  /** Returns the delay that the server requests before a retry, from {@code google.rpc.RetryInfo}. */
   public Optional<Duration> retryAfter() {
-    return Optional.ofNullable(facts.retryAfter());
+    return Optional.ofNullable(info.retryAfter());
   }
 
-  /** Whether it is certain that the call had no effect: the server refused it, or never got it. */
+  /** Whether the call certainly had no effect: the server rejected it or never received it. */
   public boolean isUnprocessed() {
-    return facts.unprocessed();
+    return info.unprocessed();
   }
 
   /**
-   * Whether the same call may succeed later. It says nothing about whether repeating it is safe: a publish that failed so may have
-   * happened.
+   * Whether the same call may succeed later. This does not mean that a retry is safe: unless
+   * {@link #isUnprocessed} is true, the failed call may have taken effect.
    */
   public boolean isRetryable() {
     return switch (code) {
@@ -169,96 +171,100 @@ public final class CallException extends BbqException {
     };
   }
 
-  /** Whether the client may try again by itself, as far as the failure goes. */
+  /** Whether the failure allows an automatic retry. {@code RetryPolicy} decides whether the call does. */
   boolean isTransient() {
-    return !isFinal() && (code == Status.Code.UNAVAILABLE || retryAfter().isPresent());
+    return !isPermanent() && (code == Status.Code.UNAVAILABLE || retryAfter().isPresent());
   }
 
-  /** Whether a stream that ended so may be opened again: unless the server, or a certificate, says what is wrong with it. */
-  boolean isWorthAnotherStream() {
-    if (isFinal()) {
+  /** Whether a subscription whose stream ended with this error should open a new stream. */
+  boolean allowsResubscribe() {
+    if (isPermanent()) {
       return false;
     }
     return switch (code) {
       case UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, ABORTED, INTERNAL, UNKNOWN, DATA_LOSS -> true;
-      // Without a reason it is not from the server: a proxy ended the connection.
+      // The server always sends a reason. Without one, a proxy closed the connection.
       case RESOURCE_EXHAUSTED -> retryAfter().isPresent() || reason().isEmpty();
       default -> false;
     };
   }
 
-  /** Whether what was refused is one message, or are some, rather than the whole call, so that the others may be sent without it. */
-  boolean isOfOneMessage() {
-    return code == Status.Code.INVALID_ARGUMENT || reason().map(OF_ONE_MESSAGE::contains).orElse(false);
+  /**
+   * Whether individual messages caused the rejection, so that the rest of the batch may succeed without them.
+   */
+  boolean isCausedByMessage() {
+    return code == Status.Code.INVALID_ARGUMENT || reason().map(MESSAGE_REASONS::contains).orElse(false);
   }
 
-  /** Whether the server refused the last try. An earlier one may have had its effect. */
-  boolean isRefusal() {
-    return isRefusal(code, reason().isPresent() || retryAfter().isPresent());
+  /** Whether the server rejected the last attempt. An earlier attempt may still have taken effect. */
+  boolean isRejection() {
+    return isRejection(code, reason().isPresent() || retryAfter().isPresent());
   }
 
-  /** Whether a receipt of a transaction settled nothing. */
-  boolean isOfStaleReceipt() {
-    return "STALE_RECEIPT".equals(facts.reason());
+  /** Whether a transaction failed because one of its receipts was no longer valid. */
+  boolean isStaleReceipt() {
+    return "STALE_RECEIPT".equals(info.reason());
   }
 
-  /** Whether there was no connection. */
-  boolean isUnreached() {
-    return facts.unreached();
+  boolean isConnectFailure() {
+    return info.connectFailure();
   }
 
-  /** Whether another try would come to the same, whatever the code says. */
-  boolean isFinal() {
-    return facts.isFinal();
+  /** Whether a retry would fail in the same way, whatever the status code. */
+  boolean isPermanent() {
+    return info.isPermanent();
   }
 
-  /** A proxy resets its streams when it loses the server. Only grpc-java's description tells that from a status of the server. */
+  /**
+   * Detects the stream reset that a proxy sends when it loses the server. grpc-java reveals it only in the
+   * description.
+   */
   private static boolean isReset(Status status) {
     return (status.getCode() == Status.Code.INTERNAL || status.getCode() == Status.Code.CANCELLED)
         && String.valueOf(status.getDescription()).startsWith("RST_STREAM closed stream");
   }
 
-  /** Whether the server answers so only where it has changed nothing. */
-  private static boolean isRefusal(Status.Code code, boolean hasDetails) {
+  /** Whether the server uses this code only for calls that changed nothing. */
+  private static boolean isRejection(Status.Code code, boolean hasDetails) {
     return switch (code) {
       case INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, UNAUTHENTICATED, FAILED_PRECONDITION, ABORTED, OUT_OF_RANGE,
           UNIMPLEMENTED -> true;
-      // Without details it may be gRPC's, about an answer that is too large.
+      // Without details, gRPC itself may have raised it because the response was too large.
       case RESOURCE_EXHAUSTED -> hasDetails;
       default -> false;
     };
   }
 
-  private static Iterable<Any> details(StatusRuntimeException error) {
+  private static Iterable<Any> statusDetails(StatusRuntimeException error) {
     com.google.rpc.Status status = StatusProto.fromThrowable(error);
     return status == null ? List.of() : status.getDetailsList();
   }
 
-  /** What the server or gRPC says, and the first cause that says anything, which is the one that names the trouble, with the way out. */
-  private static String message(Status status, Throwable cause, Facts facts) {
+  /** Joins the status description, the message of the innermost cause that has one, and a remedy. */
+  private static String message(Status status, Throwable cause, FailureInfo info) {
     String message = status.getDescription() == null ? status.getCode().name() : status.getDescription();
-    String why = null;
+    String causeMessage = null;
     Throwable root = null;
     for (Throwable next = cause; next != null; next = next.getCause()) {
       root = next;
-      why = next.getMessage() == null ? why : next.getMessage();
+      causeMessage = next.getMessage() == null ? causeMessage : next.getMessage();
     }
-    if (why != null) {
-      message += ": " + why;
+    if (causeMessage != null) {
+      message += ": " + causeMessage;
     }
-    // An alert comes from the server, so it is about the client's certificate.
-    if (facts.isFinal() && why != null && (why.contains("_ALERT_") || why.contains("Received fatal alert"))) {
+    // TLS alerts come from the server, so an alert is about the client's certificate.
+    if (info.isPermanent() && causeMessage != null && (causeMessage.contains("_ALERT_") || causeMessage.contains("Received fatal alert"))) {
       message += "; the server refused the profile's `client_certificate`: it may be missing, expired, revoked or from another authority";
-    } else if (facts.isFinal()) {
-      message += "; the profile's `ca` is not what signed this server's certificate, or the host is not in it";
+    } else if (info.isPermanent()) {
+      message += "; the profile's `ca` did not sign this server's certificate, or the certificate does not name this host";
     } else if (root instanceof ConnectException || root instanceof FileNotFoundException) {
       message += "; is the server running? start it with `bbq serve`";
     }
     return message;
   }
 
-  /** Whether the server's certificate, or the client's own, was not accepted: nor will it be the next time. */
-  private static boolean isOfCertificate(Throwable failure) {
+  /** Whether TLS rejected the server's or the client's certificate, which no retry can fix. */
+  private static boolean isCertificateError(Throwable failure) {
     for (Throwable cause = failure; cause != null; cause = cause.getCause()) {
       if (cause instanceof CertificateException
           || cause instanceof CertPathBuilderException

@@ -19,16 +19,16 @@ import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLSessionContext;
 
 /**
- * The certificates of a profile, read again for each connection that grpc-java makes. Changed files get a new TLS context: the old one
- * could resume a session, and the server would see the old certificate.
+ * A TLS context that rereads the profile's certificate files for each new connection. Changed files get a new
+ * delegate context, because the old one could resume a session and so present the old certificate.
  *
- * <p>Always true: files that cannot be used are an error at the start. Later the client keeps the last good ones.
+ * <p>Unusable files are an error in {@link #credentials}. After that, the last good ones stay in use.
  */
 final class Certificates extends SslContext {
-  private record Texts(String ca, String chain, String key) {}
+  private record PemFiles(String ca, String chain, String key) {}
 
   private final Profile profile;
-  private Texts texts;
+  private PemFiles pems;
   private volatile SslContext context;
 
   Certificates(Profile profile) {
@@ -42,10 +42,10 @@ final class Certificates extends SslContext {
 
   private synchronized SslContext current() {
     try {
-      Texts now = new Texts(Profile.pem(profile.ca()), Profile.pem(profile.clientCertificate()), Profile.pem(profile.clientKey()));
-      if (!now.equals(texts)) {
+      PemFiles now = new PemFiles(Profile.pem(profile.ca()), Profile.pem(profile.clientCertificate()), Profile.pem(profile.clientKey()));
+      if (!now.equals(pems)) {
         context = build(now);
-        texts = now;
+        pems = now;
       }
     } catch (ProfileException unusable) {
       if (context == null) {
@@ -55,15 +55,15 @@ final class Certificates extends SslContext {
     return context;
   }
 
-  private static SslContext build(Texts texts) {
+  private static SslContext build(PemFiles pems) {
     try {
       SslContextBuilder tls = GrpcSslContexts.forClient();
-      if (texts.ca() != null) {
-        tls.trustManager(stream(texts.ca()));
+      if (pems.ca() != null) {
+        tls.trustManager(stream(pems.ca()));
       }
-      if (texts.chain() != null) {
-        X509Certificate[] chain = toX509Certificates(stream(texts.chain()));
-        PrivateKey key = toPrivateKey(stream(texts.key()), null);
+      if (pems.chain() != null) {
+        X509Certificate[] chain = toX509Certificates(stream(pems.chain()));
+        PrivateKey key = toPrivateKey(stream(pems.key()), null);
         if (!matches(key, chain[0])) {
           throw new ProfileException("`client_key` is not the key of `client_certificate`");
         }

@@ -2,7 +2,7 @@ package bbq.client;
 
 import static bbq.client.Tracing.TRACING;
 
-import bbq.client.Connection.Repeat;
+import bbq.client.Connection.RetryPolicy;
 import bbq.v1.AckRequest;
 import bbq.v1.AdminServiceGrpc;
 import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
@@ -29,6 +29,7 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -39,59 +40,67 @@ import java.util.concurrent.TimeoutException;
 import java.util.function.Function;
 
 /**
- * A client of one server. Safe for use by many threads.
+ * A client of one server or cluster. Thread-safe.
  *
- * <p>Each call may take 30 s, or what {@link #withDeadline} says. Until then it is tried again, with backoff and jitter, where that is safe:
- * a message is stored once, however often its call had to be made. An error says whether anything was stored.
+ * <p>Each call has a deadline of 30 s; see {@link #withDeadline}. Until the deadline, a failed call is
+ * retried with backoff and jitter where that is safe. The server deduplicates retries, so a message is stored
+ * once. A call that still fails throws {@link CallException}, which says whether anything was stored.
  */
 public final class Client implements AutoCloseable {
-  /** How long a call may take unless the client is told otherwise. */
+  /** The default deadline of a call. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
-  /** The most receipts of one Ack, Nack or Extend. */
+  /** The server's limit on receipts in one Ack, Nack or Extend call. */
   private static final int RECEIPTS_MAX = 10_000;
-  /** How long {@code close} waits for what publishers took: losing that loses messages. */
+  /** How long {@code close} waits for unconfirmed publishes. Abandoning one can lose a message. */
   private static final Duration CLOSE_PUBLISHERS = Duration.ofSeconds(10);
-  /** How long {@code close} waits for settlements: losing one only brings its message again. */
+  /** How long {@code close} waits for pending acks and nacks. Abandoning one only causes a redelivery. */
   private static final Duration CLOSE_SETTLERS = Duration.ofSeconds(1);
-  /** How long what was cut takes to fail. */
-  private static final Duration CLOSE_CUT = Duration.ofSeconds(1);
+  /** How long {@code close} waits for cancelled publishes to report their failure. */
+  private static final Duration CLOSE_CANCELLED = Duration.ofSeconds(1);
 
   private final Connection connection;
   private final Producer producer;
   private final Duration deadline;
-  private final Unfinished unfinished;
-  /** By queue. A settlement takes the deadline of the client that its message was delivered to. */
+  private final Outstanding outstanding;
+  /** Keyed by queue name. Each client has its own, so that settlements use this client's deadline. */
   private final Map<String, Settler> settlers = new ConcurrentHashMap<>();
 
-  /** What has to be finished, of all clients of one connection, before it is closed. */
-  private record Unfinished(Set<Settler> settlers, Set<Publisher> publishers, Set<Subscription> subscriptions) {
-    Unfinished() {
+  /** The work that {@code close} must drain. Shared by all clients of one connection. */
+  private record Outstanding(Set<Settler> settlers, Set<Publisher> publishers, Set<Subscription> subscriptions) {
+    Outstanding() {
       this(ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet());
     }
   }
 
-  private Client(Connection connection, Producer producer, Duration deadline, Unfinished unfinished) {
+  private Client(Connection connection, Producer producer, Duration deadline, Outstanding outstanding) {
     this.connection = connection;
     this.producer = producer;
     this.deadline = deadline;
-    this.unfinished = unfinished;
+    this.outstanding = outstanding;
   }
 
-  /** Connects to the server of the profile that {@code BBQ_PROFILE} names, else {@code ./bbq-data/client.toml}. */
+  /** Connects with the profile that {@link Profile#find} loads. See {@link #connect(Profile)}. */
   public static Client connect() {
     return connect(Profile.find());
   }
 
-  /** Connects to the server that the profile names. Waits up to 30 s for one that is not there yet, then throws. */
+  /**
+   * Connects to the profile's server, retrying for up to 30 s in case it is still starting.
+   *
+   * @throws ProfileException if the profile is invalid
+   * @throws CallException if no connection could be established
+   */
   public static Client connect(Profile profile) {
     return connect(profile, DEADLINE);
   }
 
-  /** The same, but waits so long for a server that is not there yet; with {@code Duration.ZERO}, it tries once. */
+  /**
+   * Like {@link #connect(Profile)}, but retries for {@code wait}. {@code Duration.ZERO} means one attempt.
+   */
   public static Client connect(Profile profile, Duration wait) {
     Client client = connectLazily(profile);
     try {
-      client.connection.reach(wait);
+      client.connection.connectWithRetry(wait);
     } catch (CallException unreachable) {
       client.connection.close();
       throw unreachable;
@@ -99,25 +108,25 @@ public final class Client implements AutoCloseable {
     return client;
   }
 
-  /** The same, but connects with the first call. */
+  /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
     Connection connection = new Connection(profile);
-    return new Client(connection, new Producer(connection), DEADLINE, new Unfinished());
+    return new Client(connection, new Producer(connection), DEADLINE, new Outstanding());
   }
 
-  /** A client on the same connection whose calls may take so long. */
+  /** Returns a client that shares this connection and gives each call this deadline, retries included. */
   public Client withDeadline(Duration other) {
-    return new Client(connection, producer, other, unfinished);
+    return new Client(connection, producer, other, outstanding);
   }
 
-  /** Where this client connects to, as the profile has it. */
+  /** Returns the profile's URL. */
   public String url() {
     return connection.url;
   }
 
   /**
-   * Makes a queue, or changes the settings named here that differ in the one that is there. Afterwards it is as asked. Without
-   * settings, any queue of that name will do.
+   * Creates a queue or, if it exists, updates the explicitly set settings that differ. Other settings of an
+   * existing queue stay as they are.
    */
   public void ensureQueue(String name, QueueSettings settings) {
     try {
@@ -138,53 +147,60 @@ public final class Client implements AutoCloseable {
     }
   }
 
-  /** Makes a queue, unless there is one. */
+  /** Creates a queue with default settings unless it exists. */
   public void ensureQueue(String name) {
     ensureQueue(name, new QueueSettings());
   }
 
-  /** Makes a topic, unless there is one. */
+  /** Creates a topic unless it exists. */
   public void ensureTopic(String name) {
     CreateTopicRequest request = CreateTopicRequest.newBuilder().setName(name).build();
     admin(calls -> calls.createTopic(request));
   }
 
   /**
-   * Lets a queue take what is published to a topic with a routing key that matches: words joined by dots, {@code *} for one word,
-   * {@code #} for any number. An empty pattern matches all.
+   * Routes a topic's messages to a queue if their routing key matches {@code pattern}. A pattern consists of
+   * words separated by dots; {@code *} matches one word and {@code #} any number. An empty pattern matches
+   * every key.
    */
   public void createBinding(String topic, String queue, String pattern) {
     CreateBindingRequest request = CreateBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
     admin(calls -> calls.createBinding(request));
   }
 
-  /** Takes a binding back, exactly as it was made. */
+  /** Deletes the binding that has exactly this queue and pattern. */
   public void deleteBinding(String topic, String queue, String pattern) {
     DeleteBindingRequest request = DeleteBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
     admin(calls -> calls.deleteBinding(request));
   }
 
-  /** Publishes one message and returns its number in the queue once it is confirmed. */
+  /** Publishes one message, waits for the confirmation, and returns the message's sequence number. */
   public long publish(String queue, Message message) {
     return publish(PublishRequest.newBuilder().setQueue(queue), List.of(message), false).get(0).sequence();
   }
 
-  /** The same, of a body alone. */
+  /** Publishes a message with this UTF-8 body and returns its sequence number. */
   public long publish(String queue, String body) {
     return publish(queue, Message.of(body));
   }
 
-  /** The same, of a body alone. */
+  /** Publishes a message with this body and returns its sequence number. */
   public long publish(String queue, byte[] body) {
     return publish(queue, Message.of(body));
   }
 
-  /** Publishes messages, all or none, in order: at most 10,000, and what fits the server's {@code limits.request_bytes}. */
+  /**
+   * Publishes messages atomically and in order, and returns one result for each. The limits are 10,000
+   * messages and the server's {@code limits.request_bytes}.
+   */
   public List<Published> publishAll(String queue, List<Message> messages) {
     return publish(PublishRequest.newBuilder().setQueue(queue), messages, true);
   }
 
-  /** Publishes messages with one routing key to a topic, all or none. The results name the queues that took each. */
+  /**
+   * Publishes messages to a topic atomically, with one routing key. Each result lists the queues that
+   * received the message.
+   */
   public List<Published> publishToTopic(String topic, String routingKey, List<Message> messages) {
     return publish(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages, true);
   }
@@ -192,9 +208,9 @@ public final class Client implements AutoCloseable {
   private List<Published> publish(PublishRequest.Builder request, List<Message> messages, boolean isBatch) {
     Tracing.Span span = TRACING.send(destination(request), messages, isBatch);
     return span.during(() -> {
-      List<Published> published = publishTraced(request, span.carriedBy(messages));
+      List<Published> published = publishInSpan(request, span.injectInto(messages));
       if (!isBatch) {
-        span.isAbout(published.get(0).sequence());
+        span.setMessageId(published.get(0).sequence());
       }
       return published;
     });
@@ -204,105 +220,115 @@ public final class Client implements AutoCloseable {
     return request.hasTopic() ? request.getTopic() : request.getQueue();
   }
 
-  /** Publishes messages whose spans there are already. */
-  List<Published> publishTraced(PublishRequest.Builder request, List<Message> messages) {
+  /** Publishes without starting a span; the caller has already started one. */
+  List<Published> publishInSpan(PublishRequest.Builder request, List<Message> messages) {
     messages.forEach(message -> request.addMessages(message.wire()));
     return producer.publish(request, deadline);
   }
 
-  /** Many messages to one queue, few calls. */
+  /** Returns a publisher that batches messages for one queue, with default options. */
   public Publisher publisher(String queue) {
     return publisher(queue, new Publisher.Options());
   }
 
-  /** The same, with options of its own. */
+  /** Returns a publisher that batches messages for one queue. */
   public Publisher publisher(String queue, Publisher.Options options) {
-    return new Publisher(this, unfinished.publishers(), queue, options, connection.calls);
+    Objects.requireNonNull(queue, "queue");
+    return new Publisher(this, outstanding.publishers(), queue, options, connection.calls);
   }
 
   /**
-   * Settles and publishes over several queues of one namespace, both or neither. With a transaction id of your own, the same request made
-   * again within an hour has the first outcome; without one, that holds for the tries of this call.
+   * Settles and publishes atomically across the queues of one namespace. If the request has a transaction id,
+   * repeating it within an hour returns the first outcome. Otherwise the client generates an id, which covers
+   * only the retries of this call.
    */
   public List<PublishResponse> transact(TransactRequest request) {
-    TransactRequest named =
-        request.getTransactionId().isEmpty() ? request.toBuilder().setTransactionId(RandomId.draw()).build() : request;
+    TransactRequest withId =
+        request.getTransactionId().isEmpty() ? request.toBuilder().setTransactionId(RandomId.generate()).build() : request;
     try {
-      return connection.unary(QueueServiceGrpc.getTransactMethod(), named, Repeat.TRANSACTION, deadline).getPublishesList();
+      return connection.unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, deadline).getPublishesList();
     } catch (CallException error) {
-      throw error.ofPublishing();
+      throw error.withStorageOutcome();
     }
   }
 
-  /** Handles the messages of a queue, 8 at a time, until the process gets SIGTERM or SIGINT, or this thread is interrupted. */
+  /**
+   * Runs a worker with default options: 8 concurrent handlers, until SIGTERM, SIGINT or an interrupt of this
+   * thread.
+   */
   public void work(String queue, Handler handler) {
     work(queue, handler, new WorkOptions());
   }
 
   /**
-   * The same, with options of its own.
+   * Runs {@code handler} for each message of a queue, and blocks until the worker is stopped.
    *
-   * <p>When it has to stop it takes no more messages, gives back those that no handler has begun, and lets the others end within the grace
-   * time. Then it interrupts handlers, gives back their messages, and returns. It goes on whatever happens to the connection or the server,
-   * and throws only if the queue is not there, or the token may not consume from it.
+   * <p>On a stop the worker accepts no more messages, returns those that no handler has started, and gives
+   * running handlers the grace period to finish. Then it interrupts them and returns their messages too. It
+   * survives lost connections and server restarts.
+   *
+   * @throws CallException on a permanent error, such as a missing queue or a token that may not consume from
+   *     it
    */
   public void work(String queue, Handler handler, WorkOptions options) {
-    Subscription subscription = Subscription.openPatiently(
-        this, connection, settler(queue), options.subscription(), unfinished.subscriptions());
+    // A null handler would fail, and so use up, every attempt of every message.
+    Objects.requireNonNull(handler, "handler");
+    Subscription subscription = Subscription.openInBackground(
+        this, connection, settler(queue), options.subscription(), outstanding.subscriptions());
     new Worker(this, queue, subscription, new Transactor(connection, deadline), handler, options).run();
   }
 
-  /** Messages as they come. */
+  /** Opens a subscription with default options. */
   public Subscription subscribe(String queue) {
     return subscribe(queue, new SubscribeOptions());
   }
 
-  /** The same, with options of its own. */
+  /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return Subscription.open(this, connection, settler(queue), options, unfinished.subscriptions(), deadline);
+    return Subscription.open(this, connection, settler(queue), options, outstanding.subscriptions(), deadline);
   }
 
   /**
-   * Waits up to {@code wait} (60 s at most) for messages and returns at most {@code max} (1,000 at most) of them, none if none came.
-   * They are leased by deadline alone, for what the queue says, and extended by nobody.
+   * Long-polls for up to {@code wait} (at most 60 s) and returns up to {@code max} messages (at most 1,000),
+   * or an empty list. Their leases last for the queue's lease duration and are not extended automatically.
    */
   public List<Delivery> receive(String queue, int max, Duration wait) {
     return receive(ReceiveRequest.newBuilder().setQueue(queue).setMaxMessages(max).setWait(Times.wire(wait)).build());
   }
 
-  /** The same, with all that can be asked for. */
+  /** Like {@link #receive(String, int, Duration)}, with access to every field of the request. */
   public List<Delivery> receive(ReceiveRequest request) {
-    Duration patience = deadline.plus(Times.duration(request.getWait()));
+    Duration timeout = deadline.plus(Times.duration(request.getWait()));
     Settler settler = settler(request.getQueue());
     Tracing.Span span = TRACING.receive(request.getQueue());
     return span.during(() -> {
-      List<Delivery> deliveries = connection.unary(QueueServiceGrpc.getReceiveMethod(), request, patience)
+      List<Delivery> deliveries = connection.unary(QueueServiceGrpc.getReceiveMethod(), request, timeout)
           .getDeliveriesList().stream()
           .map(wire -> new Delivery(wire, this, settler, null))
           .toList();
-      span.has(deliveries);
+      span.recordReceived(deliveries);
       return deliveries;
     });
   }
 
-  /** Settles messages for good. Returns the receipts that settled nothing; the others did. */
+  /** Acks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> ack(String queue, List<String> receipts) {
-    return TRACING.settleAll("ack", queue, receipts.size()).during(() -> ackTraced(queue, receipts));
+    return TRACING.settleAll("ack", queue, receipts.size()).during(() -> ackInSpan(queue, receipts));
   }
 
-  List<ReceiptFailure> ackTraced(String queue, List<String> receipts) {
+  List<ReceiptFailure> ackInSpan(String queue, List<String> receipts) {
     AckRequest.Builder request = AckRequest.newBuilder().setQueue(queue);
-    return inParts(receipts, part -> connection
-        .unary(QueueServiceGrpc.getAckMethod(), request.clone().addAllReceipts(part).build(), deadline)
+    return inChunks(receipts, chunk -> connection
+        .unary(QueueServiceGrpc.getAckMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
         .getFailuresList());
   }
 
-  /** Gives messages back for another attempt. Returns the receipts that gave nothing back; the others did. */
+  /** Nacks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> nack(String queue, List<String> receipts, Nack how) {
-    return TRACING.settleAll("nack", queue, receipts.size()).during(() -> nackTraced(queue, receipts, how));
+    return TRACING.settleAll("nack", queue, receipts.size()).during(() -> nackInSpan(queue, receipts, how));
   }
 
-  List<ReceiptFailure> nackTraced(String queue, List<String> receipts, Nack how) {
+  List<ReceiptFailure> nackInSpan(String queue, List<String> receipts, Nack how) {
     NackRequest.Builder request = NackRequest.newBuilder()
         .setQueue(queue)
         .setDeadLetter(how.deadLetter())
@@ -311,71 +337,77 @@ public final class Client implements AutoCloseable {
     if (how.delay() != null) {
       request.setDelay(Times.wire(how.delay()));
     }
-    return inParts(receipts, part -> connection
-        .unary(QueueServiceGrpc.getNackMethod(), request.clone().addAllReceipts(part).build(), deadline)
+    return inChunks(receipts, chunk -> connection
+        .unary(QueueServiceGrpc.getNackMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
         .getFailuresList());
   }
 
-  /** Moves the end of leases to {@code lease} from now, or to what the queue says if null. Returns the receipts that extended nothing. */
+  /**
+   * Makes leases end {@code lease} from now; null means the queue's lease duration. Returns the receipts that
+   * failed.
+   */
   public List<ReceiptFailure> extend(String queue, List<String> receipts, Duration lease) {
     ExtendRequest.Builder request = ExtendRequest.newBuilder().setQueue(queue);
     if (lease != null) {
       request.setLeaseDuration(Times.wire(lease));
     }
-    return inParts(receipts, part -> connection
-        .unary(QueueServiceGrpc.getExtendMethod(), request.clone().addAllReceipts(part).build(), deadline)
+    return inChunks(receipts, chunk -> connection
+        .unary(QueueServiceGrpc.getExtendMethod(), request.clone().addAllReceipts(chunk).build(), deadline)
         .getFailuresList());
   }
 
   /**
-   * Makes calls of the control plane, as they are generated: {@code client.admin(calls -> calls.getQueue(request))}. Each is tried again by
-   * itself where that is safe. What the iterator of a stream throws, {@link CallException#from} reads.
+   * Calls the generated AdminService stub: {@code client.admin(calls -> calls.getQueue(request))}. Unary
+   * calls are retried where that is safe. A stream's iterator throws gRPC's own exception, which
+   * {@link CallException#from} converts.
    */
   public <R> R admin(Function<AdminServiceBlockingStub, R> calls) {
     try {
-      return calls.apply(AdminServiceGrpc.newBlockingStub(new RepeatingChannel(connection, deadline)));
+      return calls.apply(AdminServiceGrpc.newBlockingStub(new RetryingChannel(connection, deadline)));
     } catch (StatusRuntimeException error) {
       throw CallException.from(error);
     }
   }
 
   /**
-   * Waits for settlements on their way, for a second at most, and for what publishers took, for 10 s; then ends every call and
-   * subscription of this connection and closes it. The server gives back what was held. Calls after it, also on other clients of the
-   * connection, fail with {@code CANCELLED}. Throws, when all is closed, if a message that a publisher had taken was not confirmed.
+   * Waits up to 1 s for pending acks and nacks and up to 10 s for unconfirmed publishes, then cancels all
+   * calls and subscriptions and closes the connection. The server requeues the messages that they held. Later
+   * calls fail with {@code CANCELLED}, also on clients from {@link #withDeadline}.
+   *
+   * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not confirmed
    */
   @Override
   public void close() {
     close(CLOSE_PUBLISHERS);
   }
 
-  /** The same, waiting so long for what publishers took. */
+  /** Like {@link #close()}, with a custom timeout for unconfirmed publishes. */
   void close(Duration publishersMax) {
-    List<Publisher> publishers = List.copyOf(unfinished.publishers());
-    publishers.forEach(publisher -> publisher.refuse("client"));
-    List<Optional<BbqException>> before = publishers.stream().map(Publisher::last).toList();
-    Relay.passOn();
-    unfinished.subscriptions().forEach(Subscription::giveBack);
-    within(CLOSE_SETTLERS, futures(unfinished.settlers(), Settler::flush));
-    within(publishersMax, futures(publishers, Publisher::answers));
+    List<Publisher> publishers = List.copyOf(outstanding.publishers());
+    publishers.forEach(publisher -> publisher.stopAccepting("client"));
+    List<Optional<BbqException>> before = publishers.stream().map(Publisher::lastFailure).toList();
+    SerialRunner.handOff();
+    outstanding.subscriptions().forEach(Subscription::returnBuffered);
+    awaitQuietly(CLOSE_SETTLERS, futures(outstanding.settlers(), Settler::flush));
+    awaitQuietly(publishersMax, futures(publishers, Publisher::whenDrained));
     connection.close();
-    within(CLOSE_CUT, futures(publishers, Publisher::answers));
+    awaitQuietly(CLOSE_CANCELLED, futures(publishers, Publisher::whenDrained));
     for (int i = 0; i < publishers.size(); i++) {
-      Optional<BbqException> last = publishers.get(i).last();
-      if (!last.equals(before.get(i))) {
-        throw last.orElseThrow();
+      Optional<BbqException> lastFailure = publishers.get(i).lastFailure();
+      if (!lastFailure.equals(before.get(i))) {
+        throw lastFailure.orElseThrow();
       }
     }
   }
 
-  /** Waits for all of it, but no longer than that. An interrupt ends the waiting, not the closing. */
-  static void within(Duration patience, CompletableFuture<?>... all) {
+  /** Waits for all futures or the timeout, ignoring failures. An interrupt ends the wait and stays set. */
+  static void awaitQuietly(Duration timeout, CompletableFuture<?>... all) {
     try {
-      CompletableFuture.allOf(all).get(patience.toNanos(), TimeUnit.NANOSECONDS);
+      CompletableFuture.allOf(all).get(timeout.toNanos(), TimeUnit.NANOSECONDS);
     } catch (InterruptedException interrupted) {
       Thread.currentThread().interrupt();
     } catch (ExecutionException | TimeoutException late) {
-      // A settlement that is not answered by now comes back; of a message that is not, it is told.
+      // Callers inspect the futures if they need the outcome.
     }
   }
 
@@ -387,9 +419,9 @@ public final class Client implements AutoCloseable {
     return connection.isClosed();
   }
 
-  /** Waits for a result; throws what it failed with as it is. */
+  /** Waits for a result, and rethrows a failure without its {@code ExecutionException} wrapper. */
   static <T> T await(CompletableFuture<T> future) {
-    Relay.passOn();
+    SerialRunner.handOff();
     try {
       return future.get();
     } catch (InterruptedException interrupted) {
@@ -400,7 +432,7 @@ public final class Client implements AutoCloseable {
         throw error;
       }
       if (cause instanceof TimeoutException) {
-        throw new CallException(Status.Code.DEADLINE_EXCEEDED, "no answer before the deadline");
+        throw new CallException(Status.Code.DEADLINE_EXCEEDED, "no response before the deadline");
       }
       throw new IllegalStateException(cause);
     }
@@ -410,7 +442,7 @@ public final class Client implements AutoCloseable {
     return Binding.newBuilder().setQueue(queue).setPattern(pattern).build();
   }
 
-  private static List<ReceiptFailure> inParts(
+  private static List<ReceiptFailure> inChunks(
       List<String> receipts, Function<List<String>, List<ReceiptFailure>> call) {
     List<ReceiptFailure> failures = new ArrayList<>();
     for (int start = 0; start < receipts.size(); start += RECEIPTS_MAX) {
@@ -420,6 +452,6 @@ public final class Client implements AutoCloseable {
   }
 
   private Settler settler(String queue) {
-    return settlers.computeIfAbsent(queue, name -> new Settler(this, unfinished.settlers(), name, connection.calls));
+    return settlers.computeIfAbsent(queue, name -> new Settler(this, outstanding.settlers(), name, connection.calls));
   }
 }

@@ -33,62 +33,63 @@ import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 
 /**
- * The connection to a server, or to a node of a cluster, which is made again when it is lost, and the way that every call is made: its
- * deadline, and after which failures it is repeated.
+ * The connection to a server or cluster. Reconnects when it is lost, and applies deadlines and retries to
+ * unary calls.
  *
- * <p>Always true: a call that would do its work twice is repeated only if the server certainly did nothing.
+ * <p>Invariant: a call that is not idempotent is retried only if the server certainly did not process it.
  */
 final class Connection {
-  /** Which failures allow a call to be made again. */
-  enum Repeat {
-    /** Doing it twice is doing it once. */
-    ANYTIME(null),
-    /** The server knows a numbered publish again for 10 minutes. A try may take a while to get there. */
+  /** Which failures allow a call to be retried. */
+  enum RetryPolicy {
+    /** The call is idempotent. */
+    IDEMPOTENT(null),
+    /** The server deduplicates a sequenced publish for 10 minutes; one minute is left for transit. */
     PUBLISH(Duration.ofMinutes(9)),
-    /** It knows a transaction with an id for an hour. */
+    /** The server deduplicates a transaction id for an hour. */
     TRANSACTION(Duration.ofMinutes(55)),
-    /** The same, but it doesn't wait for room: a queue may never have room for all its messages at once. */
-    SHARED_TRANSACTION(TRANSACTION.known),
-    /** Doing it twice does it twice: only if the server certainly did nothing. */
+    /** Like TRANSACTION, but rejections are not retried: a queue may never have space for the whole batch. */
+    BATCHED_TRANSACTION(TRANSACTION.deduplicationWindow),
+    /** The call is not idempotent, so it is retried only if the server certainly did not process it. */
     UNPROCESSED(null);
 
-    private final Duration known;
+    private final Duration deduplicationWindow;
 
-    Repeat(Duration known) {
-      this.known = known;
+    RetryPolicy(Duration deduplicationWindow) {
+      this.deduplicationWindow = deduplicationWindow;
     }
 
-    /** What proto/ says of the call. */
-    static Repeat of(MethodDescriptor<?, ?> method) {
+    /** Derives the policy from the method's {@code idempotency_level} in proto/. */
+    static RetryPolicy of(MethodDescriptor<?, ?> method) {
       IdempotencyLevel level = method.getSchemaDescriptor() instanceof ProtoMethodDescriptorSupplier schema
           ? schema.getMethodDescriptor().getOptions().getIdempotencyLevel()
           : IdempotencyLevel.IDEMPOTENCY_UNKNOWN;
-      return level == IdempotencyLevel.IDEMPOTENCY_UNKNOWN ? UNPROCESSED : ANYTIME;
+      return level == IdempotencyLevel.IDEMPOTENCY_UNKNOWN ? UNPROCESSED : IDEMPOTENT;
     }
 
-    /** Whether a call that failed so may be made again. */
     boolean allows(CallException error) {
-      if (this == SHARED_TRANSACTION && error.isRefusal()) {
+      if (this == BATCHED_TRANSACTION && error.isRejection()) {
         return false;
       }
       return error.isTransient() && (error.isUnprocessed() || this != UNPROCESSED);
     }
 
-    /** Whether another try may come so long after the first one that may have had its effect. */
+    /**
+     * Whether a retry is still deduplicated, {@code time} after the first attempt with an unknown outcome.
+     */
     boolean allowsAfter(Duration time) {
-      return known == null || time.compareTo(known) < 0;
+      return deduplicationWindow == null || time.compareTo(deduplicationWindow) < 0;
     }
   }
 
   private static final int PORT = 6789;
-  /** The largest answer that is read: the server's stay below 4 MiB unless a single message is larger. */
+  /** The largest accepted response. The server stays below 4 MiB unless a single message is larger. */
   private static final int RESPONSE_MAX = 64 * 1024 * 1024;
-  /** A silent connection is checked so often (grpc-java allows no less), and lost if the answer takes longer than the second. */
+  /** The keep-alive interval; grpc-java allows no shorter one. */
   private static final long PING_S = 10;
   private static final long PING_TIMEOUT_S = 7;
-  /** How long one attempt to connect may take. */
+  /** The timeout of one connection attempt to a single server. */
   private static final Duration CONNECT = Duration.ofSeconds(10);
-  /** Asks whether anybody answers: everybody may, and any answer will do. */
+  /** A liveness probe. It needs no token, and any response counts as success. */
   static final MethodDescriptor<byte[], byte[]> PROBE = MethodDescriptor.<byte[], byte[]>newBuilder()
       .setType(MethodDescriptor.MethodType.UNARY)
       .setFullMethodName("grpc.health.v1.Health/Check")
@@ -97,14 +98,17 @@ final class Connection {
       .build();
 
   final String url;
-  /** For the generated stubs: every call says who is asking. */
+  /** The channel for generated stubs. It adds the token and the trace context to each call. */
   final Channel channel;
-  /** Where settlements, extensions and publishers make their calls; once it is closed they fail where they are made. */
+  /**
+   * Runs background calls: settlements, lease extensions and batched publishes. After shutdown, a task runs
+   * on the submitting thread, where its call fails.
+   */
   final ExecutorService calls = new ThreadPoolExecutor(
       0, Integer.MAX_VALUE, 60, TimeUnit.SECONDS, new SynchronousQueue<>(), daemon("bbq-call"), (call, pool) -> call.run());
   final ScheduledExecutorService timer = Executors.newSingleThreadScheduledExecutor(daemon("bbq-timer"));
   final Nodes nodes;
-  /** How long one attempt to connect may take. */
+  /** The timeout of one connection attempt. */
   private final Duration attemptMax;
   private volatile boolean closed;
 
@@ -112,52 +116,52 @@ final class Connection {
     url = profile.url();
     Authorization authorization = new Authorization(profile);
     Certificates certificates = new Certificates(profile);
-    // Checked before the first is built, because each that is built has to be closed.
-    List<Nodes.Target> targets = profile.each().map(one -> target(one, certificates)).toList();
-    attemptMax = targets.size() == 1 ? CONNECT : Nodes.SEARCH;
-    nodes = new Nodes(targets, address -> target(profile.at("https://" + address), certificates));
+    // Validate every URL before building any channel, because a built channel must be closed.
+    List<Nodes.Target> targets = profile.perUrl().map(one -> target(one, certificates)).toList();
+    attemptMax = targets.size() == 1 ? CONNECT : Nodes.SEARCH_TIMEOUT;
+    nodes = new Nodes(targets, address -> target(profile.withUrl("https://" + address), certificates));
     nodes.watch(timer);
-    channel = Tracing.TRACING.signed(ClientInterceptors.intercept(nodes, authorization));
+    channel = Tracing.TRACING.propagating(ClientInterceptors.intercept(nodes, authorization));
   }
 
-  /** Connects, if there is no connection, within {@code patience}; throws if nobody answers. */
-  void connect(Duration patience) {
-    unconnected(patience).ifPresent(error -> {
+  /** Makes one connection attempt unless connected; throws if it fails within {@code timeout}. */
+  void connect(Duration timeout) {
+    tryConnect(timeout).ifPresent(error -> {
       throw error;
     });
   }
 
-  /** Connects, and begins another attempt for {@code wait}, if need be: the server may only be starting. */
-  void reach(Duration wait) {
+  /** Connects, retrying for up to {@code wait} because the server may still be starting. */
+  void connectWithRetry(Duration wait) {
     long end = System.nanoTime() + wait.toNanos();
     Backoff backoff = new Backoff();
     while (true) {
-      CallException error = unconnected(CONNECT).orElse(null);
+      CallException error = tryConnect(CONNECT).orElse(null);
       if (error == null) {
         return;
       }
       Optional<Duration> delay = backoff.within(left(end), error);
-      if (!Repeat.UNPROCESSED.allows(error) || delay.isEmpty()) {
+      if (!RetryPolicy.UNPROCESSED.allows(error) || delay.isEmpty()) {
         throw error;
       }
       sleep(delay.get());
     }
   }
 
-  /** Makes a call, again where proto/ allows it, within {@code deadline}. */
+  /** Makes a unary call, with the retry policy that proto/ implies for the method. */
   <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, Duration deadline) {
-    return unary(method, request, Repeat.of(method), deadline);
+    return unary(method, request, RetryPolicy.of(method), deadline);
   }
 
-  /** Makes a call, again where {@code repeat} allows it, until {@code deadline} is over. */
-  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, Repeat repeat, Duration deadline) {
+  /** Makes a unary call, retrying as {@code policy} allows until {@code deadline} has passed. */
+  <Q, R> R unary(MethodDescriptor<Q, R> method, Q request, RetryPolicy policy, Duration deadline) {
     long end = System.nanoTime() + deadline.toNanos();
     Backoff backoff = new Backoff();
-    // When the first try began that may have had its effect, although it failed.
-    Long unknown = null;
+    // The start time of the first failed attempt that may have taken effect.
+    Long firstUnknownAt = null;
     while (true) {
-      long begun = System.nanoTime();
-      CallException error = unconnected(left(end)).orElse(null);
+      long started = System.nanoTime();
+      CallException error = tryConnect(left(end)).orElse(null);
       if (error == null) {
         try {
           CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(left(end).toNanos(), TimeUnit.NANOSECONDS);
@@ -167,12 +171,12 @@ final class Connection {
         }
       }
       Optional<Duration> delay = backoff.within(left(end), error);
-      if (unknown == null && !error.isUnprocessed()) {
-        unknown = begun;
+      if (firstUnknownAt == null && !error.isUnprocessed()) {
+        firstUnknownAt = started;
       }
-      Duration since = unknown == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - unknown);
-      if (!repeat.allows(error) || delay.isEmpty() || !repeat.allowsAfter(since.plus(delay.get()))) {
-        throw unknown == null ? error : error.afterUnknownOutcome();
+      Duration since = firstUnknownAt == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - firstUnknownAt);
+      if (!policy.allows(error) || delay.isEmpty() || !policy.allowsAfter(since.plus(delay.get()))) {
+        throw firstUnknownAt == null ? error : error.afterUnknownOutcome();
       }
       sleep(delay.get());
     }
@@ -182,19 +186,21 @@ final class Connection {
     return Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
   }
 
-  /** Connects, if there is no connection, in one attempt that lasts no longer than {@code patience}; why not, or none. */
-  private Optional<CallException> unconnected(Duration patience) {
+  /**
+   * Makes one connection attempt of at most {@code timeout} unless connected. Returns the failure, if any.
+   */
+  private Optional<CallException> tryConnect(Duration timeout) {
     if (closed) {
       return Optional.of(CallException.closed("client"));
     }
-    long end = System.nanoTime() + patience.toNanos();
-    Client.within(patience, nodes.choose());
+    long end = System.nanoTime() + timeout.toNanos();
+    Client.awaitQuietly(timeout, nodes.choose());
     ManagedChannel node = nodes.inUse();
     if (node.getState(false) == ConnectivityState.READY) {
       return Optional.empty();
     }
     reconnect();
-    boolean hasTime = patience.compareTo(attemptMax) >= 0;
+    boolean hasTime = timeout.compareTo(attemptMax) >= 0;
     Duration left = left(end);
     Duration attempt = left.compareTo(attemptMax) > 0 ? attemptMax : left;
     try {
@@ -202,31 +208,34 @@ final class Connection {
       ClientCalls.blockingUnaryCall(node, PROBE, options, new byte[0]);
       return Optional.empty();
     } catch (StatusRuntimeException failed) {
-      return closed ? Optional.of(CallException.closed("client")) : unanswered(node, CallException.from(failed), hasTime);
+      return closed ? Optional.of(CallException.closed("client")) : probeFailure(node, CallException.from(failed), hasTime);
     }
   }
 
-  /** What a probe that failed says of the connection; {@code hadTime} if it was a whole attempt. */
-  private Optional<CallException> unanswered(ManagedChannel node, CallException error, boolean hadTime) {
+  /**
+   * Maps a failed probe to a connection error, if it is one. {@code hadTime} means that the caller's deadline
+   * did not shorten the attempt.
+   */
+  private Optional<CallException> probeFailure(ManagedChannel node, CallException error, boolean hadTime) {
     if (error.code() == Status.Code.DEADLINE_EXCEEDED) {
       if (!hadTime) {
-        return Optional.of(CallException.unconnected(url));
+        return Optional.of(CallException.connectDeadline(url));
       }
       if (node.getState(false) == ConnectivityState.CONNECTING) {
-        // The next try is an attempt of its own.
+        // Abort the stalled attempt, so that the next retry starts a new one.
         node.enterIdle();
       }
       return Optional.of(CallException.unreachable(url, attemptMax));
     }
-    // Netty gives up a handshake after the same time as this client, and may be first.
-    if (error.isUnreached() && error.getMessage().contains("handshake timed out")) {
+    // Netty's handshake timeout equals ours and may fire first.
+    if (error.isConnectFailure() && error.getMessage().contains("handshake timed out")) {
       return Optional.of(CallException.unreachable(url, attemptMax));
     }
-    // All else is an answer, or the call itself will meet it; an interrupt ends both.
-    return error.isUnreached() || error.code() == Status.Code.CANCELLED ? Optional.of(error) : Optional.empty();
+    // Any other status is a response, or an error that the real call will report. CANCELLED is an interrupt.
+    return error.isConnectFailure() || error.code() == Status.Code.CANCELLED ? Optional.of(error) : Optional.empty();
   }
 
-  /** Begins a call whose answers go to {@code listener}, and asks for the first; the caller asks for the others, and cancels it. */
+  /** Starts a call and requests its first response. The caller requests further ones and cancels the call. */
   static <Q, R> void start(ClientCall<Q, R> call, Q request, ClientCall.Listener<R> listener) {
     call.start(listener, new Metadata());
     call.request(1);
@@ -234,7 +243,7 @@ final class Connection {
     call.halfClose();
   }
 
-  /** Lets the next call connect, however often that has failed: how long to wait is decided here. */
+  /** Resets grpc-java's reconnect backoff, because this client applies its own. */
   void reconnect() {
     Nodes.reconnect(nodes.inUse());
   }
@@ -244,14 +253,14 @@ final class Connection {
     if (!closed) {
       return error;
     }
-    return error.isUnprocessed() ? CallException.closed("client") : CallException.cutByClosing(failed);
+    return error.isUnprocessed() ? CallException.closed("client") : CallException.closedInFlight(failed);
   }
 
   boolean isClosed() {
     return closed;
   }
 
-  /** Cancels every call and closes; waits, for a second at most, until the server knows. */
+  /** Cancels all calls and closes the channels, waiting up to a second for them to terminate. */
   void close() {
     closed = true;
     timer.shutdownNow();
@@ -267,13 +276,13 @@ final class Connection {
     }
   }
 
-  /** What a call that waits ends with when its thread is interrupted. */
+  /** Restores the thread's interrupt flag and returns the exception for an interrupted call. */
   static CallException interrupted() {
     Thread.currentThread().interrupt();
     return new CallException(Status.Code.CANCELLED, "the thread was interrupted");
   }
 
-  /** What is sent as it is. */
+  /** Passes bytes through unchanged. */
   private static final class Bytes implements MethodDescriptor.Marshaller<byte[]> {
     @Override
     public InputStream stream(byte[] value) {
@@ -298,13 +307,13 @@ final class Connection {
     };
   }
 
-  /** What a profile with one URL means, checked. */
+  /** Validates a profile that has a single URL, and configures a channel for it. */
   private static Nodes.Target target(Profile profile, Certificates certificates) {
     if ("http3".equals(profile.transport())) {
-      throw wrong(profile, "grpc-java has no HTTP/3; use transport = \"auto\" or \"http2\"");
+      throw invalidProfile(profile, "grpc-java has no HTTP/3; use transport = \"auto\" or \"http2\"");
     }
     if ((profile.clientCertificate() == null) != (profile.clientKey() == null)) {
-      throw wrong(profile, "`client_certificate` and `client_key` go together");
+      throw invalidProfile(profile, "`client_certificate` and `client_key` must be set together");
     }
     String url = profile.url();
     if (url.startsWith("unix:")) {
@@ -318,7 +327,7 @@ final class Connection {
       return target(host + ":" + port, Grpc.newChannelBuilderForAddress(host, port, certificates.credentials()));
     }
     if (!host.matches("localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]")) {
-      throw wrong(profile, "http would send everything in the clear; it is for loopback only");
+      throw invalidProfile(profile, "http would send everything in the clear; it is for loopback only");
     }
     return target(null, Grpc.newChannelBuilderForAddress(host, port, InsecureChannelCredentials.create()));
   }
@@ -329,7 +338,7 @@ final class Connection {
         .keepAliveTime(PING_S, TimeUnit.SECONDS)
         .keepAliveTimeout(PING_TIMEOUT_S, TimeUnit.SECONDS)
         .keepAliveWithoutCalls(true)
-        .intercept(new Unsent.Marks());
+        .intercept(new Unsent.Interceptor());
     return new Nodes.Target(address, channel);
   }
 
@@ -339,13 +348,13 @@ final class Connection {
       if (uri.getHost() != null && ("https".equals(uri.getScheme()) || "http".equals(uri.getScheme()))) {
         return uri;
       }
-    } catch (IllegalArgumentException notOne) {
-      // Said below.
+    } catch (IllegalArgumentException malformed) {
+      // Reported below.
     }
-    throw wrong(profile, "`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
+    throw invalidProfile(profile, "`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
   }
 
-  private static ProfileException wrong(Profile profile, String why) {
-    return new ProfileException("the profile for " + profile.url() + ": " + why);
+  private static ProfileException invalidProfile(Profile profile, String problem) {
+    return new ProfileException("the profile for " + profile.url() + ": " + problem);
   }
 }

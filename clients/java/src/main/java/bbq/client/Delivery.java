@@ -15,24 +15,24 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * A message, leased to this consumer until it is settled or the lease ends.
+ * A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
  *
- * <p>The client extends the leases of a subscription's messages, so each has to be settled some time. A message of an at-most-once queue
- * is settled already: acking it does nothing.
+ * <p>The client keeps extending the leases of a subscription's messages, so every delivery must be settled
+ * eventually. A message from an at-most-once queue is already settled, and acking it does nothing.
  */
 public final class Delivery {
   private final bbq.v1.Delivery wire;
   private final Client client;
   private final Settler settler;
-  /** Whose message it is; null if it was taken with {@code receive}. */
+  /** Null if the message came from {@code receive}. */
   private final Subscription subscription;
-  /** The first settlement, or the first after those that got no answer. */
+  /** The settlement that counts. It is replaced only if its call failed. */
   private volatile CompletableFuture<Void> settlement;
-  /** Null unless a worker has several handlers. */
+  /** Null unless a worker runs several handlers concurrently. */
   private Transactor transactor;
-  private long quickUntil;
+  private long batchUntil;
   private boolean lost;
-  private Runnable whenLost = () -> {};
+  private Runnable onLost = () -> {};
 
   Delivery(bbq.v1.Delivery wire, Client client, Settler settler, Subscription subscription) {
     this.wire = wire;
@@ -41,42 +41,45 @@ public final class Delivery {
     this.subscription = subscription;
   }
 
-  /** The message as it was published. */
+  /** Returns the message as it was published. */
   public Message message() {
     return Message.of(wire.getMessage());
   }
 
-  /** The message's body. */
+  /** Returns a copy of the body. */
   public byte[] body() {
     return wire.getMessage().getBody().toByteArray();
   }
 
-  /** The message's body as text in UTF-8. */
+  /** Returns the body decoded as UTF-8. */
   public String text() {
     return wire.getMessage().getBody().toStringUtf8();
   }
 
-  /** The message's attributes. */
+  /** Returns the attributes as an unmodifiable map. */
   public Map<String, String> attributes() {
     return wire.getMessage().getAttributesMap();
   }
 
-  /** The queue it came from. */
+  /** Returns the name of the queue that delivered the message. */
   public String queue() {
     return settler.queue();
   }
 
-  /** Names this attempt at this message; settles it from anywhere. Empty in an at-most-once queue. */
+  /**
+   * Returns the receipt, which identifies this delivery and lets any client settle it. Empty in an
+   * at-most-once queue.
+   */
   public String receipt() {
     return wire.getReceipt();
   }
 
-  /** The message's number in its queue. */
+  /** Returns the message's sequence number in its queue. */
   public long sequence() {
     return wire.getSequence();
   }
 
-  /** 1 for the first attempt. Only attempts count in which somebody began to work on the message. */
+  /** Returns the attempt number, starting at 1. Deliveries that were returned unstarted do not count. */
   public int attempt() {
     return wire.getAttempt();
   }
@@ -91,64 +94,70 @@ public final class Delivery {
     return Times.instant(wire.getPublishedAt());
   }
 
-  /** When the lease ends unless it is extended, by the server's clock; as of the delivery. None in an at-most-once queue. */
+  /**
+   * When the lease expires unless extended, by the server's clock at delivery. Empty in an at-most-once
+   * queue.
+   */
   public Optional<Instant> leaseExpiresAt() {
     return wire.hasLeaseExpiresAt() ? Optional.of(Times.instant(wire.getLeaseExpiresAt())) : Optional.empty();
   }
 
   /**
-   * Settles the message for good, and waits until that is done.
+   * Acks the message, which removes it from the queue, and waits for the response.
    *
-   * <p>The first settlement of a delivery counts: any further one, of whatever kind, has the outcome of the first. If no answer came,
-   * the message may be settled again.
+   * <p>Only the first settlement of a delivery is sent; any later ack or nack returns its outcome. If the
+   * call itself failed, the message can be settled again.
+   *
+   * @throws ReceiptException if the receipt is no longer valid
+   * @throws CallException if the call failed
    */
   public void ack() {
     Client.await(ackAsync());
   }
 
-  /** Gives the message back for another attempt, after the queue's backoff, and waits until that is done. */
+  /** Returns the message for another attempt after the queue's backoff, and waits for the response. */
   public void nack() {
-    nack(Nack.now());
+    nack(Nack.withBackoff());
   }
 
-  /** Gives the message back in a way of its own, and waits until that is done. */
+  /** Nacks the message as {@code how} specifies, and waits for the response. Throws like {@link #ack}. */
   public void nack(Nack how) {
     Client.await(nackAsync(how));
   }
 
-  /** Gives the message up: it goes to the dead-letter queue with this reason. */
+  /** Moves the message to the dead-letter queue with this reason, and waits for the response. */
   public void deadLetter(String reason) {
     nack(Nack.toDeadLetters(reason));
   }
 
-  /** Settles the message for good. It is on its way when this returns; the future tells what became of it. */
+  /** Like {@link #ack}, but does not wait. Concurrent acks are batched. */
   public CompletableFuture<Void> ackAsync() {
     return settle("ack", Optional.empty());
   }
 
-  /** Gives the message back in a way of its own. It is on its way when this returns. */
+  /** Like {@link #nack(Nack)}, but does not wait. */
   public CompletableFuture<Void> nackAsync(Nack how) {
     return settle("nack", Optional.of(how));
   }
 
-  /** Acks this message and publishes another one to a queue: both happen, or neither. */
+  /** Atomically acks this message and publishes another one to a queue. */
   public Published ackAndPublish(String queue, Message message) {
     return ackAndPublish(PublishRequest.newBuilder().setQueue(queue), message);
   }
 
-  /** The same, of a body alone. */
+  /** Atomically acks this message and publishes a message with this UTF-8 body to a queue. */
   public Published ackAndPublish(String queue, String body) {
     return ackAndPublish(queue, Message.of(body));
   }
 
-  /** Acks this message and publishes another one to a topic: both happen, or neither. */
+  /** Atomically acks this message and publishes another one to a topic. */
   public Published ackAndPublishToTopic(String topic, String routingKey, Message message) {
     return ackAndPublish(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
   }
 
   private Published ackAndPublish(PublishRequest.Builder target, Message message) {
     Tracing.Span sending = TRACING.send(Client.destination(target), List.of(message), false);
-    target.addMessages(sending.carriedBy(List.of(message)).get(0).wire());
+    target.addMessages(sending.injectInto(List.of(message)).get(0).wire());
     TransactRequest.Builder request = TransactRequest.newBuilder().addPublishes(target);
     if (!receipt().isEmpty()) {
       request.addAcks(AckRequest.newBuilder().setQueue(queue()).addReceipts(receipt()));
@@ -167,7 +176,7 @@ public final class Delivery {
       return published;
     } catch (CallException error) {
       done.completeExceptionally(error);
-      if (!error.isUnprocessed() || error.isOfStaleReceipt()) {
+      if (!error.isUnprocessed() || error.isStaleReceipt()) {
         release();
       }
       throw error;
@@ -175,16 +184,20 @@ public final class Delivery {
   }
 
   private PublishResponse transact(TransactRequest request, Tracing.Span span) {
-    boolean isQuick = transactor != null && System.nanoTime() - quickUntil < 0;
-    return isQuick && Transactor.isShareable(request) ? transactor.transact(request, span) : client.transact(request).get(0);
+    boolean inBatchWindow = transactor != null && System.nanoTime() - batchUntil < 0;
+    return inBatchWindow && Transactor.isBatchable(request) ? transactor.transact(request, span) : client.transact(request).get(0);
   }
 
-  void transactWith(Transactor shared, Duration within) {
+  void batchTransactionsWith(Transactor shared, Duration within) {
     transactor = shared;
-    quickUntil = System.nanoTime() + within.toNanos();
+    batchUntil = System.nanoTime() + within.toNanos();
   }
 
-  /** Moves the end of the lease to {@code lease} from now: 1 s to 12 h. */
+  /**
+   * Makes the lease end {@code lease} from now: 1 s to 12 h.
+   *
+   * @throws ReceiptException if the receipt is no longer valid
+   */
   public void extend(Duration lease) {
     if (receipt().isEmpty()) {
       return;
@@ -199,61 +212,64 @@ public final class Delivery {
     }
   }
 
-  /** Whether it was settled here, or is about to be. */
+  /** Whether this delivery has been settled, or a settlement is in flight. */
   public boolean isSettled() {
     CompletableFuture<Void> latest = settlement;
-    return latest != null && !isUnanswered(latest);
+    return latest != null && !hasCallFailed(latest);
   }
 
-  /** Whether the lease ended before the message was settled, so that somebody else may have it. Always false after {@code receive}. */
+  /**
+   * Whether the lease ended before the message was settled, so that another consumer may have it. Always
+   * false for messages from {@code receive}.
+   */
   public synchronized boolean isLost() {
     return lost;
   }
 
-  /** The lease is over. If the message is being settled, the answer to that decides. */
-  void lose() {
-    Runnable told;
+  /** Marks the lease as lost, unless a settlement is in flight, whose response then decides. */
+  void markLost() {
+    Runnable callback;
     synchronized (this) {
       if (lost || isSettled()) {
         return;
       }
       lost = true;
-      told = whenLost;
+      callback = onLost;
     }
-    told.run();
+    callback.run();
   }
 
-  /** Who is told when the lease ends; at once if it has. */
-  void whenLost(Runnable told) {
+  /** Sets the callback for a lost lease. It runs immediately if the lease is already lost. */
+  void onLost(Runnable callback) {
     synchronized (this) {
-      whenLost = told;
+      onLost = callback;
       if (!lost) {
         return;
       }
     }
-    told.run();
+    callback.run();
   }
 
   private CompletableFuture<Void> settle(String name, Optional<Nack> how) {
     if (receipt().isEmpty()) {
       return CompletableFuture.completedFuture(null);
     }
-    CompletableFuture<Void> begun;
+    CompletableFuture<Void> started;
     synchronized (this) {
       if (isSettled()) {
         return settlement;
       }
       Tracing.Span span = TRACING.settle(name, this);
-      begun = settler.settle(receipt(), how, span);
-      span.endWith(begun);
-      settlement = begun;
+      started = settler.settle(receipt(), how, span);
+      span.endWith(started);
+      settlement = started;
     }
     if (subscription != null && (attempt() > 1 || isLastAttempt())) {
-      subscription.pauseUntil(begun);
+      subscription.pauseUntil(started);
     }
-    // The lease is kept until the settlement is answered.
-    begun.whenComplete((done, error) -> release());
-    return begun;
+    // Keep extending the lease until the response arrives.
+    started.whenComplete((done, error) -> release());
+    return started;
   }
 
   private void release() {
@@ -262,8 +278,8 @@ public final class Delivery {
     }
   }
 
-  /** Whether it failed, and not because the server said so of its receipt. */
-  private static boolean isUnanswered(CompletableFuture<Void> settlement) {
+  /** Whether the settlement's call failed, as opposed to the server rejecting the receipt. */
+  private static boolean hasCallFailed(CompletableFuture<Void> settlement) {
     if (!settlement.isCompletedExceptionally() || settlement.isCancelled()) {
       return false;
     }

@@ -15,80 +15,78 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.LongSupplier;
 
 /**
- * The messages that one subscription holds, and until when. Each lease is extended at half its time until its message is settled.
+ * Tracks the leases of one subscription, and extends each at half its duration until its message is settled.
  *
- * <p>Always true: a message is no longer held once its lease is over, and is told so. Only the monotonic clock counts: the server's wall
- * clock may be another.
+ * <p>Invariant: an expired lease is removed and its delivery marked as lost. All times are nanoseconds of the
+ * monotonic clock, because the server's wall clock may differ from ours.
  */
 final class Leases {
-  /** The shortest lease there is. */
+  /** The shortest lease that the server grants. */
   static final Duration LEASE_MIN = Duration.ofSeconds(1);
 
-  /** The call that extends. */
-  interface Extending {
+  /** Makes the Extend call. */
+  interface Extender {
     List<ReceiptFailure> extend(List<String> receipts, Duration length);
   }
 
   private static final class Lease {
     final Delivery delivery;
-    long ends;
-    /** When to extend it. */
-    long due;
+    long expiresAt;
+    long extendAt;
 
-    Lease(Delivery delivery, long now, long lasts) {
+    Lease(Delivery delivery, long now, long duration) {
       this.delivery = delivery;
-      begin(now, lasts);
+      renew(now, duration);
     }
 
-    void begin(long now, long lasts) {
-      ends = now + lasts;
-      due = now + lasts / 2;
+    void renew(long now, long duration) {
+      expiresAt = now + duration;
+      extendAt = now + duration / 2;
     }
 
-    /** One whose message is being settled is kept: the server's answer decides. */
-    boolean isOver(long now) {
-      return ends <= now && !delivery.isSettled();
+    /** A lease with a settlement in flight never expires here: the server's response decides. */
+    boolean isExpired(long now) {
+      return expiresAt <= now && !delivery.isSettled();
     }
   }
 
-  private final Extending extending;
+  private final Extender extender;
   private final ScheduledExecutorService timer;
   private final Executor calls;
   private final LongSupplier clock;
-  /** By receipt, in the order in which they came. */
+  /** Keyed by receipt, in delivery order. */
   private final Map<String, Lease> held = new LinkedHashMap<>();
-  /** How long leases last: as long as was asked for, or as the longest that came. */
+  /** The lease duration: the requested one or the longest seen, whichever is greater. */
   private long length;
-  private ScheduledFuture<?> alarm;
-  private long rings = Long.MAX_VALUE;
+  private ScheduledFuture<?> tickTask;
+  private long nextTickAt = Long.MAX_VALUE;
 
-  /** {@code length} is null if none was asked for. */
-  Leases(Extending extending, Duration length, ScheduledExecutorService timer, Executor calls, LongSupplier clock) {
-    this.extending = extending;
+  /** {@code length} is the requested lease duration, or null for the queue's. */
+  Leases(Extender extender, Duration length, ScheduledExecutorService timer, Executor calls, LongSupplier clock) {
+    this.extender = extender;
     this.length = (length == null ? LEASE_MIN : length).toNanos();
     this.timer = timer;
     this.calls = calls;
     this.clock = clock;
   }
 
-  /** Holds a message whose lease lasts so long from now, or as long as others if null. */
+  /** Tracks a lease that expires {@code remaining} from now; null means the current lease duration. */
   synchronized void hold(Delivery delivery, Duration remaining) {
-    long lasts = remaining == null ? length : remaining.toNanos();
-    length = Math.max(length, lasts);
-    Lease lease = new Lease(delivery, clock.getAsLong(), lasts);
+    long duration = remaining == null ? length : remaining.toNanos();
+    length = Math.max(length, duration);
+    Lease lease = new Lease(delivery, clock.getAsLong(), duration);
     held.put(delivery.receipt(), lease);
-    ring(lease.due);
+    scheduleTick(lease.extendAt);
   }
 
-  /** Holds it no longer. */
   synchronized void release(String receipt) {
     held.remove(receipt);
   }
 
-  /** Whether it is held, and its lease is not over. */
+  /** Whether the lease is tracked and has not expired. */
   synchronized boolean holds(String receipt) {
     Lease lease = held.get(receipt);
-    return lease != null && !lease.isOver(clock.getAsLong());
+    return lease != null && !lease.isExpired(clock.getAsLong());
   }
 
   synchronized boolean isEmpty() {
@@ -99,26 +97,26 @@ final class Leases {
     return List.copyOf(held.keySet());
   }
 
-  /** The program has set the end of a lease itself, by a call that began at {@code since}. */
-  synchronized void extended(String receipt, long since, Duration lasts) {
+  /** Records a successful Extend call that started at {@code since}. */
+  synchronized void extended(String receipt, long since, Duration duration) {
     Lease lease = held.get(receipt);
     if (lease != null) {
-      lease.begin(since, lasts.toNanos());
-      ring(lease.due);
+      lease.renew(since, duration.toNanos());
+      scheduleTick(lease.extendAt);
     }
   }
 
-  /** A new stream has taken over all that is held: every lease begins again, at {@code since}. */
+  /** Records that a stream opened at {@code since} has resumed the session, which renews every lease. */
   synchronized void resumed(long since) {
     for (Lease lease : held.values()) {
-      if (lease.ends < since + length) {
-        lease.begin(since, length);
+      if (lease.expiresAt < since + length) {
+        lease.renew(since, length);
       }
     }
   }
 
-  /** The server has given these to others, or to nobody. */
-  void lose(Collection<String> receipts) {
+  /** Stops tracking these leases and marks their deliveries as lost. */
+  void markLost(Collection<String> receipts) {
     List<Delivery> lost = new ArrayList<>();
     synchronized (this) {
       for (String receipt : receipts) {
@@ -128,67 +126,67 @@ final class Leases {
         }
       }
     }
-    lost.forEach(Delivery::lose);
+    lost.forEach(Delivery::markLost);
   }
 
-  /** Ends leases whose time is over, and extends with one call all that are due, or nearly. */
+  /** Drops expired leases, and extends in one call all that are due or nearly due. */
   void tick() {
     long now = clock.getAsLong();
-    List<String> over = new ArrayList<>();
-    List<String> due = new ArrayList<>();
-    long lasts;
+    List<String> expired = new ArrayList<>();
+    List<String> extendAt = new ArrayList<>();
+    long duration;
     synchronized (this) {
-      rings = Long.MAX_VALUE;
-      lasts = length;
+      nextTickAt = Long.MAX_VALUE;
+      duration = length;
       held.forEach((receipt, lease) -> {
-        if (lease.isOver(now)) {
-          over.add(receipt);
-        } else if (lease.due <= now + lasts / 8) {
-          due.add(receipt);
-          lease.due = now + lasts / 2;
+        if (lease.isExpired(now)) {
+          expired.add(receipt);
+        } else if (lease.extendAt <= now + duration / 8) {
+          extendAt.add(receipt);
+          lease.extendAt = now + duration / 2;
         }
       });
     }
-    lose(over);
-    ringForNext();
-    if (!due.isEmpty()) {
-      extend(due, now, lasts);
+    markLost(expired);
+    scheduleNextTick();
+    if (!extendAt.isEmpty()) {
+      extend(extendAt, now, duration);
     }
   }
 
-  /** The server counts from some moment after {@code now}. */
-  private void extend(List<String> due, long now, long lasts) {
+  /** The server starts the new lease after {@code now}, so counting from {@code now} is conservative. */
+  private void extend(List<String> extendAt, long now, long duration) {
     try {
-      lose(extending.extend(due, Duration.ofNanos(lasts)).stream().map(ReceiptFailure::getReceipt).toList());
-      due.forEach(receipt -> extended(receipt, now, Duration.ofNanos(lasts)));
-    } catch (BbqException unanswered) {
-      long soon = clock.getAsLong() + lasts / 8;
+      markLost(extender.extend(extendAt, Duration.ofNanos(duration)).stream().map(ReceiptFailure::getReceipt).toList());
+      extendAt.forEach(receipt -> extended(receipt, now, Duration.ofNanos(duration)));
+    } catch (BbqException failed) {
+      long retryAt = clock.getAsLong() + duration / 8;
       synchronized (this) {
-        due.stream().map(held::get).filter(lease -> lease != null).forEach(lease -> lease.due = soon);
+        extendAt.stream().map(held::get).filter(lease -> lease != null).forEach(lease -> lease.extendAt = retryAt);
       }
-      ringForNext();
+      scheduleNextTick();
     }
   }
 
-  private synchronized void ringForNext() {
+  private synchronized void scheduleNextTick() {
     for (Lease lease : held.values()) {
-      ring(lease.delivery.isSettled() ? lease.due : Math.min(lease.due, lease.ends));
+      scheduleTick(lease.delivery.isSettled() ? lease.extendAt : Math.min(lease.extendAt, lease.expiresAt));
     }
   }
 
-  private void ring(long at) {
-    if (at >= rings) {
+  private void scheduleTick(long at) {
+    if (at >= nextTickAt) {
       return;
     }
-    if (alarm != null) {
-      alarm.cancel(false);
+    if (tickTask != null) {
+      tickTask.cancel(false);
     }
-    rings = at;
+    nextTickAt = at;
     try {
-      alarm = timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
+      tickTask = timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
     } catch (RejectedExecutionException closed) {
-      // Nothing is held any more: the client's end is that of its subscriptions.
-      rings = Long.MAX_VALUE;
+      // The client is closed, and so are its subscriptions.
+      nextTickAt = Long.MAX_VALUE;
     }
   }
 }

@@ -7,9 +7,9 @@ import java.util.Map;
 import java.util.Optional;
 
 /**
- * What a producer publishes and a consumer gets: {@code Message.of("hello").priority(5).attribute("from", "Ann")}.
+ * A message body with its options: {@code Message.of("hello").priority(5).attribute("from", "Ann")}.
  *
- * <p>Immutable: a method that sets something returns another message.
+ * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
 public final class Message {
   private final bbq.v1.Message wire;
@@ -18,12 +18,12 @@ public final class Message {
     this.wire = wire;
   }
 
-  /** A message with this text as its body, in UTF-8. */
+  /** Creates a message whose body is this text in UTF-8. */
   public static Message of(String body) {
     return new Message(bbq.v1.Message.newBuilder().setBody(ByteString.copyFromUtf8(body)).build());
   }
 
-  /** A message with this body. */
+  /** Creates a message with a copy of this body, which may be empty. */
   public static Message of(byte[] body) {
     return new Message(bbq.v1.Message.newBuilder().setBody(ByteString.copyFrom(body)).build());
   }
@@ -36,72 +36,75 @@ public final class Message {
     return wire;
   }
 
-  /** With one more attribute: at most 64, and 64 KiB in all. */
+  /** Adds or replaces an attribute. A message has at most 64, with 64 KiB in total. */
   public Message attribute(String name, String value) {
     return new Message(wire.toBuilder().putAttributes(name, value).build());
   }
 
-  /** Messages of one key keep their order in a BY_KEY queue. At most 256 bytes. */
+  /** Sets the ordering key, at most 256 bytes. A BY_KEY queue delivers the messages of one key in order. */
   public Message orderingKey(String key) {
     return new Message(wire.toBuilder().setOrderingKey(key).build());
   }
 
-  /** 0 to 9; higher goes first. */
+  /** Sets the priority, from 0 (the default) to 9. Higher priorities are delivered first. */
   public Message priority(int priority) {
     return new Message(wire.toBuilder().setPriority(priority).build());
   }
 
-  /** Nobody gets the message before this time is over: at most 30 days. */
+  /** Delays the first delivery, by at most 30 days. */
   public Message delay(Duration delay) {
     return new Message(wire.toBuilder().setDelay(Times.wire(delay)).build());
   }
 
-  /** The message expires if nobody gets it in this time. */
+  /** Makes the message expire if it is not delivered within this time. */
   public Message timeToLive(Duration time) {
     return new Message(wire.toBuilder().setTimeToLive(Times.wire(time)).build());
   }
 
-  /** Within the queue's deduplication window, messages with the same id are stored once. At most 256 bytes. */
+  /**
+   * Sets an id of at most 256 bytes. Within the queue's deduplication window, messages with the same id are
+   * stored once.
+   */
   public Message deduplicationId(String id) {
     return new Message(wire.toBuilder().setDeduplicationId(id).build());
   }
 
-  /** The body. */
+  /** Returns a copy of the body. */
   public byte[] body() {
     return wire.getBody().toByteArray();
   }
 
-  /** The body as text in UTF-8. */
+  /** Returns the body decoded as UTF-8. */
   public String text() {
     return wire.getBody().toString(StandardCharsets.UTF_8);
   }
 
-  /** All attributes by name. */
+  /** Returns the attributes as an unmodifiable map. */
   public Map<String, String> attributes() {
     return wire.getAttributesMap();
   }
 
-  /** The ordering key; empty if it has none. */
+  /** Returns the ordering key, or an empty string. */
   public String orderingKey() {
     return wire.getOrderingKey();
   }
 
-  /** The priority. */
+  /** Returns the priority, 0 to 9. */
   public int priority() {
     return wire.getPriority();
   }
 
-  /** How long it had to wait. */
+  /** Returns the delivery delay, if set. */
   public Optional<Duration> delay() {
     return wire.hasDelay() ? Optional.of(Times.duration(wire.getDelay())) : Optional.empty();
   }
 
-  /** When it expires, counted from its publishing. */
+  /** Returns the time to live, if set. */
   public Optional<Duration> timeToLive() {
     return wire.hasTimeToLive() ? Optional.of(Times.duration(wire.getTimeToLive())) : Optional.empty();
   }
 
-  /** The deduplication id; empty if it has none. */
+  /** Returns the deduplication id, or an empty string. */
   public String deduplicationId() {
     return wire.getDeduplicationId();
   }
@@ -116,7 +119,7 @@ public final class Message {
     return wire.hashCode();
   }
 
-  /** Its size, not its body: that may be secret, or large. */
+  /** Shows the size of the body instead of its content, which may be secret or large. */
   @Override
   public String toString() {
     return "Message[" + wire.getBody().size() + " bytes, attributes=" + attributes().keySet() + "]";

@@ -4,44 +4,45 @@ import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 
 /**
- * How to give messages back.
+ * The options of a nack, which returns messages to their queue.
  *
- * @param delay how long they wait before their next attempt; the queue's backoff if null
- * @param deadLetter whether to dead-letter them now instead of another attempt
- * @param reason kept with dead-lettered messages; at most 1 KiB
- * @param unstarted whether nobody has begun to work on them: they are ready at once, and the attempt doesn't count
+ * @param delay the time before the next attempt; null means the queue's backoff
+ * @param deadLetter whether to dead-letter the messages instead of retrying them
+ * @param reason stored with dead-lettered messages; at most 1 KiB
+ * @param unstarted whether processing never began, so that the attempt does not count and the messages are
+ *     ready immediately
  */
 public record Nack(Duration delay, boolean deadLetter, String reason, boolean unstarted) {
-  /** The longest reason that the server takes. */
+  /** The server's limit on the length of a reason. */
   private static final int REASON_BYTES_MAX = 1_024;
 
-  /** Another attempt, after the queue's backoff. */
-  public static Nack now() {
+  /** Retries after the queue's backoff. */
+  public static Nack withBackoff() {
     return new Nack(null, false, "", false);
   }
 
-  /** Another attempt after this delay. */
+  /** Retries after this delay, at most 12 h. */
   public static Nack after(Duration delay) {
     return new Nack(delay, false, "", false);
   }
 
-  /** To the dead-letter queue, with a reason. */
+  /** Dead-letters the messages. The reason is truncated to 1 KiB. */
   public static Nack toDeadLetters(String reason) {
-    return new Nack(null, true, cut(reason), false);
+    return new Nack(null, true, truncate(reason), false);
   }
 
-  /** Nobody began to work on them. */
+  /** Returns messages whose processing never began, without counting the attempt. */
   public static Nack notStarted() {
     return new Nack(null, false, "", true);
   }
 
-  /** What a handler's failure asks for. */
-  static Nack because(Throwable failure) {
+  /** Maps a handler's exception to a nack. */
+  static Nack forFailure(Throwable failure) {
     if (failure instanceof Permanent) {
       return toDeadLetters(textOf(failure));
     }
     Duration delay = failure instanceof RetryAfter retry ? retry.delay() : null;
-    return new Nack(delay, false, cut(textOf(failure)), false);
+    return new Nack(delay, false, truncate(textOf(failure)), false);
   }
 
   private static String textOf(Throwable failure) {
@@ -49,8 +50,8 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
     return isOurs && failure.getMessage() != null ? failure.getMessage() : failure.toString();
   }
 
-  /** Cuts a text that is too long between two characters. */
-  private static String cut(String text) {
+  /** Truncates to {@code REASON_BYTES_MAX} at a UTF-8 character boundary. */
+  private static String truncate(String text) {
     byte[] bytes = text.getBytes(StandardCharsets.UTF_8);
     int length = Math.min(bytes.length, REASON_BYTES_MAX);
     while (length < bytes.length && (bytes[length] & 0xc0) == 0x80) {

@@ -24,37 +24,40 @@ import java.util.function.Function;
 import java.util.stream.Stream;
 
 /**
- * The channels to the addresses of a profile, and which of them calls use. It decides which node of a cluster gets the next call, and
- * repeats none.
+ * Holds one channel for each known node, and chooses the node that gets the next call. It retries no calls;
+ * {@link Connection} does.
  *
- * <p>Always true: a node stays in use until its connection is lost, it is silent, or it reaches no leader.
+ * <p>Invariant: the current node changes only if its connection is lost, it stops answering probes, it cannot
+ * reach a leader, or it leaves the cluster.
  */
 final class Nodes extends Channel {
-  /** How long a node may take to connect before the next one is tried beside it. */
+  /** How long a node may take to connect before the next one is tried in parallel. */
   private static final Duration HEAD_START = Duration.ofMillis(300);
-  /** How long all of them may take together. Those that take longer go on connecting, and are found the next time. */
-  static final Duration SEARCH = Duration.ofSeconds(2);
-  /** The header in which a node of a cluster says who leads; empty if it reaches nobody who does. */
+  /** The timeout of one pass over all nodes. Slower nodes keep connecting and can win the next pass. */
+  static final Duration SEARCH_TIMEOUT = Duration.ofSeconds(2);
+  /** The response header that names the leader. It is empty if the node cannot reach one. */
   private static final Metadata.Key<String> LEADER = Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER);
-  /** The header in which it says where all nodes are: host and port of each, with commas between them. */
+  /** The response header that lists all nodes, as comma-separated {@code host:port}. */
   private static final Metadata.Key<String> NODES = Metadata.Key.of("bbq-nodes", Metadata.ASCII_STRING_MARSHALLER);
-  /** The most addresses that are taken from it. */
-  private static final int LEARNED_MAX = 16;
+  /** The most addresses accepted from that header. */
+  private static final int DISCOVERED_MAX = 16;
 
-  /** How often it is looked whether the node in use gives signs of life: grpc-java's own pings come 10 s apart at least. */
-  private static final long LOOK_MS = 450;
+  /**
+   * The tick of the liveness check. grpc-java's keep-alive pings are at least 10 s apart, too slow for
+   * failover.
+   */
+  private static final long TICK_MS = 450;
 
-  /** After how many of these looks the node is asked for one, and how long that may take. */
-  private record Patience(int looks, long answerMs) {
-    static final Patience ALONE = new Patience(7, 7_000);
-    /** Where other nodes take over. */
-    static final Patience OF_SEVERAL = new Patience(1, 1_000);
+  /** Probes the current node every {@code ticks} ticks, and allows {@code timeoutMs} for the response. */
+  private record ProbePolicy(int ticks, long timeoutMs) {
+    static final ProbePolicy STANDALONE = new ProbePolicy(7, 7_000);
+    /** Stricter, because another node can take over. */
+    static final ProbePolicy CLUSTER = new ProbePolicy(1, 1_000);
   }
 
-  /** Where a channel leads. {@code address} is the host and the port; null without TLS. */
+  /** A channel's configuration. {@code address} is {@code host:port}, or null without TLS. */
   record Target(String address, ManagedChannelBuilder<?> channel) {}
 
-  /** One address, and its channel. */
   private static final class Node {
     final String address;
     final ManagedChannelBuilder<?> target;
@@ -67,55 +70,58 @@ final class Nodes extends Channel {
     }
   }
 
-  private final int given;
-  /** Where an address leads that a node told. Throws if it is none. */
-  private final Function<String, Target> learned;
-  /** Those of the profile, and then those that a node told. The list is replaced, never changed. */
+  private final int configured;
+  /** Builds the target of a discovered address. Throws {@link ProfileException} if it is invalid. */
+  private final Function<String, Target> targetOf;
+  /** The profile's nodes, followed by discovered ones. Copy-on-write. */
   private volatile List<Node> all;
-  private volatile String told = "";
-  /** Earlier channels that may still have calls under way. */
+  private volatile String advertised = "";
+  /** Channels of removed nodes, which may still have calls in flight. */
   private List<ManagedChannel> replaced = new ArrayList<>();
-  private final AtomicReference<Node> used;
-  /** The one to begin with when that is lost. */
+  private final AtomicReference<Node> current;
+  /** The first node to try when the current one is lost. */
   private volatile Node next;
-  /** The last that gave a sign of life. One that never did may be waiting for a leader, as this call may be passed on to that. */
+  /**
+   * The channel that last responded. Only this one is abandoned after a probe timeout: a node that has never
+   * responded may be waiting for a leader to forward the probe to.
+   */
   private volatile ManagedChannel alive;
-  private int looks;
+  private int ticks;
   private boolean closed;
   private CompletableFuture<Void> choice = CompletableFuture.completedFuture(null);
 
-  Nodes(List<Target> given, Function<String, Target> learned) {
-    all = given.stream().map(Node::new).toList();
-    this.given = given.size();
-    this.learned = learned;
+  Nodes(List<Target> configured, Function<String, Target> targetOf) {
+    all = configured.stream().map(Node::new).toList();
+    this.configured = configured.size();
+    this.targetOf = targetOf;
     next = all.get(0);
-    used = new AtomicReference<>(next);
+    current = new AtomicReference<>(next);
   }
 
-  /** Leaves the node in use whenever it is silent. */
+  /** Starts probing the current node, to fail over when it stops responding. */
   void watch(ScheduledExecutorService timer) {
-    timer.scheduleWithFixedDelay(this::look, LOOK_MS, LOOK_MS, TimeUnit.MILLISECONDS);
+    timer.scheduleWithFixedDelay(this::tick, TICK_MS, TICK_MS, TimeUnit.MILLISECONDS);
   }
 
-  private void look() {
-    Patience patience = all.size() == 1 ? Patience.ALONE : Patience.OF_SEVERAL;
-    looks += 1;
-    if (looks % patience.looks() == 0) {
-      ask(patience.answerMs());
+  private void tick() {
+    ProbePolicy policy = all.size() == 1 ? ProbePolicy.STANDALONE : ProbePolicy.CLUSTER;
+    ticks += 1;
+    if (ticks % policy.ticks() == 0) {
+      probe(policy.timeoutMs());
     }
   }
 
-  private void ask(long answerMs) {
-    Node node = used.get();
+  private void probe(long timeoutMs) {
+    Node node = current.get();
     ManagedChannel channel = node.channel;
     if (channel.getState(false) != ConnectivityState.READY) {
       return;
     }
-    CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(answerMs, TimeUnit.MILLISECONDS);
+    CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
     Connection.start(channel.newCall(Connection.PROBE, options), new byte[0], new ClientCall.Listener<>() {
       @Override
       public void onHeaders(Metadata headers) {
-        heed(node, headers);
+        applyHeaders(node, headers);
       }
 
       @Override
@@ -129,57 +135,57 @@ final class Nodes extends Channel {
     });
   }
 
-  /** Fails the calls on a node that is silent, so that they are made again on the next one. */
-  private synchronized void abandon(Node node, ManagedChannel silent) {
-    if (!closed && node.channel == silent) {
+  /** Cancels the calls on an unresponsive node, so that they are retried on the next one. */
+  private synchronized void abandon(Node node, ManagedChannel unresponsive) {
+    if (!closed && node.channel == unresponsive) {
       node.channel = node.target.build();
-      used.compareAndSet(node, after(node));
-      silent.shutdownNow();
+      current.compareAndSet(node, after(node));
+      unresponsive.shutdownNow();
     }
   }
 
-  /** Takes note of what a node says about its cluster. */
-  private void heed(Node node, Metadata headers) {
+  /** Applies the cluster headers of a response. */
+  private void applyHeaders(Node node, Metadata headers) {
     String nodes = headers.get(NODES);
-    if (nodes != null && !nodes.equals(told)) {
-      learn(nodes);
+    if (nodes != null && !nodes.equals(advertised)) {
+      discover(nodes);
     }
     if ("".equals(headers.get(LEADER))) {
-      // Unless another call has done it.
-      used.compareAndSet(node, after(node));
+      // Fail over, unless another call already has.
+      current.compareAndSet(node, after(node));
     }
   }
 
-  /** Puts the addresses that a node tells in the place of those that one told before. */
-  private synchronized void learn(String nodes) {
-    if (closed || nodes.equals(told) || all.get(0).address == null) {
+  /** Replaces the previously discovered nodes with those in the {@code bbq-nodes} header. */
+  private synchronized void discover(String nodes) {
+    if (closed || nodes.equals(advertised) || all.get(0).address == null) {
       return;
     }
-    told = nodes;
-    List<Node> now = new ArrayList<>(all.subList(0, given));
-    Arrays.stream(nodes.split(",")).limit(LEARNED_MAX).map(String::trim).forEach(address -> {
-      if (now.stream().noneMatch(node -> address.equals(node.address))) {
-        at(address).ifPresent(now::add);
+    advertised = nodes;
+    List<Node> updated = new ArrayList<>(all.subList(0, configured));
+    Arrays.stream(nodes.split(",")).limit(DISCOVERED_MAX).map(String::trim).forEach(address -> {
+      if (updated.stream().noneMatch(node -> address.equals(node.address))) {
+        nodeAt(address).ifPresent(updated::add);
       }
     });
     for (Node node : all) {
-      if (!now.contains(node)) {
+      if (!updated.contains(node)) {
         node.channel.shutdown();
         replaced.add(node.channel);
-        used.compareAndSet(node, now.get(0));
+        current.compareAndSet(node, updated.get(0));
       }
     }
     replaced.removeIf(ManagedChannel::isTerminated);
-    next = now.contains(next) ? next : now.get(0);
-    all = now;
+    next = updated.contains(next) ? next : updated.get(0);
+    all = updated;
   }
 
-  /** The node at this address; none if that is no address. */
-  private Optional<Node> at(String address) {
+  /** Returns the known or a new node for this address; empty if the address is invalid. */
+  private Optional<Node> nodeAt(String address) {
     Optional<Node> known = all.stream().filter(node -> address.equals(node.address)).findFirst();
     try {
-      return known.isPresent() ? known : Optional.of(new Node(learned.apply(address)));
-    } catch (ProfileException none) {
+      return known.isPresent() ? known : Optional.of(new Node(targetOf.apply(address)));
+    } catch (ProfileException invalid) {
       return Optional.empty();
     }
   }
@@ -190,27 +196,34 @@ final class Nodes extends Channel {
   }
 
   ManagedChannel inUse() {
-    return used.get().channel;
+    return current.get().channel;
   }
 
-  /** Finds a node that can be connected to, if the one in use can't. If there is none, that one stays in use, and its calls tell why. */
+  /**
+   * Switches to a reachable node if the current one is not connected. If none is reachable, the first one
+   * tried becomes current, and its calls report the error.
+   */
   synchronized CompletableFuture<Void> choose() {
     if (choice.isDone() && all.size() > 1 && inUse().getState(false) != ConnectivityState.READY) {
       Node first = next;
       CompletableFuture<Node> found = new CompletableFuture<>();
-      reach(first, all.size(), found).thenRun(() -> found.complete(first));
-      choice = found.completeOnTimeout(first, SEARCH.toMillis(), TimeUnit.MILLISECONDS).thenAccept(this::use);
+      connectAny(first, all.size(), found).thenRun(() -> found.complete(first));
+      choice = found.completeOnTimeout(first, SEARCH_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS).thenAccept(this::use);
     }
     return choice;
   }
 
   private void use(Node node) {
-    used.set(node);
+    current.set(node);
     next = after(node);
   }
 
-  /** Tries so many nodes from this one on: the next one when one has failed, or beside it when it takes long. Completes when all failed. */
-  private CompletableFuture<Void> reach(Node node, int count, CompletableFuture<Node> found) {
+  /**
+   * Tries {@code count} nodes starting at {@code node}, and completes {@code found} with the first that
+   * connects. Each attempt starts when the previous one fails or its head start ends. The returned future
+   * completes when all attempts have ended.
+   */
+  private CompletableFuture<Void> connectAny(Node node, int count, CompletableFuture<Node> found) {
     if (count == 0 || found.isDone()) {
       return CompletableFuture.completedFuture(null);
     }
@@ -223,11 +236,11 @@ final class Nodes extends Channel {
     CompletableFuture<Void> others = attempt
         .copy()
         .completeOnTimeout(null, HEAD_START.toMillis(), TimeUnit.MILLISECONDS)
-        .thenCompose(next -> reach(after(node), count - 1, found));
+        .thenCompose(next -> connectAny(after(node), count - 1, found));
     return CompletableFuture.allOf(attempt, others);
   }
 
-  /** Connects, and tells whether that worked. */
+  /** Starts connecting; the result says whether that succeeded. */
   private static CompletableFuture<Boolean> connected(ManagedChannel node) {
     ConnectivityState state = node.getState(true);
     return switch (state) {
@@ -236,12 +249,12 @@ final class Nodes extends Channel {
       case IDLE, CONNECTING -> {
         CompletableFuture<Void> changed = new CompletableFuture<>();
         node.notifyWhenStateChanged(state, () -> changed.complete(null));
-        yield changed.thenCompose(now -> connected(node));
+        yield changed.thenCompose(updated -> connected(node));
       }
     };
   }
 
-  /** Lets the next call connect, however often that has failed: how long to wait is decided elsewhere. */
+  /** Resets grpc-java's reconnect backoff, because this client applies its own. */
   static void reconnect(ManagedChannel node) {
     if (node.getState(false) == ConnectivityState.TRANSIENT_FAILURE) {
       node.enterIdle();
@@ -255,7 +268,7 @@ final class Nodes extends Channel {
 
   @Override
   public <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, CallOptions options) {
-    Node node = used.get();
+    Node node = current.get();
     ManagedChannel channel = node.channel;
     return new SimpleForwardingClientCall<>(channel.newCall(method, options)) {
       @Override
@@ -265,14 +278,14 @@ final class Nodes extends Channel {
               @Override
               public void onHeaders(Metadata headers) {
                 alive = channel;
-                heed(node, headers);
+                applyHeaders(node, headers);
                 super.onHeaders(headers);
               }
 
               @Override
               public void onClose(Status status, Metadata trailers) {
-                // Where there is nothing but the end, the headers are in it.
-                heed(node, trailers);
+                // A trailers-only response carries its headers here.
+                applyHeaders(node, trailers);
                 super.onClose(status, trailers);
               }
             },
@@ -281,7 +294,7 @@ final class Nodes extends Channel {
     };
   }
 
-  /** Cancels every call and closes; waits, for a second at most, until the servers know. */
+  /** Cancels all calls and closes the channels, waiting up to a second for them to terminate. */
   void close() {
     List<ManagedChannel> channels;
     synchronized (this) {

@@ -24,9 +24,12 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 
-/** Spans of OpenTelemetry, once the application has set one. The client sets none: that could be done only once. */
+/**
+ * Records OpenTelemetry spans once the application has set {@code GlobalOpenTelemetry}. The client never
+ * initializes the global itself, because it can be set only once.
+ */
 final class OpenTelemetryTracing extends Tracing {
-  /** What a message may have, by the server's limits. */
+  /** The server's limits on a message's attributes. */
   private static final int ATTRIBUTES_MAX = 64;
   private static final int ATTRIBUTE_BYTES_MAX = 64 * 1024;
 
@@ -43,11 +46,11 @@ final class OpenTelemetryTracing extends Tracing {
   };
 
   OpenTelemetryTracing() {
-    // Fails here if there is none.
+    // Throws a LinkageError if the API is missing or too old.
     GlobalOpenTelemetry.isSet();
   }
 
-  /** A span, by the context in which it is the current one. */
+  /** A span, held as the context in which it is current. */
   private static final class Traced extends Span {
     private final Context context;
 
@@ -63,21 +66,21 @@ final class OpenTelemetryTracing extends Tracing {
     }
 
     @Override
-    List<Message> carriedBy(List<Message> messages) {
-      Map<String, String> carried = new HashMap<>();
-      propagator().inject(context, carried, Map::put);
-      return carried.isEmpty() ? messages : messages.stream().map(message -> carrying(message, carried)).toList();
+    List<Message> injectInto(List<Message> messages) {
+      Map<String, String> carrier = new HashMap<>();
+      propagator().inject(context, carrier, Map::put);
+      return carrier.isEmpty() ? messages : messages.stream().map(message -> withContext(message, carrier)).toList();
     }
 
     @Override
-    void isAbout(long sequence) {
+    void setMessageId(long sequence) {
       span().setAttribute("messaging.message.id", Long.toString(sequence));
     }
 
     @Override
-    void has(List<Delivery> deliveries) {
+    void recordReceived(List<Delivery> deliveries) {
       span().setAttribute("messaging.batch.message_count", deliveries.size());
-      deliveries.stream().map(delivery -> creation(delivery.attributes())).filter(SpanContext::isValid).forEach(span()::addLink);
+      deliveries.stream().map(delivery -> creationContext(delivery.attributes())).filter(SpanContext::isValid).forEach(span()::addLink);
     }
 
     @Override
@@ -94,7 +97,7 @@ final class OpenTelemetryTracing extends Tracing {
     void endWith(CompletableFuture<?> future) {
       future.whenComplete((result, error) -> {
         if (result instanceof Published published) {
-          isAbout(published.sequence());
+          setMessageId(published.sequence());
         }
         end(error);
       });
@@ -110,7 +113,7 @@ final class OpenTelemetryTracing extends Tracing {
     if (!GlobalOpenTelemetry.isSet()) {
       return super.send(destination, messages, isBatch);
     }
-    List<SpanContext> own = messages.stream().map(message -> creation(message.attributes())).filter(SpanContext::isValid).toList();
+    List<SpanContext> own = messages.stream().map(message -> creationContext(message.attributes())).filter(SpanContext::isValid).toList();
     boolean isAllOwn = !own.isEmpty() && own.size() == messages.size();
     SpanBuilder span = span(isAllOwn ? SpanKind.CLIENT : SpanKind.PRODUCER, "send", "send", destination);
     own.forEach(span::addLink);
@@ -128,20 +131,20 @@ final class OpenTelemetryTracing extends Tracing {
   }
 
   @Override
-  void handedOver(Delivery delivery) {
+  void recordDelivery(Delivery delivery) {
     if (GlobalOpenTelemetry.isSet()) {
-      about(SpanKind.CLIENT, "receive", "receive", delivery).end(null);
+      deliverySpan(SpanKind.CLIENT, "receive", "receive", delivery).end(null);
     }
   }
 
   @Override
   Span process(Delivery delivery) {
-    return GlobalOpenTelemetry.isSet() ? about(SpanKind.CONSUMER, "process", "process", delivery) : super.process(delivery);
+    return GlobalOpenTelemetry.isSet() ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery) : super.process(delivery);
   }
 
   @Override
   Span settle(String how, Delivery delivery) {
-    return GlobalOpenTelemetry.isSet() ? about(SpanKind.CLIENT, "settle", how, delivery) : super.settle(how, delivery);
+    return GlobalOpenTelemetry.isSet() ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery) : super.settle(how, delivery);
   }
 
   @Override
@@ -159,20 +162,23 @@ final class OpenTelemetryTracing extends Tracing {
   }
 
   @Override
-  Runnable passedOn(Runnable work) {
+  Runnable withCurrentContext(Runnable work) {
     return Context.current().wrap(work);
   }
 
   @Override
-  Channel signed(Channel channel) {
-    return ClientInterceptors.intercept(channel, new Signing());
+  Channel propagating(Channel channel) {
+    return ClientInterceptors.intercept(channel, new ContextInterceptor());
   }
 
-  /** A span about one message, linked to the one that sent it. It is a child of the current span, or else of that one. */
-  private static Span about(SpanKind kind, String operation, String name, Delivery delivery) {
+  /**
+   * Starts a span for one delivery, linked to the message's send span. Its parent is the current span if
+   * there is one, else the send span.
+   */
+  private static Span deliverySpan(SpanKind kind, String operation, String name, Delivery delivery) {
     SpanBuilder span = span(kind, operation, name, delivery.queue())
         .setAttribute("messaging.message.id", Long.toString(delivery.sequence()));
-    SpanContext created = creation(delivery.attributes());
+    SpanContext created = creationContext(delivery.attributes());
     if (created.isValid()) {
       span.addLink(created);
     }
@@ -203,17 +209,17 @@ final class OpenTelemetryTracing extends Tracing {
     return attributes.isEmpty() ? within : propagator().extract(within, attributes, ATTRIBUTES);
   }
 
-  /** The span that a message was sent with. */
-  private static SpanContext creation(Map<String, String> attributes) {
+  /** Extracts the message's creation context: the span that sent it. */
+  private static SpanContext creationContext(Map<String, String> attributes) {
     return io.opentelemetry.api.trace.Span.fromContext(context(Context.root(), attributes)).getSpanContext();
   }
 
-  /** Adds a context where there is room for it: a message is worth more than its trace. */
-  private static Message carrying(Message message, Map<String, String> carried) {
-    if (creation(message.attributes()).isValid()) {
+  /** Adds the trace context to a message, unless it has one or would exceed the attribute limits. */
+  private static Message withContext(Message message, Map<String, String> carrier) {
+    if (creationContext(message.attributes()).isValid()) {
       return message;
     }
-    Map<String, String> both = new HashMap<>(carried);
+    Map<String, String> both = new HashMap<>(carrier);
     both.putAll(message.attributes());
     long bytes = both.entrySet().stream().mapToLong(one -> bytes(one.getKey()) + bytes(one.getValue())).sum();
     if (both.size() > ATTRIBUTES_MAX || bytes > ATTRIBUTE_BYTES_MAX) {
@@ -226,8 +232,10 @@ final class OpenTelemetryTracing extends Tracing {
     return text.getBytes(StandardCharsets.UTF_8).length;
   }
 
-  /** Adds the current context to the headers of all calls but streams, which outlive whoever opens them. */
-  private static final class Signing implements ClientInterceptor {
+  /**
+   * Adds the current trace context to the headers of unary calls. Streams outlive the span that opens them.
+   */
+  private static final class ContextInterceptor implements ClientInterceptor {
     @Override
     public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
       ClientCall<Q, R> call = next.newCall(method, options);

@@ -1,16 +1,16 @@
 package bbq.client;
 
-/** A handler throws it if another attempt would fail, too: the message is dead-lettered at once. */
+/** Thrown by a handler when a retry cannot succeed. The message is dead-lettered immediately. */
 public class Permanent extends RuntimeException {
   private static final long serialVersionUID = 1L;
 
-  /** With a reason, which is kept with the dead letter. */
-  public Permanent(String why) {
-    super(why);
+  /** Creates the exception. The reason is stored with the dead letter. */
+  public Permanent(String reason) {
+    super(reason);
   }
 
-  /** The same, with what caused it. */
-  public Permanent(String why, Throwable cause) {
-    super(why, cause);
+  /** Creates the exception with a cause. */
+  public Permanent(String reason, Throwable cause) {
+    super(reason, cause);
   }
 }

@@ -1,6 +1,6 @@
 package bbq.client;
 
-import bbq.client.Connection.Repeat;
+import bbq.client.Connection.RetryPolicy;
 import bbq.v1.PublishRequest;
 import bbq.v1.PublishResult;
 import bbq.v1.QueueServiceGrpc;
@@ -11,17 +11,17 @@ import java.util.TreeSet;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Makes the Publish calls of one connection, each with a number, by which the server knows a call that it has answered before.
+ * Makes the Publish calls of one connection idempotent, by giving each a producer id and a sequence number.
  *
- * <p>Always true: a call that is tried again keeps its number, so its messages are stored once.
+ * <p>Invariant: a retry keeps its sequence number, so the server stores its messages once.
  */
 final class Producer {
-  /** How far apart the numbers of open calls may be: the server remembers no more outcomes. */
-  private static final int OPEN_MAX = 10_000;
+  /** The widest span of unconfirmed sequence numbers. The server remembers no more outcomes than this. */
+  private static final int UNCONFIRMED_MAX = 10_000;
 
   private final Connection connection;
-  private final String id = RandomId.draw();
-  private final TreeSet<Long> open = new TreeSet<>();
+  private final String id = RandomId.generate();
+  private final TreeSet<Long> unconfirmed = new TreeSet<>();
   private long last;
 
   Producer(Connection connection) {
@@ -34,31 +34,31 @@ final class Producer {
     }
     long end = System.nanoTime() + deadline.toNanos();
     try {
-      long call = begin(end);
+      long sequence = begin(end);
       try {
-        request.setProducerId(id).setRequestSequence(call).setFirstUnconfirmedSequence(firstOpen());
+        request.setProducerId(id).setRequestSequence(sequence).setFirstUnconfirmedSequence(firstUnconfirmed());
         Duration left = Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
         List<PublishResult> results = connection
-            .unary(QueueServiceGrpc.getPublishMethod(), request.build(), Repeat.PUBLISH, left)
+            .unary(QueueServiceGrpc.getPublishMethod(), request.build(), RetryPolicy.PUBLISH, left)
             .getResultsList();
         if (results.size() != request.getMessagesCount()) {
-          throw new CallException(Status.Code.INTERNAL, "the server's answer does not have one result for each message");
+          throw new CallException(Status.Code.INTERNAL, "the server's response does not have one result per message");
         }
         return results.stream().map(Published::of).toList();
       } finally {
-        end(call);
+        end(sequence);
       }
     } catch (CallException error) {
-      throw error.ofPublishing();
+      throw error.withStorageOutcome();
     }
   }
 
-  /** Waits until the next call may have a number. */
+  /** Waits until the window has space, and allocates the next sequence number. */
   private synchronized long begin(long end) {
-    while (!open.isEmpty() && last + 1 - open.first() >= OPEN_MAX) {
+    while (!unconfirmed.isEmpty() && last + 1 - unconfirmed.first() >= UNCONFIRMED_MAX) {
       long left = end - System.nanoTime();
       if (left <= 0) {
-        throw CallException.tooManyCalls(OPEN_MAX);
+        throw CallException.tooManyCalls(UNCONFIRMED_MAX);
       }
       try {
         TimeUnit.NANOSECONDS.timedWait(this, left);
@@ -66,16 +66,16 @@ final class Producer {
         throw Connection.interrupted();
       }
     }
-    open.add(++last);
+    unconfirmed.add(++last);
     return last;
   }
 
-  private synchronized long firstOpen() {
-    return open.first();
+  private synchronized long firstUnconfirmed() {
+    return unconfirmed.first();
   }
 
-  private synchronized void end(long call) {
-    open.remove(call);
+  private synchronized void end(long sequence) {
+    unconfirmed.remove(sequence);
     notifyAll();
   }
 }

@@ -11,67 +11,71 @@ import java.util.Set;
 import java.util.stream.Stream;
 
 /**
- * Where the server is and how to prove who is asking. Certificates and keys are PEM, in place or the name of a file; none is null.
+ * The server's address and the client's credentials. Certificates and keys are PEM text or the path of a PEM
+ * file, and files may be replaced while the client runs. Every field but {@code url} may be null.
  *
- * @param url {@code https://host:port} for TLS, {@code http://127.0.0.1:port} without it on loopback, {@code unix:/path} on a Unix
- *     socket; the port is 6789 unless given. The nodes of a cluster are separated by commas: the client uses one that answers
- * @param ca the authority that signed the server's certificate; without it those that Java knows
+ * @param url {@code https://host:port} for TLS, {@code http://127.0.0.1:port} for plaintext on loopback, or
+ *     {@code unix:/path}. The default port is 6789. For a cluster, list its nodes separated by commas
+ * @param ca the CA that signed the server's certificate; null means Java's trust store
  * @param token sent with each call as {@code authorization: Bearer}
- * @param clientCertificate the client's own certificate chain, where the server asks for one
- * @param clientKey the key of it
- * @param transport {@code auto}, {@code http2} or {@code http3}; this client speaks HTTP/2, and refuses {@code http3}
- * @param tokenFile a file with the token, instead of {@code token}. All files may be replaced while a client runs
+ * @param clientCertificate the client's certificate chain, for mutual TLS
+ * @param clientKey the private key of that certificate, in PKCS #8
+ * @param transport {@code auto} or {@code http2}; this client rejects {@code http3}
+ * @param tokenFile the path of a file that contains the token, instead of {@code token}
  */
 public record Profile(
     String url, String ca, String token, String clientCertificate, String clientKey, String transport, String tokenFile) {
-  /** Where {@link #find} looks when nothing else is given: what {@code bbq serve} writes into its data directory. */
+  /** The default path for {@link #find}, where {@code bbq serve} writes its profile. */
   public static final String PATH = "bbq-data/client.toml";
 
   /** The environment variable that names a profile file. */
   public static final String VARIABLE = "BBQ_PROFILE";
 
   private static final String TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
-  private static final Set<String> FILES = Set.of("ca", "client_certificate", "client_key", "token_file");
-  private static final Set<String> OTHERS = Set.of("url", "token", "transport");
+  private static final Set<String> PATH_KEYS = Set.of("ca", "client_certificate", "client_key", "token_file");
+  private static final Set<String> TEXT_KEYS = Set.of("url", "token", "transport");
 
-  /** Refuses a profile with both a token and a token file. */
+  /** Throws {@link ProfileException} if both a token and a token file are given. */
   public Profile {
     if (token != null && tokenFile != null) {
       throw new ProfileException("the profile has both `token` and `token_file`; remove one");
     }
   }
 
-  /** A profile without a token file. */
+  /** Creates a profile without a token file. */
   public Profile(String url, String ca, String token, String clientCertificate, String clientKey, String transport) {
     this(url, ca, token, clientCertificate, clientKey, transport, null);
   }
 
-  /** A profile with a URL, the certificate to trust and a token. */
+  /** Creates a profile from a URL, the CA to trust and a token. */
   public static Profile of(String url, String ca, String token) {
     return new Profile(url, ca, token, null, null, "auto");
   }
 
-  /** The same server with another token, or none. */
+  /** Returns a copy with this token, or with none if null. */
   public Profile withToken(String other) {
     return new Profile(url, ca, other, clientCertificate, clientKey, transport);
   }
 
-  /** The same server with the token that is in this file. */
+  /** Returns a copy that reads its token from this file. */
   public Profile withTokenFile(String file) {
     return new Profile(url, ca, null, clientCertificate, clientKey, transport, file);
   }
 
-  /** One for each address. */
-  Stream<Profile> each() {
-    return Arrays.stream(url.split(",", -1)).map(one -> at(one.trim()));
+  /** Returns one profile for each comma-separated URL. */
+  Stream<Profile> perUrl() {
+    return Arrays.stream(url.split(",", -1)).map(one -> withUrl(one.trim()));
   }
 
-  /** The same for another address. */
-  Profile at(String other) {
+  Profile withUrl(String other) {
     return new Profile(other, ca, token, clientCertificate, clientKey, transport, tokenFile);
   }
 
-  /** Reads a profile from a TOML file. Names of files in it are relative to it. */
+  /**
+   * Reads a profile from a TOML file. Paths in it are relative to that file.
+   *
+   * @throws ProfileException if the file is unreadable or invalid
+   */
   public static Profile load(Path path) {
     JsonNode table;
     try {
@@ -83,8 +87,8 @@ public record Profile(
     }
     for (Map.Entry<String, JsonNode> entry : table.properties()) {
       String key = entry.getKey();
-      if (!FILES.contains(key) && !OTHERS.contains(key)) {
-        throw new ProfileException(path + ": there is no key `" + key + "`");
+      if (!PATH_KEYS.contains(key) && !TEXT_KEYS.contains(key)) {
+        throw new ProfileException(path + ": unknown key `" + key + "`");
       }
       if (!entry.getValue().isTextual()) {
         throw new ProfileException(path + ": `" + key + "` must be a string");
@@ -104,7 +108,10 @@ public record Profile(
         file(table, "token_file", base));
   }
 
-  /** Loads the profile that {@code BBQ_PROFILE} names, else {@code ./bbq-data/client.toml}. {@code BBQ_TOKEN_FILE} replaces its token. */
+  /**
+   * Loads the profile that {@code BBQ_PROFILE} names, else {@code ./bbq-data/client.toml}.
+   * {@code BBQ_TOKEN_FILE} replaces its token.
+   */
   public static Profile find() {
     return find(System.getenv());
   }
@@ -120,7 +127,7 @@ public record Profile(
     return file.isEmpty() ? profile : profile.withTokenFile(file);
   }
 
-  /** The text of a certificate or a key, read from its file if it is in one. */
+  /** Returns {@code value} if it is PEM text or null, else the content of the file that it names. */
   static String pem(String value) {
     if (value == null || value.contains("-----BEGIN")) {
       return value;
@@ -132,14 +139,14 @@ public record Profile(
     }
   }
 
-  /** Shows what is there, never the secret itself. */
+  /** Omits the credentials. */
   @Override
   public String toString() {
     return "Profile[url=" + url + ", transport=" + transport + "]";
   }
 
-  private static String text(JsonNode table, String key, String otherwise) {
-    return table.has(key) ? table.get(key).textValue() : otherwise;
+  private static String text(JsonNode table, String key, String fallback) {
+    return table.has(key) ? table.get(key).textValue() : fallback;
   }
 
   private static String file(JsonNode table, String key, Path base) {

@@ -6,11 +6,12 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 
 /**
- * Where one message went.
+ * The result of publishing one message.
  *
- * @param sequence its number in its queue; 0 if it was published to a topic
- * @param duplicate whether a message with the same deduplication id was there before; {@code sequence} is then that one's
- * @param routed if it was published to a topic: the queues that took it, with its number in each; empty if no binding matched
+ * @param sequence the message's sequence number in its queue; 0 if it was published to a topic
+ * @param duplicate whether the deduplication id was already known; {@code sequence} is then the earlier
+ *     message's
+ * @param routed for a topic, the sequence number in each receiving queue; empty if no binding matched
  */
 public record Published(long sequence, boolean duplicate, Map<String, Long> routed) {
   static Published of(PublishResult wire) {

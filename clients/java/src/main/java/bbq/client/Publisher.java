@@ -13,24 +13,25 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 
 /**
- * Many messages to one queue, few calls. It never waits for a call to fill: what is there goes as soon as a call may be made, and
- * while it is in flight the next one fills. Safe for use by many threads.
+ * Batches messages for one queue. There is no linger time: a batch is sent as soon as a call slot is free,
+ * and the next batch fills while it is in flight. Thread-safe.
  *
- * <p>Always true: with one call in flight messages are stored in the order of {@code publish}; the error of a call reaches the messages
- * that it is about, as a call that is refused because of one message is split until that one is alone; what was taken before a close is
- * answered before it is, also if it is who is told of an answer that closes.
+ * <p>With one call in flight, messages are stored in the order of the {@code publish} calls. If the server
+ * rejects a batch because of one message, the batch is bisected so that only that message fails. Closing
+ * waits for every accepted message, even when called from a future's callback.
  */
 public final class Publisher implements AutoCloseable {
   /**
-   * What a publisher may do at once.
+   * The limits of a publisher.
    *
-   * @param callMessagesMax the most messages of one call: 1 to 10,000
-   * @param callBytesMax the most bytes of one call; a larger message goes alone
-   * @param callsInFlight how many calls are in flight; more than one hides the round trip, and gives up the order between calls
-   * @param unconfirmedMax how many messages may be unconfirmed before {@code publish} waits
+   * @param callMessagesMax the most messages per call: 1 to 10,000
+   * @param callBytesMax the most bytes per call; a larger message is sent in a call of its own
+   * @param callsInFlight the most concurrent calls; more than one hides the round trip but gives up ordering
+   *     between calls
+   * @param unconfirmedMax how many messages may be unconfirmed before {@code publish} blocks
    */
   public record Options(int callMessagesMax, int callBytesMax, int callsInFlight, int unconfirmedMax) {
-    /** 1,000 messages and 1 MiB a call, one call in flight, 10,000 messages unconfirmed. */
+    /** The defaults: 1,000 messages and 1 MiB per call, one call in flight, 10,000 unconfirmed messages. */
     public Options() {
       this(1_000, 1024 * 1024, 1, 10_000);
     }
@@ -44,18 +45,18 @@ public final class Publisher implements AutoCloseable {
   private final Executor executor;
   private final Set<Publisher> busy;
   private final Deque<Entry> waiting = new ArrayDeque<>();
-  /** What is taken, until whoever waits for it was told. */
+  /** The futures of accepted messages, until their callbacks have run. */
   private final Set<CompletableFuture<Published>> pending = ConcurrentHashMap.newKeySet();
   private int calls;
-  /** What is taken and not answered. */
+  /** The number of accepted messages without a response. */
   private int unconfirmed;
   private BbqException failed;
-  /** What the last message that failed did so with. */
-  private BbqException last;
-  /** Why nothing is taken any more; null while it is. */
+  /** The most recent failure. Unlike {@code failed}, a flush does not clear it. */
+  private BbqException lastFailure;
+  /** What was closed, "publisher" or "client"; null while open. */
   private String closed;
 
-  /** {@code busy} has it while anything is pending. */
+  /** The publisher keeps itself in {@code busy} while it has pending messages. */
   Publisher(Client client, Set<Publisher> busy, String queue, Options options, Executor executor) {
     this.client = client;
     this.busy = busy;
@@ -65,8 +66,10 @@ public final class Publisher implements AutoCloseable {
   }
 
   /**
-   * Waits for room, then takes the message. It is published whether or not anyone waits for what is returned. Throws once the
-   * publisher, or its client, was closed.
+   * Queues a message, blocking while {@code unconfirmedMax} messages are unconfirmed. The message is
+   * published whether or not the caller waits for the returned future.
+   *
+   * @throws CallException if the publisher or its client is closed
    */
   public synchronized CompletableFuture<Published> publish(Message message) {
     while (!isClosed() && unconfirmed >= options.unconfirmedMax()) {
@@ -78,7 +81,7 @@ public final class Publisher implements AutoCloseable {
     CompletableFuture<Published> confirmed = new CompletableFuture<>();
     Tracing.Span span = Tracing.TRACING.send(queue, List.of(message), false);
     span.endWith(confirmed);
-    waiting.add(new Entry(span.carriedBy(List.of(message)).get(0), confirmed));
+    waiting.add(new Entry(span.injectInto(List.of(message)).get(0), confirmed));
     unconfirmed++;
     pending.add(confirmed);
     busy.add(this);
@@ -86,31 +89,30 @@ public final class Publisher implements AutoCloseable {
     return confirmed;
   }
 
-  /** The same, of a body alone. */
+  /** Queues a message with this UTF-8 body. */
   public CompletableFuture<Published> publish(String body) {
     return publish(Message.of(body));
   }
 
-  /** Waits until all that was taken is answered. Throws the first error since the last flush. */
+  /** Waits for the outcome of every accepted message. Throws the first error since the previous flush. */
   public void flush() {
-    Client.await(answers());
+    Client.await(whenDrained());
     BbqException first = takeFailed();
     if (first != null) {
       throw first;
     }
   }
 
-  /** Takes nothing any more, and flushes. */
+  /** Stops accepting messages, then calls {@link #flush}. */
   @Override
   public void close() {
-    refuse("publisher");
+    stopAccepting("publisher");
     flush();
   }
 
-  /** Takes nothing any more. */
-  synchronized void refuse(String why) {
+  synchronized void stopAccepting(String what) {
     if (closed == null) {
-      closed = why;
+      closed = what;
     }
     notifyAll();
   }
@@ -119,13 +121,12 @@ public final class Publisher implements AutoCloseable {
     return closed != null || client.isClosed();
   }
 
-  /** What the last message that failed did so with. */
-  synchronized Optional<BbqException> last() {
-    return Optional.ofNullable(last);
+  synchronized Optional<BbqException> lastFailure() {
+    return Optional.ofNullable(lastFailure);
   }
 
-  /** Completes when all that was taken before is answered. */
-  CompletableFuture<Void> answers() {
+  /** Completes when every message accepted so far has an outcome. */
+  CompletableFuture<Void> whenDrained() {
     return CompletableFuture.allOf(pending.toArray(CompletableFuture[]::new)).exceptionally(failed -> null);
   }
 
@@ -136,7 +137,7 @@ public final class Publisher implements AutoCloseable {
   }
 
   private void await() {
-    Relay.passOn();
+    SerialRunner.handOff();
     try {
       wait();
     } catch (InterruptedException interrupted) {
@@ -147,11 +148,11 @@ public final class Publisher implements AutoCloseable {
   private void start() {
     if (calls < options.callsInFlight() && !waiting.isEmpty()) {
       calls++;
-      Relay.start(executor, new Call()::step);
+      SerialRunner.start(executor, new Call()::step);
     }
   }
 
-  /** The next call's messages; if there are none the call is over. */
+  /** Takes the next batch. An empty batch releases the caller's call slot. */
   private synchronized List<Entry> batch() {
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
@@ -169,14 +170,14 @@ public final class Publisher implements AutoCloseable {
     return batch;
   }
 
-  /** One of the calls in flight, as long as there is something to send. */
+  /** One call slot. It sends batches until none is left. */
   private final class Call {
-    /** What is known and not told, in order. */
+    /** Futures that are ready to be completed, in order. */
     private final Deque<Runnable> outcomes = new ArrayDeque<>();
-    /** The parts of a call that was refused because of one message, in order. */
+    /** The halves of rejected batches that are still to be sent, in order. */
     private final Deque<List<Entry>> parts = new ArrayDeque<>();
 
-    /** Tells one outcome, or else makes one call. */
+    /** Completes one future or makes one call. Returns false when there is nothing left to do. */
     boolean step() {
       Runnable outcome = outcomes.poll();
       if (outcome != null) {
@@ -195,19 +196,19 @@ public final class Publisher implements AutoCloseable {
         List<Message> messages = part.stream().map(Entry::message).toList();
         PublishRequest.Builder request = PublishRequest.newBuilder().setQueue(queue);
         List<Published> results =
-            Tracing.TRACING.of(messages.get(0)).within(() -> client.publishTraced(request, messages));
+            Tracing.TRACING.of(messages.get(0)).within(() -> client.publishInSpan(request, messages));
         for (int i = 0; i < part.size(); i++) {
           CompletableFuture<Published> confirmed = part.get(i).confirmed();
           Published result = results.get(i);
           outcomes.add(() -> {
             confirmed.complete(result);
-            told(confirmed);
+            removePending(confirmed);
           });
         }
-        answered(part.size());
+        releaseCapacity(part.size());
       } catch (CallException error) {
-        if (error.isOfOneMessage() && part.size() > 1) {
-          // All or none: nothing of it was stored, so the halves may be sent, the first one first.
+        if (error.isCausedByMessage() && part.size() > 1) {
+          // Publish is atomic, so nothing was stored and both halves can be sent, in order.
           parts.push(part.subList(part.size() / 2, part.size()));
           parts.push(part.subList(0, part.size() / 2));
           return;
@@ -215,27 +216,27 @@ public final class Publisher implements AutoCloseable {
         failed(error);
         part.forEach(entry -> outcomes.add(() -> {
           entry.confirmed().completeExceptionally(error);
-          told(entry.confirmed());
+          removePending(entry.confirmed());
         }));
-        answered(part.size());
+        releaseCapacity(part.size());
       }
     }
   }
 
-  /** Before anyone is told: whoever knows of it and closes the client has nothing more to be told. */
+  /** Runs before the futures fail, so that a callback that closes the client does not get the error twice. */
   private synchronized void failed(BbqException error) {
     if (failed == null) {
       failed = error;
     }
-    last = error;
+    lastFailure = error;
   }
 
-  private synchronized void answered(int count) {
+  private synchronized void releaseCapacity(int count) {
     unconfirmed -= count;
     notifyAll();
   }
 
-  private synchronized void told(CompletableFuture<Published> confirmed) {
+  private synchronized void removePending(CompletableFuture<Published> confirmed) {
     pending.remove(confirmed);
     if (pending.isEmpty()) {
       busy.remove(this);

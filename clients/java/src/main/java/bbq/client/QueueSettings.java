@@ -7,15 +7,15 @@ import java.util.Set;
 import java.util.TreeSet;
 
 /**
- * How a queue is to behave: {@code new QueueSettings().maxAttempts(5).deadLetterQueue("failed")}.
+ * The settings of a queue: {@code new QueueSettings().maxAttempts(5).deadLetterQueue("failed")}.
  *
- * <p>What isn't named here has its default in a new queue, and stays as it is in one that is there. Immutable: each method returns
- * other settings.
+ * <p>A setting that is not set here has its default in a new queue, and is left unchanged in an existing one.
+ * Immutable: each setter returns a copy.
  */
 public final class QueueSettings {
-  /** Which order the queue promises. */
+  /** The delivery order that the queue guarantees. */
   public enum Ordering {
-    /** None, but close to that of publishing. */
+    /** No guarantee; in practice close to publish order. */
     UNORDERED,
     /** One order for all messages. */
     FIFO,
@@ -25,17 +25,17 @@ public final class QueueSettings {
 
   /** How often a message may be delivered. */
   public enum DeliveryMode {
-    /** Until it is acked. */
+    /** Redelivered until it is acked. */
     AT_LEAST_ONCE,
     /** Once or never. */
     AT_MOST_ONCE
   }
 
-  /** What a confirmed message has survived. */
+  /** What a confirmed message survives. */
   public enum Durability {
-    /** A power cut. */
+    /** A power failure. */
     SYNCED,
-    /** A kill of the server, but not a power cut. */
+    /** A crash of the server process, but not a power failure. */
     BUFFERED
   }
 
@@ -43,34 +43,34 @@ public final class QueueSettings {
   public enum Overflow {
     /** Publishing fails. */
     REJECT,
-    /** The oldest messages that nobody holds make room. */
+    /** The oldest messages that are not leased are dropped. */
     DROP_OLDEST
   }
 
-  /** The longest delay before another attempt. */
+  /** The server's limit on a retry delay. */
   private static final Duration BACKOFF_MAX = Duration.ofHours(12);
 
   private final bbq.v1.QueueSettings wire;
-  private final Set<Integer> named;
+  private final Set<Integer> setFields;
 
-  /** Nothing is named yet. */
+  /** Creates settings in which nothing is set. */
   public QueueSettings() {
     this(bbq.v1.QueueSettings.getDefaultInstance(), Set.of());
   }
 
-  private QueueSettings(bbq.v1.QueueSettings wire, Set<Integer> named) {
+  private QueueSettings(bbq.v1.QueueSettings wire, Set<Integer> setFields) {
     this.wire = wire;
-    this.named = named;
+    this.setFields = setFields;
   }
 
-  /** UNORDERED by default. Of a queue that is there it changes only while that is empty. */
+  /** UNORDERED by default. An existing queue must be empty to change it. */
   public QueueSettings ordering(Ordering ordering) {
     return with(
         bbq.v1.QueueSettings.ORDERING_FIELD_NUMBER,
         wire.toBuilder().setOrdering(bbq.v1.Ordering.valueOf("ORDERING_" + ordering)));
   }
 
-  /** AT_LEAST_ONCE by default. Of a queue that is there it changes only while that is empty. */
+  /** AT_LEAST_ONCE by default. An existing queue must be empty to change it. */
   public QueueSettings delivery(DeliveryMode mode) {
     return with(
         bbq.v1.QueueSettings.DELIVERY_FIELD_NUMBER,
@@ -84,22 +84,28 @@ public final class QueueSettings {
         wire.toBuilder().setDurability(bbq.v1.Durability.valueOf("DURABILITY_" + durability)));
   }
 
-  /** How long a consumer has a message unless it extends the lease: 1 s to 12 h, 30 s by default. */
+  /** How long a lease lasts unless it is extended: 1 s to 12 h, 30 s by default. */
   public QueueSettings leaseDuration(Duration lease) {
     return with(bbq.v1.QueueSettings.LEASE_DURATION_FIELD_NUMBER, wire.toBuilder().setLeaseDuration(Times.wire(lease)));
   }
 
-  /** After so many attempts a message is dead-lettered, or dropped without a dead-letter queue; 0, the default, means no limit. */
+  /**
+   * The attempts after which a message is dead-lettered, or dropped if there is no dead-letter queue. 0, the
+   * default, means no limit.
+   */
   public QueueSettings maxAttempts(int attempts) {
     return with(bbq.v1.QueueSettings.MAX_ATTEMPTS_FIELD_NUMBER, wire.toBuilder().setMaxAttempts(attempts));
   }
 
-  /** A message that failed waits so long before its next attempt; not at all by default. */
+  /** A constant delay before a failed message is retried. There is none by default. */
   public QueueSettings retryBackoff(Duration delay) {
     return retryBackoff(delay, 1, BACKOFF_MAX);
   }
 
-  /** The same, each delay {@code multiplier} times as long as the one before, up to {@code max}: 12 h at most. */
+  /**
+   * An exponential retry delay: {@code initial}, growing by {@code multiplier} up to {@code max} (at most 12
+   * h).
+   */
   public QueueSettings retryBackoff(Duration initial, double multiplier, Duration max) {
     bbq.v1.RetryBackoff.Builder backoff = bbq.v1.RetryBackoff.newBuilder()
         .setInitial(Times.wire(initial))
@@ -108,12 +114,12 @@ public final class QueueSettings {
     return with(bbq.v1.QueueSettings.RETRY_BACKOFF_FIELD_NUMBER, wire.toBuilder().setRetryBackoff(backoff));
   }
 
-  /** Where messages go that could not be handled; empty, the default, means nowhere. */
+  /** The queue that receives dead letters. Empty, the default, means none. */
   public QueueSettings deadLetterQueue(String queue) {
     return with(bbq.v1.QueueSettings.DEAD_LETTER_QUEUE_FIELD_NUMBER, wire.toBuilder().setDeadLetterQueue(queue));
   }
 
-  /** A message expires if nobody gets it in this time; null, the default, means never. */
+  /** A message expires if it is not delivered within this time. Null, the default, means never. */
   public QueueSettings timeToLive(Duration time) {
     bbq.v1.QueueSettings.Builder settings = wire.toBuilder().clearTimeToLive();
     if (time != null) {
@@ -139,7 +145,7 @@ public final class QueueSettings {
         wire.toBuilder().setOverflow(bbq.v1.Overflow.valueOf("OVERFLOW_" + overflow)));
   }
 
-  /** For how long deduplication ids are remembered, at most 24 h; null, the default, means not at all. */
+  /** How long deduplication ids are remembered, at most 24 h. Null, the default, disables deduplication. */
   public QueueSettings deduplicationWindow(Duration window) {
     bbq.v1.QueueSettings.Builder settings = wire.toBuilder().clearDeduplicationWindow();
     if (window != null) {
@@ -148,17 +154,17 @@ public final class QueueSettings {
     return with(bbq.v1.QueueSettings.DEDUPLICATION_WINDOW_FIELD_NUMBER, settings);
   }
 
-  /** Whether one consumer at a time gets messages, and the others wait for their turn. */
+  /** Whether only one consumer at a time gets messages while the others stand by. False by default. */
   public QueueSettings singleActiveConsumer(boolean single) {
     return with(bbq.v1.QueueSettings.SINGLE_ACTIVE_CONSUMER_FIELD_NUMBER, wire.toBuilder().setSingleActiveConsumer(single));
   }
 
-  /** Whether messages go in, and none comes out. */
+  /** Whether delivery is paused. A paused queue still accepts messages. False by default. */
   public QueueSettings paused(boolean paused) {
     return with(bbq.v1.QueueSettings.PAUSED_FIELD_NUMBER, wire.toBuilder().setPaused(paused));
   }
 
-  /** What the queue is for, in your words: up to 256 bytes. */
+  /** Free text that describes the queue, at most 256 bytes. */
   public QueueSettings description(String description) {
     return with(bbq.v1.QueueSettings.DESCRIPTION_FIELD_NUMBER, wire.toBuilder().setDescription(description));
   }
@@ -167,10 +173,10 @@ public final class QueueSettings {
     return wire;
   }
 
-  /** Which of the settings named here are others than these. */
+  /** Returns the mask of the explicitly set fields that differ from {@code present}. */
   FieldMask differencesFrom(bbq.v1.QueueSettings present) {
     FieldMask.Builder mask = FieldMask.newBuilder();
-    for (int number : named) {
+    for (int number : setFields) {
       FieldDescriptor field = bbq.v1.QueueSettings.getDescriptor().findFieldByNumber(number);
       if (!wire.getField(field).equals(present.getField(field))) {
         mask.addPaths(field.getName());
@@ -180,7 +186,7 @@ public final class QueueSettings {
   }
 
   private QueueSettings with(int field, bbq.v1.QueueSettings.Builder changed) {
-    Set<Integer> all = new TreeSet<>(named);
+    Set<Integer> all = new TreeSet<>(setFields);
     all.add(field);
     return new QueueSettings(changed.build(), all);
   }

@@ -3,35 +3,35 @@ package bbq.client;
 import bbq.v1.ReceiptFailure;
 import bbq.v1.ReceiptFailureReason;
 
-/** A receipt settled, or extended, nothing. */
+/** The server rejected a receipt, so the message was not settled or its lease not extended. */
 public final class ReceiptException extends BbqException {
   private static final long serialVersionUID = 1L;
   private final String receipt;
-  private final ReceiptFailureReason why;
+  private final ReceiptFailureReason reason;
 
   ReceiptException(ReceiptFailure failure) {
     super("receipt " + failure.getReceipt() + " changed nothing: " + explain(failure.getReason()), null);
     this.receipt = failure.getReceipt();
-    this.why = failure.getReason();
+    this.reason = failure.getReason();
   }
 
-  /** The receipt as it was sent. */
+  /** Returns the rejected receipt. */
   public String receipt() {
     return receipt;
   }
 
-  /** Why. */
-  public ReceiptFailureReason why() {
-    return why;
+  /** Returns why the receipt was rejected. */
+  public ReceiptFailureReason reason() {
+    return reason;
   }
 
-  private static String explain(ReceiptFailureReason why) {
-    return switch (why) {
-      case RECEIPT_FAILURE_REASON_SUPERSEDED -> "a later attempt at the message holds, or held, it";
+  private static String explain(ReceiptFailureReason reason) {
+    return switch (reason) {
+      case RECEIPT_FAILURE_REASON_SUPERSEDED -> "the message has been delivered again since";
       case RECEIPT_FAILURE_REASON_EXPIRED -> "its lease ended, and the message waits for its next delivery";
       case RECEIPT_FAILURE_REASON_GONE -> "the message has been settled, dead-lettered, purged or dropped";
       case RECEIPT_FAILURE_REASON_INVALID -> "it is not a receipt of this queue";
-      case RECEIPT_FAILURE_REASON_UNSPECIFIED, UNRECOGNIZED -> "the server does not say why";
+      case RECEIPT_FAILURE_REASON_UNSPECIFIED, UNRECOGNIZED -> "the server gave no reason";
     };
   }
 }

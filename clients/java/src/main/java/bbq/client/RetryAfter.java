@@ -2,18 +2,18 @@ package bbq.client;
 
 import java.time.Duration;
 
-/** A handler throws it to have the message tried again after a delay of its own, instead of the queue's backoff. */
+/** Thrown by a handler to retry the message after a given delay instead of the queue's backoff. */
 public class RetryAfter extends RuntimeException {
   private static final long serialVersionUID = 1L;
   private final Duration delay;
 
-  /** At most 12 h, with a reason. */
-  public RetryAfter(Duration delay, String why) {
-    super(why);
+  /** Creates the exception. The delay is at most 12 h. */
+  public RetryAfter(Duration delay, String reason) {
+    super(reason);
     this.delay = delay;
   }
 
-  /** How long the message waits. */
+  /** Returns the delay before the next attempt. */
   public Duration delay() {
     return delay;
   }

@@ -17,26 +17,26 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 
 /**
- * The settlements of one queue on their way, many to a call: one round of calls in flight while the next one fills.
+ * Batches the acks and nacks of one queue. One round of calls is in flight while the next one fills.
  *
- * <p>Always true: what was settled before a flush is answered before the flush is.
+ * <p>Invariant: a flush completes only after every settlement submitted before it.
  */
 final class Settler {
   private final Client client;
   private final String queue;
   private final Executor calls;
-  /** By how they settle: an ack has none. */
+  /** The next round, grouped by nack options. The empty key holds the acks. */
   private Map<Optional<Nack>, List<Entry>> next = new LinkedHashMap<>();
   private final Set<CompletableFuture<Void>> pending = ConcurrentHashMap.newKeySet();
   private final Set<Settler> busy;
   private boolean running;
-  /** The round of calls that is being made, and what is known of it and not told: the relay's alone. */
+  /** The current round and its undelivered outcomes. Only the {@code SerialRunner} accesses these two. */
   private Iterator<Map.Entry<Optional<Nack>, List<Entry>>> round = Collections.emptyIterator();
   private final Deque<Runnable> outcomes = new ArrayDeque<>();
 
   private record Entry(String receipt, CompletableFuture<Void> settled, Tracing.Span span) {}
 
-  /** {@code busy} has it while anything is on its way. */
+  /** The settler keeps itself in {@code busy} while it has pending settlements. */
   Settler(Client client, Set<Settler> busy, String queue, Executor calls) {
     this.client = client;
     this.busy = busy;
@@ -48,40 +48,40 @@ final class Settler {
     return queue;
   }
 
-  /** Settles one receipt: an ack, or a nack in some way. */
+  /** Queues an ack if {@code how} is empty, else a nack. */
   synchronized CompletableFuture<Void> settle(String receipt, Optional<Nack> how, Tracing.Span span) {
     CompletableFuture<Void> settled = new CompletableFuture<>();
     next.computeIfAbsent(how, key -> new ArrayList<>()).add(new Entry(receipt, settled, span));
     pending.add(settled);
     busy.add(this);
-    settled.whenComplete((done, error) -> answered(settled));
+    settled.whenComplete((done, error) -> removePending(settled));
     if (!running) {
       running = true;
-      Relay.start(calls, this::step);
+      SerialRunner.start(calls, this::step);
     }
     return settled;
   }
 
-  private synchronized void answered(CompletableFuture<Void> settled) {
+  private synchronized void removePending(CompletableFuture<Void> settled) {
     pending.remove(settled);
     if (pending.isEmpty()) {
       busy.remove(this);
     }
   }
 
-  /** Completes when all that was given before is answered. */
+  /** Completes when every settlement submitted so far has an outcome. */
   CompletableFuture<Void> flush() {
     return CompletableFuture.allOf(pending.toArray(CompletableFuture[]::new)).exceptionally(failed -> null);
   }
 
-  /** Tells one outcome, or else makes one call. */
+  /** Completes one future or makes one call. Returns false when there is nothing left to do. */
   private boolean step() {
     Runnable outcome = outcomes.poll();
     if (outcome != null) {
       outcome.run();
       return true;
     }
-    if (!round.hasNext() && !take()) {
+    if (!round.hasNext() && !startRound()) {
       return false;
     }
     Map.Entry<Optional<Nack>, List<Entry>> group = round.next();
@@ -89,8 +89,10 @@ final class Settler {
     return true;
   }
 
-  /** Takes the next round. If there is none the relay is over, and the next one has all to itself from then on. */
-  private synchronized boolean take() {
+  /**
+   * Starts the next round. After returning false, this runner must not touch any state: a new one may start.
+   */
+  private synchronized boolean startRound() {
     running = !next.isEmpty();
     round = next.entrySet().iterator();
     next = new LinkedHashMap<>();
@@ -102,7 +104,7 @@ final class Settler {
     try {
       // The call belongs to the trace of its first receipt.
       List<ReceiptFailure> failures = entries.get(0).span().within(() ->
-          how.isPresent() ? client.nackTraced(queue, receipts, how.get()) : client.ackTraced(queue, receipts));
+          how.isPresent() ? client.nackInSpan(queue, receipts, how.get()) : client.ackInSpan(queue, receipts));
       Map<String, ReceiptFailure> failed = new HashMap<>();
       failures.forEach(failure -> failed.put(failure.getReceipt(), failure));
       for (Entry entry : entries) {

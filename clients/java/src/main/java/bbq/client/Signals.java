@@ -10,68 +10,72 @@ import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
 /**
- * SIGTERM and SIGINT stop the workers of this process first, and then the process, with exit code 0.
+ * Makes SIGTERM and SIGINT stop all workers gracefully and then exit the process with code 0.
  *
- * <p>A shutdown hook can't do that: the JVM then exits with 143, and other hooks close what handlers still need. Signals are caught only
- * while somebody works, and a second one ends the process at once.
+ * <p>A shutdown hook cannot do that: the JVM would exit with 143, and other hooks would close resources that
+ * handlers still need. Signals are caught only while a worker runs, and a second one ends the process
+ * immediately.
  */
 final class Signals {
   private static final List<String> NAMES = List.of("TERM", "INT");
-  /** How long the program may take to end by itself once its workers have stopped. */
+  /** How long the program gets to exit by itself after its workers have stopped. */
   private static final long END_MS = 10_000;
-  /** What the JVM needs for its own end. */
+  /** Extra time for the JVM's own shutdown. */
   private static final long EXIT_MS = 1_000;
 
-  /** What stops each worker, and the thread that waits for it. */
+  /** Maps each worker's stop function to the thread that runs the worker. */
   private static final Map<Runnable, Thread> WORKERS = new LinkedHashMap<>();
-  /** Who caught each signal before. */
-  private static final Map<String, Object> BEFORE = new HashMap<>();
+  /** The previous handler of each signal. */
+  private static final Map<String, Object> PREVIOUS = new HashMap<>();
 
   private Signals() {}
 
-  /** A worker begins, on the current thread. */
+  /** Registers a worker that runs on the current thread. */
   static synchronized void add(Runnable stop) {
     if (WORKERS.isEmpty()) {
       try {
-        Object catcher = catcher();
+        Object signalHandler = signalHandler();
         for (String name : NAMES) {
-          BEFORE.put(name, handle(name, catcher));
+          PREVIOUS.put(name, handle(name, signalHandler));
         }
-      } catch (ReflectiveOperationException left) {
+      } catch (ReflectiveOperationException unsupported) {
         // This JVM leaves signals to the system, as with `java -Xrs`.
       }
     }
     WORKERS.put(stop, Thread.currentThread());
   }
 
-  /** It has stopped. */
+  /** Unregisters a worker that has stopped. */
   static synchronized void remove(Runnable stop) {
     WORKERS.remove(stop);
     if (WORKERS.isEmpty()) {
-      giveBack();
+      restoreHandlers();
     }
     Signals.class.notifyAll();
   }
 
-  private static synchronized void giveBack() {
+  private static synchronized void restoreHandlers() {
     try {
-      for (Map.Entry<String, Object> signal : BEFORE.entrySet()) {
+      for (Map.Entry<String, Object> signal : PREVIOUS.entrySet()) {
         handle(signal.getKey(), signal.getValue());
       }
     } catch (ReflectiveOperationException impossible) {
       throw new IllegalStateException(impossible);
     }
-    BEFORE.clear();
+    PREVIOUS.clear();
   }
 
-  /** Has a signal caught by {@code catcher}; returns who did before. Every JDK has the class, and javac warns of each use of it. */
-  private static Object handle(String name, Object catcher) throws ReflectiveOperationException {
+  /**
+   * Installs a signal handler and returns the previous one. Uses reflection because javac warns about every
+   * direct use of {@code sun.misc.Signal}.
+   */
+  private static Object handle(String name, Object signalHandler) throws ReflectiveOperationException {
     Class<?> signal = Class.forName("sun.misc.Signal");
     Object named = signal.getConstructor(String.class).newInstance(name);
-    return signal.getMethod("handle", signal, Class.forName("sun.misc.SignalHandler")).invoke(null, named, catcher);
+    return signal.getMethod("handle", signal, Class.forName("sun.misc.SignalHandler")).invoke(null, named, signalHandler);
   }
 
-  private static Object catcher() throws ReflectiveOperationException {
+  private static Object signalHandler() throws ReflectiveOperationException {
     Class<?>[] type = {Class.forName("sun.misc.SignalHandler")};
     return Proxy.newProxyInstance(Signals.class.getClassLoader(), type, (proxy, method, arguments) -> {
       stopAll();
@@ -82,25 +86,25 @@ final class Signals {
   private static void stopAll() {
     Map<Runnable, Thread> stopping;
     synchronized (Signals.class) {
-      giveBack();
+      restoreHandlers();
       stopping = Map.copyOf(WORKERS);
     }
     stopping.keySet().forEach(Runnable::run);
     try {
-      untilStopped(stopping.keySet());
+      awaitStopped(stopping.keySet());
       long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(END_MS);
       for (Thread thread : stopping.values()) {
         TimeUnit.NANOSECONDS.timedJoin(thread, end - System.nanoTime());
       }
       Thread.sleep(EXIT_MS);
-    } catch (InterruptedException impatient) {
-      // Then it ends now.
+    } catch (InterruptedException interrupted) {
+      // Exit right away.
     }
-    // The program is still there, so something else keeps it alive, and would have it after a signal without workers, too.
+    // Another thread keeps the JVM alive. Without our handler, the signal would have ended it too.
     System.exit(0);
   }
 
-  private static synchronized void untilStopped(Set<Runnable> workers) throws InterruptedException {
+  private static synchronized void awaitStopped(Set<Runnable> workers) throws InterruptedException {
     while (!Collections.disjoint(WORKERS.keySet(), workers)) {
       Signals.class.wait();
     }

@@ -23,26 +23,26 @@ import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Messages as they come, each leased to this subscription: loop over it, or take the {@link #next()}. Safe for use by many threads.
+ * A stream of leased messages. Iterate over it or call {@link #next()}. Thread-safe.
  *
- * <p>When its stream ends, for whatever reason that may pass, it opens another one, and keeps all messages that it has. It ends with an
- * error if the queue is not there, or the token may not consume from it.
+ * <p>After a transient failure it opens a new stream and keeps its leases. It ends with an error on a
+ * permanent one, such as a missing queue or a token that may not consume from it.
  *
- * <p>Always true: a message is handed out only while its lease lasts; a message that was handed out stays leased until it is settled, or
- * the subscription cancelled, or the client closed.
+ * <p>A message is returned only while its lease is valid. The lease is then extended until the message is
+ * settled, the subscription is cancelled, or the client is closed.
  */
 public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private static final Logger LOGGER = System.getLogger("bbq.client");
-  /** What the server takes for 0. */
+  /** The server's default for {@code max_in_flight}. */
   private static final int IN_FLIGHT_DEFAULT = 100;
-  /** A stream that lasted so long was a success: the next one is opened without a long wait. */
-  private static final Duration STEADY = Duration.ofSeconds(10);
+  /** A stream that lasted this long resets the reconnect backoff. */
+  private static final Duration STABLE = Duration.ofSeconds(10);
 
   static final Duration FOREVER = Duration.ofNanos(Long.MAX_VALUE);
 
   private enum Phase {
     OPEN,
-    /** It takes no more, and keeps what was handed out. */
+    /** Receives no more messages, but keeps the leases of those that the application has. */
     CLOSING,
     ENDED
   }
@@ -50,24 +50,24 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final Connection connection;
   private final Settler settler;
   private final SubscribeOptions options;
-  /** All that are open on the client. */
+  /** The client's open subscriptions, including this one. */
   private final Set<Subscription> all;
-  private final String session = RandomId.draw();
+  private final String session = RandomId.generate();
   private final Leases leases;
   private final Client client;
   private final Backoff backoff = new Backoff();
   private final Deque<Delivery> ready = new ArrayDeque<>();
-  /** Completes when it has ended. */
+  /** Completes when the subscription is cancelled or has finished closing. */
   private final CompletableFuture<Void> end = new CompletableFuture<>();
   private Phase phase = Phase.OPEN;
   private Stream stream;
-  /** The stream whose messages the latest one is to take over; the server ends it, or it is cancelled then. */
-  private Stream before;
+  /** The stream that {@code stream} is replacing. It is cancelled once the new one has opened. */
+  private Stream previous;
   private CallException error;
-  /** The settlements that hold back what is ready. */
+  /** The number of in-flight settlements that block {@code ready}; see {@link #pauseUntil}. */
   private int pauses;
-  /** Whether it waits for a server that it has not reached yet. */
-  private boolean isPatient;
+  /** Whether a failure to connect is retried. True for workers, and after the first stream has opened. */
+  private boolean retriesConnect;
 
   private Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all) {
     this.client = client;
@@ -75,14 +75,14 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     this.settler = settler;
     this.options = options;
     this.all = all;
-    // An answer that takes longer than what is left of the leases is worth nothing.
-    Leases.Extending extending =
+    // An extension is sent at half the lease, so a later response would come too late.
+    Leases.Extender extender =
         (receipts, length) -> client.withDeadline(length.dividedBy(2)).extend(settler.queue(), receipts, length);
-    this.leases = new Leases(extending, options.lease(), connection.timer, connection.calls, System::nanoTime);
+    this.leases = new Leases(extender, options.lease(), connection.timer, connection.calls, System::nanoTime);
     all.add(this);
   }
 
-  /** Opens the stream, waiting for its beginning no longer than {@code deadline}. */
+  /** Opens a subscription, waiting up to {@code deadline} for the server to accept it. */
   static Subscription open(
       Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all, Duration deadline) {
     connection.connect(deadline);
@@ -97,35 +97,39 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     return subscription;
   }
 
-  /** The same, but returns at once, and waits for a server as long as it takes. */
-  static Subscription openPatiently(
+  /** Opens a subscription in the background, retrying for as long as the server is unreachable. */
+  static Subscription openInBackground(
       Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all) {
     Subscription subscription = new Subscription(client, connection, settler, options, all);
-    subscription.isPatient = true;
+    subscription.retriesConnect = true;
     connection.nodes.choose().thenRun(subscription::start);
     return subscription;
   }
 
-  /** Waits for the next message; none when the subscription was ended. Throws the error that ended it. */
+  /**
+   * Waits for the next message. Returns empty once the subscription is closed or cancelled.
+   *
+   * @throws CallException if an error ended the subscription
+   */
   public Optional<Delivery> next() {
     return next(FOREVER);
   }
 
-  /** The same, waiting no longer than {@code timeout}. */
+  /** Like {@link #next()}, but also returns empty after {@code timeout}. */
   public Optional<Delivery> next(Duration timeout) {
     Optional<Delivery> next = take(timeout);
-    next.ifPresent(Tracing.TRACING::handedOver);
+    next.ifPresent(Tracing.TRACING::recordDelivery);
     return next;
   }
 
-  /** The same for a worker, whose handler has a span of its own. */
+  /** Like {@link #next(Duration)} without the receive span, because a worker records a process span. */
   synchronized Optional<Delivery> take(Duration timeout) {
     long end = System.nanoTime() + timeout.toNanos();
     while (true) {
       Delivery delivery = pauses == 0 ? ready.poll() : null;
       if (delivery != null) {
         if (stream != null) {
-          stream.ask();
+          stream.requestIfReady();
         }
         if (delivery.receipt().isEmpty() || leases.holds(delivery.receipt())) {
           return Optional.of(delivery);
@@ -147,47 +151,47 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     }
   }
 
-  /** Goes on until the subscription ends. Leaving the loop does not end it: {@link #close} does. */
+  /** Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}. */
   @Override
   public Iterator<Delivery> iterator() {
     return java.util.stream.Stream.generate(this::next).takeWhile(Optional::isPresent).map(Optional::get).iterator();
   }
 
-  /** Ends the subscription at once. The server gives back all that it held, also what was handed out. */
+  /** Ends the subscription immediately. The server requeues all its messages, even those being processed. */
   public void cancel() {
     synchronized (this) {
       phase = Phase.ENDED;
       ready.clear();
       cancel(stream);
-      cancel(before);
+      cancel(previous);
       stream = null;
-      before = null;
+      previous = null;
       notifyAll();
     }
     all.remove(this);
-    leases.lose(leases.receipts());
+    leases.markLost(leases.receipts());
     end.complete(null);
   }
 
   /**
-   * Takes no more messages, gives back those that were not handed out, and waits until all settlements on their way are answered. What was
-   * handed out stays leased until it is settled.
+   * Stops receiving, returns the buffered messages to the queue, and waits for pending settlements. Messages
+   * that the application has already taken stay leased until they are settled.
    */
   @Override
   public void close() {
-    stopTaking();
+    stopReceiving();
     Client.await(settler.flush());
   }
 
-  /** The same, waiting no longer than {@code patience}, and then ends it, with all that is still held. */
-  void close(Duration patience) {
-    stopTaking();
-    Client.within(patience, settler.flush(), end);
+  /** Like {@link #close()}, but waits at most {@code timeout} and then cancels the subscription. */
+  void close(Duration timeout) {
+    stopReceiving();
+    Client.awaitQuietly(timeout, settler.flush(), end);
     cancel();
   }
 
-  /** Takes no more messages, and gives back those that were not handed out. */
-  void stopTaking() {
+  /** Stops receiving, and returns the buffered messages to the queue. */
+  void stopReceiving() {
     List<Delivery> unstarted = new ArrayList<>();
     synchronized (this) {
       if (phase != Phase.OPEN) {
@@ -198,8 +202,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       ready.clear();
       notifyAll();
       if (stream != null && !leases.isEmpty()) {
-        // Given back on the present stream, they would come again at once. A closing one gets nothing.
-        before = stream;
+        // The current stream would receive the nacked messages again. A stream with `closing` set gets none.
+        previous = stream;
         start();
       }
     }
@@ -207,17 +211,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     endIfDone();
   }
 
-  /** The client is about to close: gives back what was not handed out, if there is anything. */
-  void giveBack() {
+  /** Called before the client closes: returns the buffered messages, if any, to the queue. */
+  void returnBuffered() {
     synchronized (this) {
       if (ready.isEmpty()) {
         return;
       }
     }
-    stopTaking();
+    stopReceiving();
   }
 
-  /** If the next message crashed the process first, the attempt would count for a message that is done, again and again. */
+  /**
+   * Withholds messages until the settlement of a retried or last attempt completes. If the next message
+   * crashed the process first, the finished one would be charged another attempt.
+   */
   void pauseUntil(CompletableFuture<Void> settlement) {
     addPauses(1);
     settlement.whenComplete((done, failed) -> addPauses(-1));
@@ -228,20 +235,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     notifyAll();
   }
 
-  /** A message was settled. */
+  /** Stops extending the lease of a settled message. */
   void release(Delivery delivery) {
     leases.release(delivery.receipt());
     endIfDone();
   }
 
-  /** The program has extended a lease itself, by a call that began at {@code since}. */
+  /** Records an Extend call that the application started at {@code since}. */
   void extended(Delivery delivery, long since, Duration lease) {
     leases.extended(delivery.receipt(), since, lease);
   }
 
   private void endIfDone() {
     synchronized (this) {
-      if (phase != Phase.CLOSING || before != null || !leases.isEmpty()) {
+      if (phase != Phase.CLOSING || previous != null || !leases.isEmpty()) {
         return;
       }
     }
@@ -280,16 +287,16 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     return request.build();
   }
 
-  /** The server has begun to answer: the stream has taken over what the one before it held. */
+  /** Handles a stream's response headers, which mean that it has taken over the session's leases. */
   private void opened(Stream from) {
     synchronized (this) {
       if (from != stream) {
         return;
       }
-      isPatient = true;
+      retriesConnect = true;
       leases.resumed(from.since);
-      cancel(before);
-      before = null;
+      cancel(previous);
+      previous = null;
     }
     endIfDone();
   }
@@ -299,7 +306,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       if (from != stream) {
         return;
       }
-      // All are leased by now, so all are held before the first is handed out.
+      // The server has leased the whole batch, so track every lease before any message is taken.
       for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
         Delivery delivery = new Delivery(wire, client, settler, this);
         if (!wire.getReceipt().isEmpty()) {
@@ -308,65 +315,68 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         ready.add(delivery);
       }
       notifyAll();
-      from.asks = true;
-      from.ask();
+      from.needsRequest = true;
+      from.requestIfReady();
     }
     if (response.getLostCount() > 0) {
-      leases.lose(response.getLostList().stream().map(ReceiptFailure::getReceipt).toList());
+      leases.markLost(response.getLostList().stream().map(ReceiptFailure::getReceipt).toList());
       endIfDone();
     }
   }
 
-  private void ended(Stream from, CallException why) {
+  private void ended(Stream from, CallException cause) {
     synchronized (this) {
       if (from != stream || phase == Phase.ENDED) {
         return;
       }
       stream = null;
-      if (why.isWorthAnotherStream() && !connection.isClosed() && (isPatient || !why.isUnreached())) {
-        openAgain(from, why);
+      if (cause.allowsResubscribe() && !connection.isClosed() && (retriesConnect || !cause.isConnectFailure())) {
+        scheduleReconnect(from, cause);
         return;
       }
-      error = connection.isClosed() ? CallException.closed("client") : why;
-      cancel(before);
+      error = connection.isClosed() ? CallException.closed("client") : cause;
+      cancel(previous);
       notifyAll();
     }
     from.opened.completeExceptionally(error);
     all.remove(this);
-    leases.lose(leases.receipts());
+    leases.markLost(leases.receipts());
   }
 
-  private void openAgain(Stream from, CallException why) {
-    isPatient = true;
+  private void scheduleReconnect(Stream from, CallException cause) {
+    retriesConnect = true;
     if (!from.opened.complete(null)) {
-      LOGGER.log(Level.INFO, "the subscription to " + settler.queue() + " was cut, and is opened again: " + why.getMessage());
+      LOGGER.log(Level.INFO, "the subscription to " + settler.queue() + " was interrupted, reconnecting: " + cause.getMessage());
     }
-    if (System.nanoTime() - from.since >= STEADY.toNanos()) {
+    if (System.nanoTime() - from.since >= STABLE.toNanos()) {
       backoff.reset();
     }
     try {
       Runnable again = () -> connection.nodes.choose().thenRun(this::start);
-      connection.timer.schedule(again, backoff.delay(why).toMillis(), TimeUnit.MILLISECONDS);
+      connection.timer.schedule(again, backoff.delay(cause).toMillis(), TimeUnit.MILLISECONDS);
     } catch (RejectedExecutionException closed) {
       error = CallException.closed("client");
       notifyAll();
     }
   }
 
-  /** One call on the wire. */
+  /** One Subscribe call. */
   private final class Stream extends ClientCall.Listener<SubscribeResponse> {
     final CompletableFuture<Void> opened = new CompletableFuture<>();
     final long since = System.nanoTime();
     final ClientCall<SubscribeRequest, SubscribeResponse> call =
         connection.channel.newCall(QueueServiceGrpc.getSubscribeMethod(), CallOptions.DEFAULT);
-    /** Whether the next response has not been asked for. */
-    boolean asks;
+    /** Whether the next response has yet to be requested from gRPC. */
+    boolean needsRequest;
 
-    /** Credit bounds what is leased; what is gone once it is sent waits on the wire instead. */
-    void ask() {
+    /**
+     * Requests the next response if the buffer has space. Credit does not limit at-most-once messages, so
+     * this leaves them to HTTP/2 flow control.
+     */
+    void requestIfReady() {
       int bound = options.maxInFlight() == 0 ? IN_FLIGHT_DEFAULT : options.maxInFlight();
-      if (asks && ready.size() <= bound) {
-        asks = false;
+      if (needsRequest && ready.size() <= bound) {
+        needsRequest = false;
         call.request(1);
       }
     }

@@ -1,6 +1,8 @@
 package bbq.client;
 
-/** The threads that handlers run on: virtual ones where these don't hold up others, which is from Java 24 on. */
+/**
+ * Starts handler threads. They are virtual from Java 24 on, where {@code synchronized} no longer pins them.
+ */
 final class Threads {
   private static final int VIRTUAL_SINCE = 24;
 

@@ -4,7 +4,7 @@ import com.google.protobuf.Timestamp;
 import java.time.Duration;
 import java.time.Instant;
 
-/** Times on the wire, and those of java.time. */
+/** Converts between the time types of protobuf and java.time. */
 final class Times {
   private Times() {}
 

@@ -6,37 +6,38 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 
 /**
- * Who is told what the client does: nobody, or OpenTelemetry, if its API is on the class path. See "Tracing" in docs/protocol.md. What the
- * client does by itself, such as extending leases, is told to nobody.
+ * The client's tracing hooks. This base class does nothing; {@link OpenTelemetryTracing} replaces it if the
+ * OpenTelemetry API is on the class path. Background work, such as extending leases, is not traced. See
+ * "Tracing" in docs/protocol.md.
  */
 class Tracing {
   static final Tracing TRACING = load();
 
-  /** One operation, and how it ends; of this one nobody knows. */
+  /** One traced operation. This base class records nothing. */
   static class Span {
-    /** Works with this span as the current one. */
+    /** Runs {@code work} with this span as the current one. */
     <T> T within(Supplier<T> work) {
       return work.get();
     }
 
-    /** The messages with the span's context, but for those to which the application gave one. */
-    List<Message> carriedBy(List<Message> messages) {
+    /** Adds this span's context to those messages that do not have one yet. */
+    List<Message> injectInto(List<Message> messages) {
       return messages;
     }
 
-    /** Which message it is about, by its number. */
-    void isAbout(long sequence) {}
+    /** Records the message's sequence number. */
+    void setMessageId(long sequence) {}
 
-    /** What was received. */
-    void has(List<Delivery> deliveries) {}
+    /** Records the received messages and links to their send spans. */
+    void recordReceived(List<Delivery> deliveries) {}
 
-    /** The operation is over; {@code error} is null if it succeeded. */
+    /** Ends the span; {@code error} is null on success. */
     void end(Throwable error) {}
 
-    /** The operation ends as this future does. */
+    /** Ends the span when the future completes. */
     void endWith(CompletableFuture<?> future) {}
 
-    /** Works within the span, which ends with the work. */
+    /** Runs {@code work} in this span, then ends the span. */
     final <T> T during(Supplier<T> work) {
       try {
         T result = within(work);
@@ -55,51 +56,51 @@ class Tracing {
     try {
       return new OpenTelemetryTracing();
     } catch (LinkageError missing) {
-      // Also one that is too old to be asked whether the application uses it.
+      // The API is missing, or too old to have GlobalOpenTelemetry.isSet.
       return new Tracing();
     }
   }
 
-  /** Publishing messages; {@code isBatch} is about the call, not the number. */
+  /** Starts a send span. {@code isBatch} is true for the batch methods, even with a single message. */
   Span send(String destination, List<Message> messages, boolean isBatch) {
     return NONE;
   }
 
-  /** Asking for messages. */
+  /** Starts the span of a Receive call. */
   Span receive(String queue) {
     return NONE;
   }
 
-  /** A subscription gave a message to the application. */
-  void handedOver(Delivery delivery) {}
+  /** Records that a subscription returned a message to the application. */
+  void recordDelivery(Delivery delivery) {}
 
-  /** A worker's handler at work. */
+  /** Starts the span of a worker's handler. */
   Span process(Delivery delivery) {
     return NONE;
   }
 
-  /** Settling a message: {@code ack} or {@code nack}. */
+  /** Starts a settle span; {@code how} is "ack" or "nack". */
   Span settle(String how, Delivery delivery) {
     return NONE;
   }
 
-  /** Settling messages by their receipts. */
+  /** Starts the span of settling a list of receipts. */
   Span settleAll(String how, String queue, int count) {
     return NONE;
   }
 
-  /** The context that a message has, and no other: a call that messages share belongs to the trace of the first. */
+  /** Returns the message's own trace context. A batched call belongs to the trace of its first message. */
   Span of(Message message) {
     return NONE;
   }
 
-  /** Work for another thread, with the context of this one. */
-  Runnable passedOn(Runnable work) {
+  /** Wraps {@code work} so that another thread runs it in this thread's context. */
+  Runnable withCurrentContext(Runnable work) {
     return work;
   }
 
-  /** A channel that adds the current context to the headers of calls. */
-  Channel signed(Channel channel) {
+  /** Returns a channel that adds the current context to call headers. */
+  Channel propagating(Channel channel) {
     return channel;
   }
 }

@@ -1,6 +1,6 @@
 package bbq.client;
 
-import bbq.client.Connection.Repeat;
+import bbq.client.Connection.RetryPolicy;
 import bbq.v1.AckRequest;
 import bbq.v1.PublishResponse;
 import bbq.v1.QueueServiceGrpc;
@@ -16,22 +16,26 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * Sends the transactions of one worker's handlers in shared calls, because a call costs far more than a message.
+ * Batches the transactions of one worker's handlers, because a call costs far more than a message.
  *
- * <p>Always true: one handler's mistake never fails another. If the server refuses a shared call, each handler makes its own. Only
- * transactions with an ack are shared. The server takes a receipt once, so the second call can't publish twice.
+ * <p>Invariant: one handler's invalid transaction never fails another's. If the server rejects a batch, each
+ * handler sends its own. That cannot publish twice, because only transactions with an ack are batched and the
+ * server accepts a receipt once.
  */
 final class Transactor {
-  /** Only handlers this quick share calls. Slower ones don't end together, and would wait for each other's calls. */
-  static final Duration QUICK = Duration.ofMillis(1);
-  /** A larger transaction gains little from sharing a call, and would delay the others. */
+  /**
+   * Only handlers this fast are batched. Slower ones finish at different times and would only wait for each
+   * other.
+   */
+  static final Duration BATCH_WINDOW = Duration.ofMillis(1);
+  /** A larger transaction gains little from batching and would delay the others. */
   private static final int BYTES_MAX = 16 * 1024;
-  /** So many fit the server's default limit for a request. */
-  private static final int SHARED_MAX = 256;
+  /** This many transactions fit the server's default request size limit. */
+  private static final int BATCH_MAX = 256;
 
-  /** {@code alone} says that its call had no others, so a refusal is about this one. */
+  /** {@code alone} is set if the batch had no other transaction, so a rejection is about this one. */
   private record Transaction(
-      TransactRequest request, Tracing.Span span, long end, AtomicBoolean alone, CompletableFuture<PublishResponse> answer) {
+      TransactRequest request, Tracing.Span span, long end, AtomicBoolean alone, CompletableFuture<PublishResponse> response) {
     Duration left() {
       return Connection.left(end);
     }
@@ -41,7 +45,7 @@ final class Transactor {
   private final Duration deadline;
   private final Deque<Transaction> waiting = new ArrayDeque<>();
   private boolean running;
-  /** How many handlers were waiting when the last call was answered. */
+  /** The size of the next batch if every handler of the last one submits again. */
   private int expected;
 
   Transactor(Connection connection, Duration deadline) {
@@ -49,39 +53,39 @@ final class Transactor {
     this.deadline = deadline;
   }
 
-  static boolean isShareable(TransactRequest request) {
+  static boolean isBatchable(TransactRequest request) {
     return request.getAcksCount() > 0 && request.getSerializedSize() <= BYTES_MAX;
   }
 
-  /** The request has one ack and one publish. */
+  /** Runs a transaction that consists of exactly one ack and one publish. */
   PublishResponse transact(TransactRequest request, Tracing.Span span) {
     Transaction own = new Transaction(request, span, System.nanoTime() + deadline.toNanos(), new AtomicBoolean(), new CompletableFuture<>());
     try {
-      return share(own);
-    } catch (CallException shared) {
-      if (!shared.isRefusal() || (own.alone().get() && !shared.isTransient())) {
-        throw shared.ofPublishing();
+      return submit(own);
+    } catch (CallException batchError) {
+      if (!batchError.isRejection() || (own.alone().get() && !batchError.isTransient())) {
+        throw batchError.withStorageOutcome();
       }
       try {
-        return call(List.of(own), Repeat.TRANSACTION).get(0);
+        return call(List.of(own), RetryPolicy.TRANSACTION).get(0);
       } catch (CallException alone) {
-        throw (shared.isUnprocessed() ? alone : alone.afterUnknownOutcome()).ofPublishing();
+        throw (batchError.isUnprocessed() ? alone : alone.afterUnknownOutcome()).withStorageOutcome();
       }
     }
   }
 
-  private PublishResponse share(Transaction own) {
+  private PublishResponse submit(Transaction own) {
     if (Thread.currentThread().isInterrupted()) {
       throw Connection.interrupted();
     }
     add(own);
-    Client.within(own.left(), own.answer());
-    if (!own.answer().isDone()) {
-      own.answer().completeExceptionally(Thread.currentThread().isInterrupted()
+    Client.awaitQuietly(own.left(), own.response());
+    if (!own.response().isDone()) {
+      own.response().completeExceptionally(Thread.currentThread().isInterrupted()
           ? Connection.interrupted()
-          : new CallException(Status.Code.DEADLINE_EXCEEDED, "no answer before the deadline"));
+          : new CallException(Status.Code.DEADLINE_EXCEEDED, "no response before the deadline"));
     }
-    return Client.await(own.answer());
+    return Client.await(own.response());
   }
 
   private synchronized void add(Transaction own) {
@@ -95,20 +99,20 @@ final class Transactor {
   }
 
   private void run() {
-    for (List<Transaction> all = take(); !all.isEmpty(); all = take()) {
-      send(all);
+    for (List<Transaction> batch = take(); !batch.isEmpty(); batch = take()) {
+      send(batch);
     }
   }
 
-  private synchronized void expect(int answered) {
-    expected = Math.min(answered + waiting.size(), SHARED_MAX);
+  private synchronized void expect(int completed) {
+    expected = Math.min(completed + waiting.size(), BATCH_MAX);
   }
 
-  /** Waits for the handlers of the last call. Otherwise they split into two groups that wait for each other's calls. */
-  private synchronized void gather() {
+  /** Briefly waits for the handlers of the last batch. Otherwise they split into two alternating groups. */
+  private synchronized void awaitBatch() {
     try {
       if (waiting.size() < expected) {
-        wait(QUICK.toMillis());
+        wait(BATCH_WINDOW.toMillis());
       }
     } catch (InterruptedException interrupted) {
       Thread.currentThread().interrupt();
@@ -117,43 +121,43 @@ final class Transactor {
   }
 
   private synchronized List<Transaction> take() {
-    gather();
-    waiting.removeIf(givenUp -> givenUp.answer().isDone());
-    List<Transaction> all = new ArrayList<>();
-    while (!waiting.isEmpty() && all.size() < SHARED_MAX) {
-      all.add(waiting.poll());
+    awaitBatch();
+    waiting.removeIf(abandoned -> abandoned.response().isDone());
+    List<Transaction> batch = new ArrayList<>();
+    while (!waiting.isEmpty() && batch.size() < BATCH_MAX) {
+      batch.add(waiting.poll());
     }
-    running = !all.isEmpty();
-    return all;
+    running = !batch.isEmpty();
+    return batch;
   }
 
-  /** The call lasts until the last of its handlers has given up. */
-  private void send(List<Transaction> all) {
-    all.get(0).alone().set(all.size() == 1);
+  /** Sends a batch. The call is cancelled once all its handlers have stopped waiting. */
+  private void send(List<Transaction> batch) {
+    batch.get(0).alone().set(batch.size() == 1);
     Context.CancellableContext calling = Context.ROOT.withCancellation();
-    CompletableFuture.allOf(all.stream().map(Transaction::answer).toArray(CompletableFuture[]::new))
+    CompletableFuture.allOf(batch.stream().map(Transaction::response).toArray(CompletableFuture[]::new))
         .whenComplete((done, error) -> calling.close());
     try {
-      List<PublishResponse> answers = calling.call(() -> call(all, Repeat.SHARED_TRANSACTION));
-      expect(all.size());
-      for (int i = 0; i < all.size(); i++) {
-        all.get(i).answer().complete(answers.get(i));
+      List<PublishResponse> responses = calling.call(() -> call(batch, RetryPolicy.BATCHED_TRANSACTION));
+      expect(batch.size());
+      for (int i = 0; i < batch.size(); i++) {
+        batch.get(i).response().complete(responses.get(i));
       }
     } catch (Exception error) {
-      all.forEach(one -> one.answer().completeExceptionally(error));
+      batch.forEach(one -> one.response().completeExceptionally(error));
     }
   }
 
-  /** The call belongs to the trace of the first. */
-  private List<PublishResponse> call(List<Transaction> all, Repeat repeat) {
-    TransactRequest.Builder request = TransactRequest.newBuilder().setTransactionId(RandomId.draw());
+  /** The call belongs to the trace of the first transaction. */
+  private List<PublishResponse> call(List<Transaction> batch, RetryPolicy repeat) {
+    TransactRequest.Builder request = TransactRequest.newBuilder().setTransactionId(RandomId.generate());
     AckRequest.Builder acks = request.addAcksBuilder();
-    for (Transaction one : all) {
+    for (Transaction one : batch) {
       acks.mergeFrom(one.request().getAcks(0));
       request.addPublishes(one.request().getPublishes(0));
     }
-    Duration left = all.get(all.size() - 1).left();
-    return all.get(0).span()
+    Duration left = batch.get(batch.size() - 1).left();
+    return batch.get(0).span()
         .within(() -> connection.unary(QueueServiceGrpc.getTransactMethod(), request.build(), repeat, left))
         .getPublishesList();
   }

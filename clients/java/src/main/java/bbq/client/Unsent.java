@@ -12,30 +12,30 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 
-/** The cause of a failure that says that the call never left this side, so that it certainly did nothing; its own cause is why. */
+/** Marks a failed call that never left the client and so had no effect. Wraps the original cause. */
 final class Unsent extends Exception {
   private static final long serialVersionUID = 1L;
 
-  private Unsent(Throwable why) {
-    super(why);
+  private Unsent(Throwable cause) {
+    super(cause);
   }
 
-  /** Gives this cause to the calls of a channel that fail before a connection has taken them. */
-  static final class Marks implements ClientInterceptor {
+  /** Sets this marker as the cause of calls that fail before a transport stream is created for them. */
+  static final class Interceptor implements ClientInterceptor {
     @Override
     public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
-      Sending sending = new Sending();
-      return new SimpleForwardingClientCall<>(next.newCall(method, options.withStreamTracerFactory(sending))) {
+      SendTracker tracker = new SendTracker();
+      return new SimpleForwardingClientCall<>(next.newCall(method, options.withStreamTracerFactory(tracker))) {
         @Override
         public void start(Listener<R> listener, Metadata headers) {
-          super.start(sending.marked(listener), headers);
+          super.start(tracker.marked(listener), headers);
         }
       };
     }
   }
 
-  /** Learns of one call whether a connection took it. */
-  private static final class Sending extends ClientStreamTracer.Factory {
+  /** Records whether a transport stream was created for one call. */
+  private static final class SendTracker extends ClientStreamTracer.Factory {
     private volatile boolean sent;
 
     @Override

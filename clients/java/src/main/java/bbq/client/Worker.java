@@ -12,17 +12,17 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 
 /**
- * One call of {@link Client#work}: threads that take messages and handle them until the worker has to stop.
+ * Implements {@link Client#work}: a pool of threads that take messages and run the handler until a stop.
  *
- * <p>Always true: when it returns, every message that it had is settled or given back, as far as the server could be reached; a handler
- * is interrupted only for its own message.
+ * <p>Invariants: when {@code run} returns, every message is settled or returned, provided that the server was
+ * reachable. An interrupt meant for one message never reaches the handler of the next.
  */
 final class Worker {
   private static final Logger LOGGER = System.getLogger("bbq.client");
-  /** How long handlers may take to end once they were interrupted. */
-  private static final Duration INTERRUPTED = Duration.ofSeconds(1);
-  /** How long the worker waits for the answers to its last settlements. */
-  private static final Duration SETTLING = Duration.ofSeconds(5);
+  /** How long handlers get to finish after being interrupted. */
+  private static final Duration INTERRUPT_TIMEOUT = Duration.ofSeconds(1);
+  /** How long the worker waits for its last settlements. */
+  private static final Duration SETTLE_TIMEOUT = Duration.ofSeconds(5);
 
   private final Client client;
   private final Subscription subscription;
@@ -44,7 +44,7 @@ final class Worker {
     this.options = options;
   }
 
-  /** Works until it has to stop; throws the error that ended the subscription. */
+  /** Blocks until the worker has stopped. Throws the error that ended the subscription, if any. */
   void run() {
     Runnable stop = this::stop;
     if (options.stopsOnSignals()) {
@@ -54,12 +54,12 @@ final class Worker {
     try {
       begin();
       isInterrupted = !awaitStop();
-      subscription.stopTaking();
+      subscription.stopReceiving();
       isInterrupted |= !awaitThreads(options.grace());
       attempts.forEach(this::interrupt);
-      isInterrupted |= !awaitThreads(INTERRUPTED);
-      attempts.forEach(Worker::giveBack);
-      subscription.close(SETTLING);
+      isInterrupted |= !awaitThreads(INTERRUPT_TIMEOUT);
+      attempts.forEach(Worker::requeue);
+      subscription.close(SETTLE_TIMEOUT);
     } finally {
       if (options.stopsOnSignals()) {
         Signals.remove(stop);
@@ -81,13 +81,13 @@ final class Worker {
   }
 
   private synchronized void begin() {
-    Runnable taking = TRACING.passedOn(this::take);
+    Runnable taking = TRACING.withCurrentContext(this::take);
     for (; threads < options.concurrency(); threads++) {
       Threads.start("bbq-" + queue + "-" + (threads + 1), taking);
     }
   }
 
-  /** Waits until it has to stop, or can't go on; false if that is because the thread was interrupted. */
+  /** Waits for a stop request or for all threads to end. Returns false if interrupted. */
   private synchronized boolean awaitStop() {
     try {
       while (!stopping && threads > 0) {
@@ -99,11 +99,11 @@ final class Worker {
     }
   }
 
-  /** Waits until no handler runs any more, but no longer than that; false if the thread was interrupted, which ends the waiting. */
-  private synchronized boolean awaitThreads(Duration patience) {
-    long end = System.nanoTime() + patience.toNanos();
+  /** Waits up to {@code timeout} for all handler threads to end. Returns false if interrupted. */
+  private synchronized boolean awaitThreads(Duration timeout) {
+    long end = System.nanoTime() + timeout.toNanos();
     try {
-      for (long left = patience.toNanos(); threads > 0 && left > 0; left = end - System.nanoTime()) {
+      for (long left = timeout.toNanos(); threads > 0 && left > 0; left = end - System.nanoTime()) {
         TimeUnit.NANOSECONDS.timedWait(this, left);
       }
       return true;
@@ -140,11 +140,11 @@ final class Worker {
 
   private void handle(Delivery delivery, Tracing.Span span) {
     if (options.concurrency() > 1) {
-      delivery.transactWith(transactor, Transactor.QUICK);
+      delivery.batchTransactionsWith(transactor, Transactor.BATCH_WINDOW);
     }
     Attempt attempt = new Attempt(delivery);
     attempts.add(attempt);
-    delivery.whenLost(() -> attempt.interrupt(Outcome.LOST));
+    delivery.onLost(() -> attempt.interrupt(Outcome.LOST));
     Throwable failure = null;
     try {
       handler.handle(delivery);
@@ -157,7 +157,7 @@ final class Worker {
     switch (outcome) {
       case HANDLED -> settle(delivery, failure);
       case LOST -> log(delivery, "lost its lease while it was handled, so the handler was interrupted", null);
-      case STOPPED -> giveBack(attempt);
+      case STOPPED -> requeue(attempt);
     }
   }
 
@@ -166,46 +166,46 @@ final class Worker {
       String next = failure instanceof Permanent ? "permanently" : "at attempt " + delivery.attempt();
       log(delivery, "failed " + next, failure);
     }
-    // If the handler has settled the message itself, this is how that went.
-    Optional<Nack> how = Optional.ofNullable(failure).map(Nack::because);
+    // If the handler has settled the message itself, this returns the outcome of that settlement.
+    Optional<Nack> how = Optional.ofNullable(failure).map(Nack::forFailure);
     how.map(delivery::nackAsync).orElseGet(delivery::ackAsync).whenComplete((done, error) -> {
       if (error != null && error != failure) {
-        log(delivery, "was handled, but not settled, and may come again", error);
+        log(delivery, "was handled, but not settled, and may be redelivered", error);
       }
     });
   }
 
-  /** The grace time is over. */
+  /** Interrupts a handler that has outlasted the grace period. */
   private void interrupt(Attempt attempt) {
-    log(attempt.delivery, "is given back, as its handler did not end within the grace time", null);
+    log(attempt.delivery, "is returned to the queue because its handler did not finish within the grace period", null);
     attempt.interrupt(Outcome.STOPPED);
   }
 
-  /** It is not the message's fault that the worker stops, so the attempt does not count. */
-  private static void giveBack(Attempt attempt) {
+  /** Returns the message without counting the attempt, because it did not cause the stop. */
+  private static void requeue(Attempt attempt) {
     attempt.delivery.nackAsync(Nack.notStarted());
   }
 
-  /** In one line; the stack trace is for those who want it. */
+  /** Logs one line as a warning, and the stack trace at debug level. */
   private void log(Delivery delivery, String what, Throwable error) {
     String message = "message " + delivery.sequence() + " of " + queue;
-    String why = error == null ? "" : ": " + Nack.because(error).reason().replaceAll("\\s*\\R\\s*", " ");
+    String why = error == null ? "" : ": " + Nack.forFailure(error).reason().replaceAll("\\s*\\R\\s*", " ");
     LOGGER.log(Level.WARNING, message + " " + what + why);
     if (error != null) {
-      LOGGER.log(Level.DEBUG, "where " + message + " failed", error);
+      LOGGER.log(Level.DEBUG, "stack trace for " + message, error);
     }
   }
 
   private enum Outcome {
-    /** The handler returned or threw, and that counts. */
+    /** The handler returned or threw, and that result settles the message. */
     HANDLED,
-    /** Somebody else may have the message. */
+    /** The lease was lost, so another consumer may have the message. */
     LOST,
-    /** The worker's grace time was over. */
+    /** The grace period ended. */
     STOPPED
   }
 
-  /** A handler at work on the current thread. */
+  /** One run of the handler on the current thread. */
   private static final class Attempt {
     final Delivery delivery;
     private final Thread thread = Thread.currentThread();
@@ -222,7 +222,7 @@ final class Worker {
       }
     }
 
-    /** From here on the thread is no longer interrupted for this message. */
+    /** Ends the attempt. The thread can no longer be interrupted on behalf of this message. */
     synchronized Outcome end() {
       Thread.interrupted();
       outcome = outcome == null ? Outcome.HANDLED : outcome;

@@ -1,2 +1,2 @@
-/** The Java client of BBQ, a durable message queue. {@link bbq.client.Client} is where to begin. */
+/** The Java client of BBQ, a durable message queue. Start with {@link bbq.client.Client}. */
 package bbq.client;

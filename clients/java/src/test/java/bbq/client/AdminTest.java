@@ -38,7 +38,7 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** Which calls of the control plane are made again. */
+/** Tests which AdminService calls are retried. */
 @Timeout(300)
 class AdminTest extends AdminServiceImplBase {
   private static final WatchStatsRequest WATCH = WatchStatsRequest.getDefaultInstance();
@@ -46,7 +46,7 @@ class AdminTest extends AdminServiceImplBase {
   private static final DeleteQueueRequest DELETE = DeleteQueueRequest.getDefaultInstance();
   private static final CreateTokenRequest CREATE = CreateTokenRequest.getDefaultInstance();
   private final java.util.Queue<String> made = new ConcurrentLinkedQueue<>();
-  /** What the calls end with, one after the other: success once there is none. */
+  /** The errors of the next calls, in order. Calls succeed once it is empty. */
   private final java.util.Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
   private bbq.v1.QueueSettings present = bbq.v1.QueueSettings.getDefaultInstance();
   private io.grpc.Server server;
@@ -65,14 +65,14 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Test
-  void whatIsTheSameTwiceIsMadeAgainAlsoIfItsAnswerIsLost() {
+  void anIdempotentCallIsRetriedAfterALostResponse() {
     failures.add(Status.UNAVAILABLE.asRuntimeException());
     client.admin(calls -> calls.getQueue(GET));
     assertEquals(List.of("get", "get"), List.copyOf(made));
   }
 
   @Test
-  void whatIsNotTheSameTwiceIsMadeAgainOnlyIfNothingHappened() {
+  void aNonIdempotentCallIsRetriedOnlyIfUnprocessed() {
     failures.add(full());
     client.admin(calls -> calls.deleteQueue(DELETE));
     failures.add(Status.UNAVAILABLE.asRuntimeException());
@@ -81,7 +81,7 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Test
-  void eachOfSeveralCallsIsMadeAgainByItself() {
+  void eachCallInOneLambdaIsRetriedSeparately() {
     client.admin(calls -> {
       calls.createToken(CREATE);
       failures.add(Status.UNAVAILABLE.asRuntimeException());
@@ -99,7 +99,7 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Test
-  void ensuringAQueueChangesTheNamedSettingsThatDiffer() {
+  void ensureQueueUpdatesTheGivenSettingsThatDiffer() {
     present = bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
     client.ensureQueue("q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
     assertEquals(List.of("create", "get", "update lease_duration paused"), List.copyOf(made));
@@ -111,7 +111,7 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void createQueue(CreateQueueRequest request, StreamObserver<CreateQueueResponse> answer) {
-    failures.add(bbq.client.Server.refusal(Status.Code.ALREADY_EXISTS, "QUEUE_EXISTS"));
+    failures.add(bbq.client.Server.rejection(Status.Code.ALREADY_EXISTS, "QUEUE_EXISTS"));
     answer("create", answer, null);
   }
 
@@ -160,7 +160,7 @@ class AdminTest extends AdminServiceImplBase {
     assertEquals(code, error.code());
   }
 
-  /** What the server says when it did nothing and another try may succeed. */
+  /** A retryable rejection. */
   private static Throwable full() {
     return StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder()
         .setCode(Status.Code.RESOURCE_EXHAUSTED.value())

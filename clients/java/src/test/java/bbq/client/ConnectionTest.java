@@ -20,55 +20,55 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.function.Executable;
 
-/** How connecting fails, and what a call says that never left. */
+/** Tests connection failures, failover, and the errors of calls that were never sent. */
 @Timeout(300)
 class ConnectionTest {
-  private static final Profile NOBODY = Profile.of("http://127.0.0.1:1", null, null);
+  private static final Profile UNREACHABLE = Profile.of("http://127.0.0.1:1", null, null);
 
   @Test
-  void noServerFailsTheConnecting() {
-    CallException error = unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(NOBODY, Duration.ZERO));
+  void connectFailsWithoutAServer() {
+    CallException error = unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(UNREACHABLE, Duration.ZERO));
     assertTrue(error.getMessage().contains("is the server running? start it with `bbq serve`"), error.getMessage());
   }
 
   @Test
-  void connectingWaitsForAServerThatIsNotThereYet() throws Exception {
+  void connectWaitsForAServerThatIsStarting() throws Exception {
     try (Server server = Server.open(); Proxy proxy = new Proxy(0)) {
       Profile profile = Profile.of("http://127.0.0.1:" + proxy.port(), null, null);
       CompletableFuture<Client> connecting = CompletableFuture.supplyAsync(() -> Client.connect(profile));
       assertTrue(proxy.refused.tryAcquire(60, TimeUnit.SECONDS), "nobody came");
-      proxy.become(server.port());
+      proxy.switchTo(server.port());
       connecting.get(60, TimeUnit.SECONDS).close();
     }
   }
 
   @Test
-  void aLazyClientFailsWithItsFirstCallAndReachesAServerThatComesLater() throws Exception {
+  void aLazyClientFailsItsFirstCallAndConnectsOnceTheServerIsUp() throws Exception {
     try (Server server = Server.open();
         Proxy proxy = new Proxy(0);
         Client client = Client.connectLazily(Profile.of("http://127.0.0.1:" + proxy.port(), null, null))) {
       Client hasty = client.withDeadline(Duration.ofSeconds(1));
       unconnected(() -> hasty.publish("q", "x"));
       unconnected(() -> hasty.subscribe("q"));
-      proxy.become(server.port());
+      proxy.switchTo(server.port());
       assertEquals(1, client.publish("q", "x"));
     }
   }
 
   @Test
-  void anAttemptThatNobodyAnswersFailsAfterItsTimeAndNothingWasSent() throws Exception {
+  void anUnansweredConnectionAttemptTimesOutAsUnprocessed() throws Exception {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress())) {
       for (String scheme : new String[] {"http", "https"}) {
         Profile profile = Profile.of(scheme + "://127.0.0.1:" + silent.getLocalPort(), null, null);
         CallException error = unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(profile, Duration.ZERO));
-        String said = "cannot reach " + profile.url() + ": no answer within 10 s; is the server running there?";
-        assertEquals(said, error.getMessage());
+        String expected = "cannot reach " + profile.url() + ": no answer within 10 s; is the server running there?";
+        assertEquals(expected, error.getMessage());
       }
     }
   }
 
   @Test
-  void aCallThatIsNotConnectedBeforeItsDeadlineSaysThatNothingWasSent() throws Exception {
+  void aCallWithoutAConnectionByItsDeadlineIsUnprocessed() throws Exception {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
         Client client = Client.connectLazily(Profile.of("https://127.0.0.1:" + silent.getLocalPort(), null, null))) {
       Client hasty = client.withDeadline(Duration.ofMillis(50));
@@ -80,7 +80,7 @@ class ConnectionTest {
   }
 
   @Test
-  void aSubscriptionWhoseFirstOpenMeetsAServerThatIsGoingAwayGoesOnTrying() throws Exception {
+  void aSubscriptionRetriesIfItsFirstStreamMeetsADrainingServer() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       server.refusals.set(2);
       try (Subscription subscription = client.subscribe("q")) {
@@ -90,13 +90,13 @@ class ConnectionTest {
   }
 
   @Test
-  void aCertificateThatIsNotAcceptedEndsSubscriptionsAndCallsAtTheFirstTry() throws Exception {
+  void aRejectedCertificateFailsSubscriptionsAndCallsWithoutARetry() throws Exception {
     try (Server server = Server.secure("ours"); Server other = Server.secure("another"); Proxy proxy = new Proxy(server.port())) {
       Profile profile = Profile.of("https://127.0.0.1:" + proxy.port(), Server.pem("ours.pem"), null);
       try (Client client = Client.connect(profile);
           Subscription subscription = client.subscribe("q")) {
         subscription.next();
-        proxy.become(other.port());
+        proxy.switchTo(other.port());
         refused(unprocessed(Status.Code.UNAVAILABLE, subscription::next));
         refused(unprocessed(Status.Code.UNAVAILABLE, () -> client.publish("q", "x")));
         refused(unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(profile)));
@@ -105,8 +105,8 @@ class ConnectionTest {
   }
 
   @Test
-  void whatIsCalledAfterClosingDidNothingAndWhatClosingCutMayHave() throws Exception {
-    try (Server server = Server.shut()) {
+  void callsAfterCloseAreUnprocessedAndCancelledOnesAreUnknown() throws Exception {
+    try (Server server = Server.gated()) {
       Client client = server.client();
       CompletableFuture<Long> cut = CompletableFuture.supplyAsync(() -> client.publish("q", "x"));
       assertTrue(server.arrived.await(60, TimeUnit.SECONDS), "nothing was published");
@@ -115,7 +115,7 @@ class ConnectionTest {
           assertThrows(ExecutionException.class, () -> cut.get(60, TimeUnit.SECONDS)).getCause();
       assertEquals(Status.Code.CANCELLED, error.code());
       assertFalse(error.isUnprocessed());
-      assertEquals("the client was closed before the answer came; it is not known whether anything was stored", error.getMessage());
+      assertEquals("the client was closed before the response arrived; it is not known whether anything was stored", error.getMessage());
       unprocessed(Status.Code.CANCELLED, () -> client.publish("q", "x"));
       unprocessed(Status.Code.CANCELLED, () -> client.publisher("q").publish("x"));
       server.gate.countDown();
@@ -123,14 +123,14 @@ class ConnectionTest {
   }
 
   @Test
-  void ofSeveralNodesTheNextOneIsUsedWhereNobodyIs() throws Exception {
+  void aNodeThatRefusesConnectionsIsSkipped() throws Exception {
     try (Server server = Server.open(); Client client = Client.connect(nodes("http://127.0.0.1:1", server), Duration.ZERO)) {
       assertEquals(1, client.publish("q", "x"));
     }
   }
 
   @Test
-  void ofSeveralNodesTheNextOneIsTriedBesideOneThatIsSilent() throws Exception {
+  void theNextNodeIsTriedInParallelWithASilentOne() throws Exception {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
         Server server = Server.open();
         Client client = Client.connect(nodes("https://127.0.0.1:" + silent.getLocalPort(), server), Duration.ZERO)) {
@@ -139,32 +139,32 @@ class ConnectionTest {
   }
 
   @Test
-  void afterALostNodeComesTheNext() throws Exception {
+  void aLostNodeFailsOverToTheNext() throws Exception {
     try (Server first = Server.open(); Server second = Server.open(); Proxy proxy = new Proxy(first.port());
         Client client = Client.connect(nodes("http://127.0.0.1:" + proxy.port(), second))) {
       client.publish("q", "x");
       while (second.publishes.isEmpty()) {
-        // A call that is made before grpc-java knows of it waits for the same node.
-        proxy.become(first.port());
+        // A call made before grpc-java notices the loss would wait for the same node.
+        proxy.switchTo(first.port());
         client.publish("q", "y");
       }
     }
   }
 
   @Test
-  void ofSeveralNodesOneThatFallsSilentIsLeftBeforeTheOwnPingsOfGrpcCouldTell() throws Exception {
+  void aSilentNodeIsAbandonedBeforeGrpcKeepAliveNoticesIt() throws Exception {
     try (Server first = Server.open(); Server second = Server.open(); Proxy proxy = new Proxy(first.port());
         Client client = Client.connect(nodes("http://127.0.0.1:" + proxy.port(), second))) {
       client.publish("q", "x");
       assertTrue(first.probes.tryAcquire(3, 60, TimeUnit.SECONDS), "it was not asked whether it lives");
-      proxy.fallSilent();
+      proxy.blackhole();
       client.withDeadline(Duration.ofSeconds(15)).publish("q", "y");
       assertEquals(List.of(List.of("y")), List.copyOf(second.publishes));
     }
   }
 
   @Test
-  void aPauseLeavesTimeForAnotherTry() {
+  void backoffLeavesTimeForAnotherAttempt() {
     CallException lost = CallException.unreachable("http://h", Duration.ofSeconds(2));
     for (int i = 0; i < 100; i++) {
       assertTrue(new Backoff().within(Duration.ofMillis(60), lost).orElseThrow().toMillis() <= 30);
@@ -180,7 +180,7 @@ class ConnectionTest {
   }
 
   @Test
-  void aNodeThatReachesNoLeaderIsLeftForTheNextOne() throws Exception {
+  void aNodeWithoutALeaderIsAbandoned() throws Exception {
     Metadata noLeader = new Metadata();
     noLeader.put(Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER), "");
     try (Server first = Server.open();
@@ -195,10 +195,10 @@ class ConnectionTest {
   }
 
   @Test
-  void aCallWhoseConnectionBrokeWhileItWasWrittenMayBeTriedAgain() {
+  void aConnectionThatBreaksDuringAWriteIsRetryable() {
     Status broken = Status.UNKNOWN.withDescription("channel closed").withCause(new ClosedChannelException());
     CallException error = CallException.from(broken.asRuntimeException());
-    assertTrue(Connection.Repeat.ANYTIME.allows(error));
+    assertTrue(Connection.RetryPolicy.IDEMPOTENT.allows(error));
     assertFalse(error.isUnprocessed());
   }
 
@@ -213,7 +213,7 @@ class ConnectionTest {
     return error;
   }
 
-  /** The deadline comes between two attempts to connect, or during one. */
+  /** The deadline may pass between two connection attempts or during one. */
   private static void unconnected(Executable call) {
     CallException error = assertThrows(CallException.class, call);
     assertTrue(Set.of(Status.Code.UNAVAILABLE, Status.Code.DEADLINE_EXCEEDED).contains(error.code()), error.getMessage());
@@ -221,7 +221,7 @@ class ConnectionTest {
   }
 
   private static void refused(CallException error) {
-    assertTrue(error.getMessage().contains("the profile's `ca` is not what signed this server's certificate"), error.getMessage());
-    assertFalse(Connection.Repeat.ANYTIME.allows(error));
+    assertTrue(error.getMessage().contains("the profile's `ca` did not sign this server's certificate"), error.getMessage());
+    assertFalse(Connection.RetryPolicy.IDEMPOTENT.allows(error));
   }
 }

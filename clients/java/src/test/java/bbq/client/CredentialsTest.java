@@ -17,7 +17,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
 
-/** Tokens and certificates whose files are replaced while a client runs. */
+/** Tests token and certificate files that are replaced while a client runs. */
 @Timeout(300)
 class CredentialsTest {
   @TempDir Path directory;
@@ -37,7 +37,7 @@ class CredentialsTest {
   void aTokenFileIsReadAgainAfterASecond() throws Exception {
     write("token", "old\n");
     Profile profile = Profile.load(Path.of(write("client.toml", "url = 'https://a'\ntoken_file = 'token'")));
-    try (Server server = Server.open(); Client client = Client.connect(profile.at("http://127.0.0.1:" + server.port()))) {
+    try (Server server = Server.open(); Client client = Client.connect(profile.withUrl("http://127.0.0.1:" + server.port()))) {
       client.publish("q", "x");
       assertEquals("Bearer old", server.authorization);
     }
@@ -53,11 +53,11 @@ class CredentialsTest {
   @Test
   void aNewConnectionHasTheLastGoodCertificates() throws Exception {
     try (Server old = Server.mutual("ours"); Server renewed = Server.mutual("another"); Proxy proxy = new Proxy(old.port());
-        Client client = Client.connect(files("ours", "ours").at("https://127.0.0.1:" + proxy.port()))) {
+        Client client = Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + proxy.port()))) {
       client.publish("q", "x");
       for (String key : List.of("another", "ours")) {
         files("another", key);
-        proxy.become(renewed.port());
+        proxy.switchTo(renewed.port());
         client.publish("q", "x");
       }
       assertEquals(2, renewed.publishes.size());

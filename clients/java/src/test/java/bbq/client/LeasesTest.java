@@ -15,13 +15,13 @@ import java.util.concurrent.atomic.AtomicLong;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 
-/** When leases are extended, with a clock that the test moves and an alarm that it rings. */
+/** Tests when leases are extended. The test controls the clock and calls {@code tick} itself. */
 class LeasesTest {
   private final AtomicLong clock = new AtomicLong();
   private final List<String> calls = new ArrayList<>();
   private final ScheduledExecutorService timer = Executors.newSingleThreadScheduledExecutor();
   private final Leases leases = new Leases(this::extend, null, timer, work -> {}, clock::get);
-  private boolean isCut;
+  private boolean isDisconnected;
 
   @AfterEach
   void end() {
@@ -29,7 +29,7 @@ class LeasesTest {
   }
 
   @Test
-  void leasesAreExtendedByTheLongestThatCameAndOneThatCameLateTheSooner() {
+  void leasesAreExtendedByTheLongestDurationAndShorterOnesSooner() {
     hold("a", Duration.ofSeconds(10));
     hold("late", Duration.ofMillis(200));
     pass(Duration.ofMillis(100));
@@ -37,7 +37,7 @@ class LeasesTest {
   }
 
   @Test
-  void whatIsHeldIsExtendedAtHalfItsTimeTogetherUntilItIsReleased() {
+  void leasesAreExtendedTogetherAtHalfTimeUntilReleased() {
     hold("a", Duration.ofSeconds(10));
     hold("b", Duration.ofSeconds(10));
     pass(Duration.ofSeconds(3));
@@ -51,9 +51,9 @@ class LeasesTest {
   }
 
   @Test
-  void aMessageWhoseLeaseCouldNotBeExtendedIsLostWhenItIsOver() {
+  void aLeaseThatCannotBeExtendedIsLostWhenItExpires() {
     Delivery held = hold("a", Duration.ofSeconds(8));
-    isCut = true;
+    isDisconnected = true;
     for (int second = 1; second < 8; second++) {
       pass(Duration.ofSeconds(1));
     }
@@ -64,9 +64,9 @@ class LeasesTest {
   }
 
   @Test
-  void aNewStreamBeginsLeasesAgain() {
+  void aNewStreamRenewsAllLeases() {
     hold("a", Duration.ofSeconds(8));
-    isCut = true;
+    isDisconnected = true;
     pass(Duration.ofSeconds(7));
     leases.resumed(clock.get());
     pass(Duration.ofSeconds(7));
@@ -74,14 +74,14 @@ class LeasesTest {
   }
 
   @Test
-  void leasesAreExtendedInTimeHoweverTheClocksDiffer() throws Exception {
+  void leasesAreExtendedInTimeDespiteClockSkew() throws Exception {
     for (int hours : new int[] {1, -1}) {
       try (Server server = Server.open(); Client client = server.client()) {
         server.ahead = Duration.ofHours(hours);
         long begun = System.nanoTime();
         try (Subscription subscription = client.subscribe("q")) {
           subscription.next();
-          ExtendRequest extended = Server.soon(server.extensions);
+          ExtendRequest extended = Server.takeNext(server.extensions);
           assertEquals(List.of("r1"), extended.getReceiptsList());
           assertEquals(Server.LEASE, Times.duration(extended.getLeaseDuration()));
           assertTrue(System.nanoTime() - begun > TimeUnit.SECONDS.toNanos(1), "at half its time");
@@ -103,8 +103,8 @@ class LeasesTest {
 
   private List<ReceiptFailure> extend(List<String> receipts, Duration length) {
     calls.add(String.join(" ", receipts) + " by " + length.toSeconds());
-    if (isCut) {
-      throw CallException.unconnected("nowhere");
+    if (isDisconnected) {
+      throw CallException.connectDeadline("nowhere");
     }
     return List.of();
   }

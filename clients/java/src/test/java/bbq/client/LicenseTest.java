@@ -8,7 +8,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import org.junit.jupiter.api.Test;
 
-/** What the jar has besides classes. */
+/** Tests the jar's resources. */
 class LicenseTest {
   @Test
   void theTextsOfBothLicencesAreInTheJar() throws Exception {

@@ -13,11 +13,11 @@ import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** How publishes are numbered and repeated, and what their errors say. */
+/** Tests the sequence numbers, retries and error messages of publishes. */
 @Timeout(300)
 class ProducerTest {
   @Test
-  void aPublishWithoutAnAnswerIsRepeatedUnderItsNumber() throws Exception {
+  void aRetriedPublishKeepsItsSequenceNumber() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       client.publish("q", "a");
       server.failures.add(Status.UNAVAILABLE.asRuntimeException());
@@ -29,8 +29,8 @@ class ProducerTest {
   }
 
   @Test
-  void theLowestOpenCallIsNamedUntilItHasItsAnswer() throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void theFirstUnconfirmedSequenceAdvancesOnlyAfterItsResponse() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       CompletableFuture<Long> first = CompletableFuture.supplyAsync(() -> client.publish("q", "a"));
       assertTrue(server.arrived.await(60, TimeUnit.SECONDS));
       CompletableFuture<Long> second = CompletableFuture.supplyAsync(() -> client.publish("q", "b"));
@@ -48,14 +48,14 @@ class ProducerTest {
   @Test
   void anErrorSaysWhetherAnythingWasStored() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
-      server.failures.add(Server.refusal(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
+      server.failures.add(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
       CallException full = assertThrows(CallException.class, () -> client.publish("q", "a"));
       assertTrue(full.isUnprocessed());
       assertEquals("QUEUE_FULL; nothing was stored", full.getMessage());
 
-      // The first try may have stored it, whatever the second one says.
+      // The first attempt may have stored it, whatever the second one returns.
       server.failures.add(Status.UNAVAILABLE.asRuntimeException());
-      server.failures.add(Server.refusal(Status.Code.UNAUTHENTICATED, "BAD_TOKEN"));
+      server.failures.add(Server.rejection(Status.Code.UNAUTHENTICATED, "BAD_TOKEN"));
       CallException unknown = assertThrows(CallException.class, () -> client.publish("q", "a"));
       assertFalse(unknown.isUnprocessed());
       assertEquals("BAD_TOKEN; it is not known whether anything was stored", unknown.getMessage());
@@ -63,15 +63,15 @@ class ProducerTest {
   }
 
   @Test
-  void aPublishIsRepeatedOnlyAsLongAsTheServerKnowsItAgain() {
-    assertTrue(Connection.Repeat.PUBLISH.allowsAfter(Duration.ofMinutes(8)));
-    assertFalse(Connection.Repeat.PUBLISH.allowsAfter(Duration.ofMinutes(9)));
-    assertFalse(Connection.Repeat.TRANSACTION.allowsAfter(Duration.ofMinutes(55)));
-    assertTrue(Connection.Repeat.ANYTIME.allowsAfter(Duration.ofDays(1)));
+  void aPublishIsRetriedOnlyWithinTheDeduplicationWindow() {
+    assertTrue(Connection.RetryPolicy.PUBLISH.allowsAfter(Duration.ofMinutes(8)));
+    assertFalse(Connection.RetryPolicy.PUBLISH.allowsAfter(Duration.ofMinutes(9)));
+    assertFalse(Connection.RetryPolicy.TRANSACTION.allowsAfter(Duration.ofMinutes(55)));
+    assertTrue(Connection.RetryPolicy.IDEMPOTENT.allowsAfter(Duration.ofDays(1)));
   }
 
   @Test
-  void aCallIsTriedUntilItsDeadline() throws Exception {
+  void aCallIsRetriedUntilItsDeadline() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       for (int i = 0; i < 1_000; i++) {
         server.failures.add(Status.UNAVAILABLE.asRuntimeException());

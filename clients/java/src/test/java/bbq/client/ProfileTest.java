@@ -11,12 +11,12 @@ import java.nio.file.Path;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
-/** What makes a profile valid. */
+/** Tests loading and validating profiles. */
 class ProfileTest {
   @TempDir Path directory;
 
   @Test
-  void filesAreRelativeToTheProfilesOwnAndWhatIsInPlaceStaysSo() throws IOException {
+  void pathsAreRelativeToTheProfileAndInlinePemIsKept() throws IOException {
     Profile profile = load("url = \"https://a\"\nca = \"ca.pem\"\nclient_key = \"-----BEGIN X\"\ntoken = \"secret\"\n");
     assertEquals(directory.resolve("ca.pem").toString(), profile.ca());
     assertEquals("-----BEGIN X", profile.clientKey());
@@ -24,7 +24,7 @@ class ProfileTest {
   }
 
   @Test
-  void whatIsWrongIsNamed() {
+  void errorsNameTheInvalidKey() {
     wrong("no key `port`", () -> load("url = \"https://a\"\nport = \"1\"\n"));
     wrong("`url` is missing", () -> load("token = \"t\"\n"));
     wrong("bbq serve", () -> Profile.load(directory.resolve("nowhere.toml")));

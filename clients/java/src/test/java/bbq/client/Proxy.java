@@ -12,16 +12,16 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Semaphore;
 
-/** An address that stays while the servers behind it come and go. */
+/** A TCP proxy whose address stays the same while the server behind it changes. */
 final class Proxy implements AutoCloseable {
   private static final byte DATA = 0;
   private static final byte RST_STREAM = 3;
 
   private final ServerSocket listener = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
   private final Set<Socket> sockets = ConcurrentHashMap.newKeySet();
-  /** Connections that came when nobody was there. */
+  /** Counts the connections that arrived while there was no server. */
   final Semaphore refused = new Semaphore(0);
-  /** The server's port; 0 is nobody, where connections end as they come. */
+  /** The server's port. With 0, connections are closed immediately. */
   private volatile int server;
   private volatile boolean silent;
   /** HTTP/2 error codes. A reset with each replaces one of the server's next DATA frames. */
@@ -43,23 +43,23 @@ final class Proxy implements AutoCloseable {
     return "http://127.0.0.1:" + port();
   }
 
-  /** Cuts all connections; those to come go to another server. */
-  void become(int other) throws IOException {
+  /** Closes all connections, and sends new ones to another server. */
+  void switchTo(int other) throws IOException {
     server = other;
     for (Socket socket : sockets) {
       socket.close();
     }
   }
 
-  /** From now on nothing gets through, and nobody is told. */
-  void fallSilent() {
+  /** Silently drops all traffic from now on. */
+  void blackhole() {
     silent = true;
   }
 
   @Override
   public void close() throws IOException {
     listener.close();
-    become(0);
+    switchTo(0);
   }
 
   private void accept() throws IOException {
@@ -115,7 +115,7 @@ final class Proxy implements AutoCloseable {
       try {
         work.run();
       } catch (IOException closed) {
-        // One side is gone, and the other one with it.
+        // One side closed, which closes the other too.
       }
     });
     thread.setDaemon(true);

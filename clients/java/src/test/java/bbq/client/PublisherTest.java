@@ -21,10 +21,10 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.EnumSource;
 
-/** Which messages share a call, whom an error reaches, and what a close waits for. */
+/** Tests batching, which messages an error fails, and what closing waits for. */
 @Timeout(300)
 class PublisherTest {
-  /** How long what must happen may take, and how long a close waits that is to see it. */
+  /** The timeout for events that must happen, and for a close that must see them. */
   private static final long BOUND_S = 60;
   private static final Duration BOUND = Duration.ofSeconds(BOUND_S);
 
@@ -38,8 +38,8 @@ class PublisherTest {
     "RESOURCE_EXHAUSTED, REQUEST_TOO_LARGE",
     "RESOURCE_EXHAUSTED, TOO_MANY_DELAYED_MESSAGES",
   })
-  void oneMessageThatIsRefusedFailsAlone(String code, String reason) throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void oneRejectedMessageDoesNotFailItsBatch(String code, String reason) throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       server.refuses = bodies -> bodies.contains("bad");
       server.code = Status.Code.valueOf(code);
       server.reason = reason;
@@ -56,8 +56,8 @@ class PublisherTest {
   }
 
   @Test
-  void whatIsAboutAllOfACallIsNotTriedMessageByMessage() throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void aBatchIsNotBisectedForAnErrorOfTheWholeCall() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       server.refuses = bodies -> !bodies.contains("first");
       server.code = Status.Code.RESOURCE_EXHAUSTED;
       server.reason = "QUEUE_FULL";
@@ -71,10 +71,10 @@ class PublisherTest {
   }
 
   @Test
-  void aCallEndsAtItsBoundOfBytesAsTheyAreOnTheWire() throws Exception {
+  void theByteLimitCountsTheEncodedSize() throws Exception {
     Message message = Message.of("body").attribute("ключ", "значение");
     int bytes = PublishRequest.newBuilder().addMessages(message.wire()).build().getSerializedSize();
-    try (Server server = Server.shut(); Client client = server.client()) {
+    try (Server server = Server.gated(); Client client = server.client()) {
       Publisher publisher = client.publisher("q", new Publisher.Options(1_000, 3 * bytes, 1, 10_000));
       held(server, publisher);
       for (int i = 0; i < 7; i++) {
@@ -87,8 +87,8 @@ class PublisherTest {
   }
 
   @Test
-  void closingTheClientWaitsForWhatPublishersTookAndThenNothingIsTaken() throws Exception {
-    try (Server server = Server.shut()) {
+  void closingTheClientFlushesPublishersAndRejectsNewMessages() throws Exception {
+    try (Server server = Server.gated()) {
       Client client = server.client();
       Publisher publisher =
           client.withDeadline(Duration.ofMinutes(10)).publisher("q", new Publisher.Options(2, 1024, 1, 10_000));
@@ -106,7 +106,7 @@ class PublisherTest {
   }
 
   @Test
-  void closingTheClientTellsThatAMessageWhichWasTakenIsNotConfirmed() throws Exception {
+  void closingTheClientThrowsIfAnAcceptedMessageIsUnconfirmed() throws Exception {
     try (Server server = withoutQueue()) {
       Client client = server.client();
       Publisher publisher = client.publisher("q");
@@ -122,7 +122,7 @@ class PublisherTest {
   }
 
   @Test
-  void whoWasToldOfAnErrorIsNotToldAgainByClosing() throws Exception {
+  void closeDoesNotRepeatAnErrorThatWasAlreadyReported() throws Exception {
     try (Server server = withoutQueue()) {
       Client client = server.client();
       Publisher publisher = client.publisher("q");
@@ -155,8 +155,8 @@ class PublisherTest {
 
   @ParameterizedTest
   @EnumSource(Waiting.class)
-  void whatIsCalledWhenAMessageIsConfirmedDoesNotWaitForItself(Waiting how) throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void aConfirmationCallbackMayBlockWithoutDeadlock(Waiting how) throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       Publisher publisher = client.publisher("q", new Publisher.Options(2, 1024, 1, 5));
       CompletableFuture<Published> first = publisher.publish("a");
       CompletableFuture<Boolean> waited = new CompletableFuture<>();
@@ -173,8 +173,8 @@ class PublisherTest {
   }
 
   @Test
-  void whoIsToldThatAMessageIsConfirmedMayWaitForRoom() throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void aConfirmationCallbackMayWaitForWindowSpace() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       Publisher publisher = client.publisher("q", new Publisher.Options(1, 1024, 1, 2));
       CompletableFuture<Published> last =
           publisher.publish("a").thenCompose(first -> Stream.of("c", "d", "e").map(publisher::publish).toList().get(2));
@@ -208,21 +208,21 @@ class PublisherTest {
   }
 
   private static Server withoutQueue() throws Exception {
-    Server server = Server.shut();
+    Server server = Server.gated();
     server.refuses = bodies -> true;
     server.code = Status.Code.NOT_FOUND;
     server.reason = "QUEUE_NOT_FOUND";
     return server;
   }
 
-  /** Holds the call with a message of its own, so that others share the next one. */
+  /** Blocks the call slot with one message, so that later ones form a batch. */
   private static CompletableFuture<Published> held(Server server, Publisher publisher) throws InterruptedException {
     CompletableFuture<Published> first = publisher.publish("first");
     assertTrue(server.arrived.await(BOUND_S, TimeUnit.SECONDS), "nothing was published");
     return first;
   }
 
-  /** Closes the client, and returns when that has begun. */
+  /** Starts closing the client, and returns once it rejects new messages. */
   private static CompletableFuture<Void> closing(Client client, Publisher publisher) {
     CompletableFuture<Void> closing = CompletableFuture.runAsync(() -> client.close(BOUND));
     while (!publisher.isClosed() && !closing.isDone()) {
@@ -244,7 +244,7 @@ class PublisherTest {
     assertTrue(error.getMessage().startsWith("the " + what + " was closed"), error.getMessage());
   }
 
-  /** Its number, or the reason of its error. */
+  /** Returns the message's sequence number, or the reason of its error. */
   private static String outcome(CompletableFuture<Published> confirmed) {
     try {
       return String.valueOf(confirmed.orTimeout(BOUND_S, TimeUnit.SECONDS).join().sequence());

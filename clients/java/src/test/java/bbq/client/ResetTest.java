@@ -3,7 +3,7 @@ package bbq.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
-import bbq.client.Server.Feed;
+import bbq.client.Server.ServerStream;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.List;
@@ -22,12 +22,12 @@ class ResetTest {
         Proxy proxy = new Proxy(server.port());
         Client client = Client.connect(Profile.of(proxy.withResets(), null, null))) {
       Subscription subscription = client.subscribe("q");
-      Feed first = Server.soon(server.feeds);
+      ServerStream first = Server.takeNext(server.streams);
       first.deliver("r1");
       subscription.next(Duration.ofSeconds(60)).orElseThrow().ack();
       proxy.resets.add(INTERNAL_ERROR);
       first.deliver("r2");
-      Server.soon(server.feeds).deliver("r3");
+      Server.takeNext(server.streams).deliver("r3");
       subscription.next(Duration.ofSeconds(60)).orElseThrow().ack();
 
       proxy.resets.addAll(List.of(INTERNAL_ERROR, CANCEL));

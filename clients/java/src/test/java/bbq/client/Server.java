@@ -57,54 +57,57 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Predicate;
 
-/** A server over HTTP/2 on loopback, without TLS unless asked for: it refuses what the test says, and keeps what it was asked. */
+/**
+ * A fake server on loopback that records requests and fails them as the test configures. Plaintext by
+ * default.
+ */
 final class Server extends QueueServiceGrpc.QueueServiceImplBase implements AutoCloseable {
-  /** How long its leases last. */
+  /** The duration of its leases. */
   static final Duration LEASE = Duration.ofSeconds(4);
 
-  /** The bodies of each publish, in the order in which they came. */
+  /** The bodies of each Publish call, in arrival order. */
   final Queue<List<String>> publishes = new ConcurrentLinkedQueue<>();
-  /** How publishes numbered themselves: {@code call/first open call}. */
+  /** The {@code request_sequence/first_unconfirmed_sequence} of each Publish call. */
   final Queue<String> calls = new ConcurrentLinkedQueue<>();
-  /** All that was published, and the traces of the calls that did it. */
+  /** All published messages, and the traces of their calls. */
   final Queue<bbq.v1.Message> messages = new ConcurrentLinkedQueue<>();
   final Queue<String> traces = new ConcurrentLinkedQueue<>();
   final Queue<TransactRequest> transactions = new ConcurrentLinkedQueue<>();
-  /** What the next publishes and transactions end with, one after the other: the usual answer once there is none. */
+  /** The errors of the next publishes and transactions, in order. They succeed once it is empty. */
   final Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
-  /** If it is there, subscriptions are put here, and the test answers them. */
-  BlockingQueue<Feed> feeds;
-  /** The same for transactions. */
+  /** If set, subscriptions are put here for the test to drive. */
+  BlockingQueue<ServerStream> streams;
+  /** If set, transactions are put here for the test to complete. */
   BlockingQueue<TransactCall> unansweredTransactions;
   final BlockingQueue<AckRequest> acks = new LinkedBlockingQueue<>();
   final BlockingQueue<NackRequest> nacks = new LinkedBlockingQueue<>();
   final BlockingQueue<ExtendRequest> extensions = new LinkedBlockingQueue<>();
-  /** How far its wall clock is ahead. */
+  /** How far the server's wall clock is ahead. */
   Duration ahead = Duration.ZERO;
-  /** How many seconds each Ack had left. */
+  /** The seconds until the deadline of each Ack call. */
   final Queue<Long> ackSeconds = new ConcurrentLinkedQueue<>();
-  /** Opens when the first publish has come. */
+  /** Opens when the first publish arrives. */
   final CountDownLatch arrived = new CountDownLatch(1);
-  /** How often somebody asked for a service that is not here, as the client does to see whether a node lives. */
+  /** Counts calls to unknown services, which are the client's liveness probes. */
   final Semaphore probes = new Semaphore(0);
-  /** Publishes and acks wait for it. */
+  /** Publishes and acks block until this opens. */
   final CountDownLatch gate;
-  /** Which publishes are refused, and how. */
+  /** Which publishes are rejected, and with which error. */
   Predicate<List<String>> refuses = bodies -> false;
   Status.Code code = Status.Code.INVALID_ARGUMENT;
   String reason = "INVALID_FIELD";
-  /** Whether receipts settle nothing. */
+  /** Whether all receipts are rejected. */
   boolean stale;
-  /** Whether nacks fail, and nothing is said of their receipts. */
+  /** Whether Nack calls fail as a whole. */
   volatile boolean unanswered;
-  /** How many subscriptions meet a server that is going away. */
+  /** How many Subscribe calls fail as if the server were draining. */
   final AtomicInteger refusals = new AtomicInteger();
-  /** The header of the last call. */
+  /** The authorization header of the last call. */
   volatile String authorization;
   private long sequence;
   private final io.grpc.Server server;
 
-  /** Every queue can be made. */
+  /** Accepts every CreateQueue call. */
   private static final class Queues extends AdminServiceGrpc.AdminServiceImplBase {
     @Override
     public void createQueue(CreateQueueRequest request, StreamObserver<CreateQueueResponse> answer) {
@@ -131,8 +134,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   }
 
   /** A subscription's stream, from the server's side. */
-  record Feed(SubscribeRequest request, StreamObserver<SubscribeResponse> answer) {
-    /** Sends messages whose receipts and bodies are these. */
+  record ServerStream(SubscribeRequest request, StreamObserver<SubscribeResponse> answer) {
+    /** Delivers one message per receipt, with the receipt as its body. */
     void deliver(String... receipts) {
       SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
       for (String receipt : receipts) {
@@ -141,7 +144,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
       answer.onNext(response.build());
     }
 
-    /** Says that these are no longer the consumer's. */
+    /** Reports these leases as lost. */
     void lose(String... receipts) {
       SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
       for (String receipt : receipts) {
@@ -158,7 +161,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   private Server(CountDownLatch gate, ServerCredentials credentials) throws IOException {
     this.gate = gate;
     var builder = Grpc.newServerBuilderForPort(0, credentials).addService(this).addService(new Queues()).fallbackHandlerRegistry(new Unknown());
-    // By default grpc-java takes a ping every 10 s for an attack.
+    // By default, grpc-java's server treats a ping every 10 s as abuse.
     builder.intercept(new ServerInterceptor() {
       @Override
       public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
@@ -177,28 +180,28 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     return new Server(new CountDownLatch(0), InsecureServerCredentials.create());
   }
 
-  static Server shut() throws IOException {
+  static Server gated() throws IOException {
     return new Server(new CountDownLatch(1), InsecureServerCredentials.create());
   }
 
-  /** The test answers subscriptions itself. */
+  /** Returns a server whose subscriptions the test drives. */
   static Server scripted() throws IOException {
     Server server = open();
-    server.feeds = new LinkedBlockingQueue<>();
+    server.streams = new LinkedBlockingQueue<>();
     return server;
   }
 
-  /** The next of them, which must come. */
-  static <T> T soon(BlockingQueue<T> all) throws InterruptedException {
+  /** Takes the next item, and fails if none arrives in time. */
+  static <T> T takeNext(BlockingQueue<T> all) throws InterruptedException {
     return Objects.requireNonNull(all.poll(60, TimeUnit.SECONDS), "nothing came");
   }
 
-  /** With TLS and this certificate of the tests' resources. */
+  /** Returns a TLS server with this certificate from the test resources. */
   static Server secure(String name) throws IOException {
     return new Server(new CountDownLatch(0), TlsServerCredentials.create(stream(name + ".pem"), stream(name + ".key")));
   }
 
-  /** The same, and clients must show that certificate too. */
+  /** Like {@link #secure}, and requires that same certificate from clients. */
   static Server mutual(String name) throws IOException {
     var tls = TlsServerCredentials.newBuilder().keyManager(stream(name + ".pem"), stream(name + ".key")).trustManager(stream(name + ".pem"));
     return new Server(new CountDownLatch(0), tls.clientAuth(TlsServerCredentials.ClientAuth.REQUIRE).build());
@@ -208,7 +211,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     return new ByteArrayInputStream(pem(name).getBytes(StandardCharsets.UTF_8));
   }
 
-  /** A certificate or key of the tests' resources: for tests alone, and trusted by nobody else. */
+  /** Reads a test-only certificate or key from the resources. */
   static String pem(String name) throws IOException {
     try (InputStream file = Server.class.getResourceAsStream(name)) {
       return new String(file.readAllBytes(), StandardCharsets.UTF_8);
@@ -237,7 +240,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
       return;
     }
     if (refuses.test(bodies)) {
-      answer.onError(refusal());
+      answer.onError(rejection());
       return;
     }
     PublishResponse.Builder response = PublishResponse.newBuilder();
@@ -264,10 +267,10 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void subscribe(SubscribeRequest request, StreamObserver<SubscribeResponse> answer) {
-    if (feeds != null) {
-      // An empty response is a heartbeat, and comes with the headers.
+    if (streams != null) {
+      // An empty response is a heartbeat. Sending it flushes the headers.
       answer.onNext(SubscribeResponse.getDefaultInstance());
-      feeds.add(new Feed(request, answer));
+      streams.add(new ServerStream(request, answer));
       return;
     }
     if (refusals.getAndDecrement() > 0) {
@@ -319,11 +322,11 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     }
   }
 
-  private StatusRuntimeException refusal() {
-    return refusal(code, reason);
+  private StatusRuntimeException rejection() {
+    return rejection(code, reason);
   }
 
-  static StatusRuntimeException refusal(Status.Code code, String reason) {
+  static StatusRuntimeException rejection(Status.Code code, String reason) {
     ErrorInfo info = ErrorInfo.newBuilder().setReason(reason).setDomain("bbq.v1").build();
     return StatusProto.toStatusRuntimeException(
         com.google.rpc.Status.newBuilder().setCode(code.value()).setMessage(reason).addDetails(Any.pack(info)).build());
@@ -341,7 +344,7 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     return delivery("r1", LEASE).toBuilder().setLeaseExpiresAt(Timestamp.newBuilder().setSeconds(ends)).build();
   }
 
-  /** Its body is its receipt. */
+  /** Builds a delivery whose body is its receipt. */
   static bbq.v1.Delivery delivery(String receipt, Duration lease) {
     return bbq.v1.Delivery.newBuilder()
         .setReceipt(receipt)

@@ -16,7 +16,7 @@ import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** How deliveries are settled, and what waits for that. */
+/** Tests acks and nacks, and what waits for them. */
 @Timeout(300)
 class SettlingTest {
   @Test
@@ -32,7 +32,7 @@ class SettlingTest {
   }
 
   @Test
-  void aMessageMayBeSettledAgainIfNoAnswerCame() throws Exception {
+  void aMessageMayBeSettledAgainIfTheCallFailed() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       Delivery delivery = client.receive("q", 1, Duration.ZERO).get(0);
       server.unanswered = true;
@@ -45,7 +45,7 @@ class SettlingTest {
   }
 
   @Test
-  void anAckWithAPublishIsOneTransactionThatMayBeRepeated() throws Exception {
+  void ackAndPublishIsOneRetryableTransaction() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       Delivery delivery = client.receive("q", 1, Duration.ZERO).get(0);
       server.failures.add(Status.UNAVAILABLE.asRuntimeException());
@@ -60,8 +60,8 @@ class SettlingTest {
   }
 
   @Test
-  void closingASubscriptionWaitsForSettlementsOnTheirWay() throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void closingASubscriptionWaitsForPendingSettlements() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
       CompletableFuture<Void> acked = subscription.next().orElseThrow().ackAsync();
       Thread closing = new Thread(subscription::close);
@@ -77,8 +77,8 @@ class SettlingTest {
   }
 
   @Test
-  void whatIsCalledWhenASettlementIsAnsweredDoesNotWaitForItself() throws Exception {
-    try (Server server = Server.shut(); Client client = server.client()) {
+  void aSettlementCallbackMayBlockWithoutDeadlock() throws Exception {
+    try (Server server = Server.gated(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
       Delivery first = subscription.next().orElseThrow();
       List<Delivery> others = Stream.generate(() -> client.receive("q", 1, Duration.ZERO).get(0)).limit(3).toList();
@@ -90,7 +90,7 @@ class SettlingTest {
         waited.complete(settled.stream().allMatch(CompletableFuture::isDone));
       });
       settled.add(others.get(0).ackAsync());
-      settled.add(others.get(1).nackAsync(Nack.now()));
+      settled.add(others.get(1).nackAsync(Nack.withBackoff()));
       settled.add(others.get(2).ackAsync());
       server.gate.countDown();
       assertTrue(waited.get(60, TimeUnit.SECONDS), "it did not wait for the others");
@@ -98,7 +98,7 @@ class SettlingTest {
   }
 
   @Test
-  void aReasonHasAtMostAKibibyteAndWholeCharacters() {
+  void aReasonIsTruncatedToOneKibibyteAtACharacterBoundary() {
     assertEquals("short", reason("short"));
     assertEquals("x".repeat(1_024), reason("x".repeat(5_000)));
     assertEquals("x" + "🔥".repeat(255), reason("x" + "🔥".repeat(500)));
@@ -106,7 +106,7 @@ class SettlingTest {
   }
 
   @Test
-  void aSettlementTakesTheDeadlineOfTheClientThatItsMessageWasDeliveredTo() throws Exception {
+  void aSettlementUsesTheDeadlineOfTheReceivingClient() throws Exception {
     try (Server server = Server.open(); Client client = server.client()) {
       Delivery first = client.withDeadline(Duration.ofHours(1)).receive("q", 1, Duration.ZERO).get(0);
       Delivery second = client.withDeadline(Duration.ofMinutes(10)).receive("q", 1, Duration.ZERO).get(0);
@@ -114,13 +114,13 @@ class SettlingTest {
       for (Delivery delivery : List.of(first, second, third)) {
         delivery.ack();
       }
-      // Between those of the others, however slow this machine is.
+      // It lies between the other deadlines, however slow this machine is.
       List<Long> left = List.copyOf(server.ackSeconds);
       assertTrue(left.get(0) > 600 && left.get(1) <= 600 && left.get(1) > 30 && left.get(2) <= 30, left.toString());
     }
   }
 
   private static String reason(String message) {
-    return Nack.because(new Permanent(message)).reason();
+    return Nack.forFailure(new Permanent(message)).reason();
   }
 }

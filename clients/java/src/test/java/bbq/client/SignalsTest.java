@@ -3,7 +3,7 @@ package bbq.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import bbq.client.Server.Feed;
+import bbq.client.Server.ServerStream;
 import java.io.BufferedReader;
 import java.io.File;
 import java.io.IOException;
@@ -16,7 +16,7 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
-/** How a process with a worker ends. */
+/** Tests how a process with a worker exits on a signal. */
 @Timeout(300)
 class SignalsTest {
   private static final String WORKER = "<!-- test:worker -->\n```java\n";
@@ -39,7 +39,7 @@ class SignalsTest {
   }
 
   @Test
-  void aProgramThatIsKeptAliveBySomethingElseEndsAllTheSame() throws Exception {
+  void theProcessExitsEvenIfAnotherThreadKeepsItAlive() throws Exception {
     assertEquals(0, exitOf("""
         import bbq.client.*;
 
@@ -58,17 +58,17 @@ class SignalsTest {
         """, "TERM"));
   }
 
-  /** Has a program get one message, then a signal; returns its exit code. */
+  /** Runs a program, delivers one message, sends a signal, and returns the exit code. */
   private int exitOf(String source, String signal) throws Exception {
     try (Server server = Server.scripted()) {
       Process process = start(source, server);
       try (BufferedReader said = process.inputReader()) {
-        Feed feed = Server.soon(server.feeds);
-        feed.deliver("r1");
+        ServerStream stream = Server.takeNext(server.streams);
+        stream.deliver("r1");
         assertTrue(said.readLine().endsWith("r1"));
         new ProcessBuilder("kill", "-" + signal, String.valueOf(process.pid())).start().waitFor();
         assertTrue(process.waitFor(60, TimeUnit.SECONDS), "it goes on");
-        assertEquals("r1", Server.soon(server.acks).getReceipts(0));
+        assertEquals("r1", Server.takeNext(server.acks).getReceipts(0));
         return process.exitValue();
       } finally {
         process.destroyForcibly();

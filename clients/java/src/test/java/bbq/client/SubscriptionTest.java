@@ -3,7 +3,7 @@ package bbq.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import bbq.client.Server.Feed;
+import bbq.client.Server.ServerStream;
 import bbq.v1.NackRequest;
 import bbq.v1.SubscribeRequest;
 import bbq.v1.SubscribeResponse;
@@ -16,32 +16,32 @@ import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** What a subscription hands out and keeps, whatever becomes of its stream. */
+/** Tests which messages a subscription returns and keeps leased when its stream ends. */
 @Timeout(300)
 class SubscriptionTest {
   private static final Duration BOUND = Duration.ofSeconds(60);
 
   @Test
-  void aMessageThatWasLostBeforeItWasHandedOutIsNotHandedOut() throws Exception {
+  void aBufferedMessageWithALostLeaseIsSkipped() throws Exception {
     try (Server server = Server.scripted(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
-      Feed feed = Server.soon(server.feeds);
-      feed.deliver("r1", "r2");
+      ServerStream stream = Server.takeNext(server.streams);
+      stream.deliver("r1", "r2");
       Delivery first = subscription.next(BOUND).orElseThrow();
       CountDownLatch lost = new CountDownLatch(1);
-      first.whenLost(lost::countDown);
-      feed.lose("r1", "r2");
+      first.onLost(lost::countDown);
+      stream.lose("r1", "r2");
       assertTrue(lost.await(60, TimeUnit.SECONDS));
-      feed.deliver("r3");
+      stream.deliver("r3");
       assertEquals("r3", subscription.next(BOUND).orElseThrow().text());
     }
   }
 
   @Test
-  void nothingIsHandedOutBeforeTheAckOfARedeliveredMessageIsAnswered() throws Exception {
+  void deliveryPausesUntilTheAckOfARedeliveredMessageCompletes() throws Exception {
     try (Server server = Server.scripted(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
-      Server.soon(server.feeds).answer().onNext(SubscribeResponse.newBuilder()
+      Server.takeNext(server.streams).answer().onNext(SubscribeResponse.newBuilder()
           .addDeliveries(Server.delivery("r1", BOUND).toBuilder().setAttempt(2))
           .addDeliveries(Server.delivery("r2", BOUND))
           .build());
@@ -52,38 +52,38 @@ class SubscriptionTest {
   }
 
   @Test
-  void aClosedSubscriptionKeepsWhatWasHandedOutUntilItIsSettled() throws Exception {
+  void aClosedSubscriptionKeepsTakenMessagesLeasedUntilSettled() throws Exception {
     try (Server server = Server.scripted(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
-      Feed first = Server.soon(server.feeds);
+      ServerStream first = Server.takeNext(server.streams);
       first.deliver("r1", "r2");
       Delivery taken = subscription.next(BOUND).orElseThrow();
       subscription.close();
-      NackRequest unstarted = Server.soon(server.nacks);
+      NackRequest unstarted = Server.takeNext(server.nacks);
       assertTrue(unstarted.getUnstarted());
       assertEquals(List.of("r2"), unstarted.getReceiptsList());
-      Feed second = Server.soon(server.feeds);
+      ServerStream second = Server.takeNext(server.streams);
       assertTrue(second.request().getClosing());
-      // It is opened again as long as the message is held.
+      // The stream is reopened for as long as the message is leased.
       second.end(Status.UNAVAILABLE);
-      SubscribeRequest third = Server.soon(server.feeds).request();
+      SubscribeRequest third = Server.takeNext(server.streams).request();
       assertEquals(List.of("r1"), third.getReceiptsList());
       assertEquals(first.request().getSession(), third.getSession());
       taken.ack();
-      assertEquals(List.of("r1"), Server.soon(server.acks).getReceiptsList());
+      assertEquals(List.of("r1"), Server.takeNext(server.acks).getReceiptsList());
       assertTrue(subscription.next(BOUND).isEmpty());
     }
   }
 
   @Test
-  void closingTheClientGivesBackWhatWasNotHandedOut() throws Exception {
+  void closingTheClientReturnsBufferedMessages() throws Exception {
     try (Server server = Server.scripted()) {
       Client client = server.client();
       Subscription subscription = client.subscribe("q");
-      Server.soon(server.feeds).deliver("r1", "r2");
+      Server.takeNext(server.streams).deliver("r1", "r2");
       subscription.next(BOUND).orElseThrow();
       client.close();
-      assertEquals(List.of("r2"), Server.soon(server.nacks).getReceiptsList());
+      assertEquals(List.of("r2"), Server.takeNext(server.nacks).getReceiptsList());
     }
   }
 }

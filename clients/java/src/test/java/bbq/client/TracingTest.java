@@ -21,14 +21,14 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.RegisterExtension;
 
-/** Which spans there are, what they say, and how they hang together. */
+/** Tests the spans, their attributes and their relations. */
 @Timeout(300)
 class TracingTest {
   private static final String TRACE = "0af7651916cd43dd8448eb211c80319c";
   private static final String SPAN = "b7ad6b7169203331";
-  private static final String ELSEWHERE = "00-" + TRACE + "-" + SPAN + "-01";
+  private static final String REMOTE_PARENT = "00-" + TRACE + "-" + SPAN + "-01";
 
-  /** Sets the global one, and takes it back. */
+  /** Sets {@code GlobalOpenTelemetry}, and resets it afterwards. */
   @RegisterExtension
   static final OpenTelemetryExtension SPANS = OpenTelemetryExtension.create();
 
@@ -47,7 +47,7 @@ class TracingTest {
     server.close();
   }
 
-  /** The one span with this name, once it has ended. */
+  /** Waits for the span with this name to end, and returns it. */
   private static SpanData span(String name) throws InterruptedException {
     while (true) {
       List<SpanData> found = SPANS.getSpans().stream().filter(span -> span.getName().equals(name)).toList();
@@ -59,24 +59,24 @@ class TracingTest {
     }
   }
 
-  /** The span as the W3C writes it. */
+  /** Formats the span as a W3C traceparent. */
   private static String header(SpanData span) {
     return "00-" + span.getTraceId() + "-" + span.getSpanId() + "-" + span.getSpanContext().getTraceFlags().asHex();
   }
 
-  /** Its attributes, without what all have. */
-  private static Map<String, String> said(SpanData span) {
-    Map<String, String> said = new TreeMap<>();
-    span.getAttributes().forEach((key, value) -> said.put(key.getKey().replace("messaging.", ""), value.toString()));
-    assertEquals("bbq", said.remove("system"));
-    return said;
+  /** Returns a span's attributes, without those that all spans share. */
+  private static Map<String, String> attributesOf(SpanData span) {
+    Map<String, String> attributesOf = new TreeMap<>();
+    span.getAttributes().forEach((key, value) -> attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
+    assertEquals("bbq", attributesOf.remove("system"));
+    return attributesOf;
   }
 
-  private static void deliver(Server.Feed feed, String receipt) {
+  private static void deliver(Server.ServerStream stream, String receipt) {
     bbq.v1.Delivery delivery = Server.delivery(receipt, Duration.ofMinutes(10)).toBuilder()
-        .setMessage(Message.of(receipt).attribute("traceparent", ELSEWHERE).wire())
+        .setMessage(Message.of(receipt).attribute("traceparent", REMOTE_PARENT).wire())
         .build();
-    feed.answer().onNext(SubscribeResponse.newBuilder().addDeliveries(delivery).build());
+    stream.answer().onNext(SubscribeResponse.newBuilder().addDeliveries(delivery).build());
   }
 
   @Test
@@ -90,9 +90,9 @@ class TracingTest {
       SpanData send = span("send " + queue);
       assertEquals(order.getSpanContext().getSpanId(), send.getParentSpanId());
       assertEquals(SpanKind.PRODUCER, send.getKind());
-      Map<String, String> said = said(send);
-      assertFalse(said.remove("message.id").isEmpty());
-      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", queue), said);
+      Map<String, String> attributesOf = attributesOf(send);
+      assertFalse(attributesOf.remove("message.id").isEmpty());
+      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", queue), attributesOf);
       assertEquals(header(send), server.messages.remove().getAttributesOrThrow("traceparent"));
       assertEquals(header(send), server.traces.remove());
     }
@@ -104,12 +104,12 @@ class TracingTest {
     for (int i = 0; i < 64; i++) {
       full = full.attribute("key " + i, "");
     }
-    client.publishAll("q", List.of(Message.of("x").attribute("traceparent", ELSEWHERE), Message.of("y"), full));
+    client.publishAll("q", List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
     SpanData send = span("send q");
     assertEquals(List.of(SPAN), send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
-    assertEquals("3", said(send).get("batch.message_count"));
+    assertEquals("3", attributesOf(send).get("batch.message_count"));
     String carried = server.messages.stream().map(message -> message.getAttributesOrDefault("traceparent", "none")).collect(Collectors.joining(" "));
-    assertEquals(ELSEWHERE + " " + header(send) + " none", carried);
+    assertEquals(REMOTE_PARENT + " " + header(send) + " none", carried);
   }
 
   @Test
@@ -121,8 +121,8 @@ class TracingTest {
       job.ackAndPublish("next", "y");
     }, new WorkOptions().stopsOnSignals(false)));
     working.start();
-    Server.Feed feed = Server.soon(server.feeds);
-    deliver(feed, "good");
+    Server.ServerStream stream = Server.takeNext(server.streams);
+    deliver(stream, "good");
     SpanData process = span("process q");
     SpanData ack = span("ack q");
     SpanData send = span("send next");
@@ -130,11 +130,11 @@ class TracingTest {
     assertEquals(SPAN, process.getLinks().get(0).getSpanContext().getSpanId());
     assertEquals(List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER), List.of(process.getKind(), ack.getKind(), send.getKind()));
     assertEquals(List.of(process.getSpanId(), process.getSpanId()), List.of(ack.getParentSpanId(), send.getParentSpanId()));
-    assertEquals("settle", said(ack).get("operation.type"));
+    assertEquals("settle", attributesOf(ack).get("operation.type"));
     assertEquals(header(send), server.transactions.remove().getPublishes(0).getMessages(0).getAttributesOrThrow("traceparent"));
 
     SPANS.clearSpans();
-    deliver(feed, "bad");
+    deliver(stream, "bad");
     SpanData failed = span("process q");
     SpanData nack = span("nack q");
     assertEquals("no such picture", failed.getStatus().getDescription());
@@ -145,9 +145,9 @@ class TracingTest {
   }
 
   @Test
-  void whatIsTakenByHandIsReceived() throws Exception {
+  void manualConsumptionRecordsReceiveSpans() throws Exception {
     try (Subscription subscription = client.subscribe("q")) {
-      deliver(Server.soon(server.feeds), "a");
+      deliver(Server.takeNext(server.streams), "a");
       subscription.next().orElseThrow().ack();
     }
     for (String name : List.of("receive q", "ack q")) {

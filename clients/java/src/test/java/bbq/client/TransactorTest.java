@@ -19,10 +19,12 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** How handlers share calls. Each test begins with a call in flight, so that later transactions wait. */
+/**
+ * Tests transaction batching. Each test starts with a call in flight, so that later transactions are batched.
+ */
 @Timeout(300)
 class TransactorTest {
-  private static final Throwable STALE = Server.refusal(Status.Code.ABORTED, "STALE_RECEIPT");
+  private static final Throwable STALE = Server.rejection(Status.Code.ABORTED, "STALE_RECEIPT");
   private Server server;
   private Connection connection;
   private Transactor transactor;
@@ -60,7 +62,7 @@ class TransactorTest {
   }
 
   @Test
-  void waitingTransactionsShareACallThatMayBeRepeated() throws Exception {
+  void waitingTransactionsShareOneRetryableCall() throws Exception {
     Handling a = add("a");
     Handling b = add("b");
     first.confirm();
@@ -79,19 +81,19 @@ class TransactorTest {
   }
 
   @Test
-  void aSharedCallDoesNotWaitForRoom() throws Exception {
+  void aBatchIsNotRetriedWhenTheQueueIsFull() throws Exception {
     RetryInfo retry = RetryInfo.newBuilder().setRetryDelay(Times.wire(Duration.ofMillis(1))).build();
     aloneAfter(StatusProto.toStatusRuntimeException(
         com.google.rpc.Status.newBuilder().setCode(Status.Code.RESOURCE_EXHAUSTED.value()).addDetails(Any.pack(retry)).build()));
   }
 
   @Test
-  void theOutcomeStaysUnknownAfterALostAnswer() throws Exception {
+  void theOutcomeStaysUnknownAfterALostResponse() throws Exception {
     assertFalse(aloneAfter(Status.UNAVAILABLE.asRuntimeException(), STALE).isUnprocessed());
   }
 
   @Test
-  void aHandlerThatGivesUpFailsNoOther() throws Exception {
+  void anInterruptedHandlerDoesNotFailOthers() throws Exception {
     add("a").giveUp();
     Handling b = add("b");
     Handling c = add("c");
@@ -103,7 +105,7 @@ class TransactorTest {
   }
 
   @Test
-  void aSharedCallEndsWhenAllItsHandlersGaveUp() throws Exception {
+  void aBatchIsCancelledWhenAllItsHandlersAreInterrupted() throws Exception {
     Handling a = add("a");
     first.confirm();
     called("a");
@@ -121,7 +123,7 @@ class TransactorTest {
       called("a", "stale").answer().onError(failure);
     }
     for (int i = 0; i < 2; i++) {
-      TransactCall own = Server.soon(server.unansweredTransactions);
+      TransactCall own = Server.takeNext(server.unansweredTransactions);
       assertEquals(1, own.request().getPublishesCount());
       if (own.request().getAcks(0).getReceipts(0).equals("a")) {
         own.confirm();
@@ -135,7 +137,7 @@ class TransactorTest {
 
   private Handling add(String receipt) {
     Delivery job = new Delivery(Server.delivery(receipt, Server.LEASE), null, new Settler(null, Set.of(), "q", null), null);
-    job.transactWith(transactor, Duration.ofHours(1));
+    job.batchTransactionsWith(transactor, Duration.ofHours(1));
     CompletableFuture<Published> result = new CompletableFuture<>();
     Thread thread = new Thread(() -> result.completeAsync(() -> job.ackAndPublish("next", receipt), Runnable::run));
     thread.start();
@@ -146,7 +148,7 @@ class TransactorTest {
   }
 
   private TransactCall called(String... receipts) throws InterruptedException {
-    TransactCall call = Server.soon(server.unansweredTransactions);
+    TransactCall call = Server.takeNext(server.unansweredTransactions);
     assertEquals(List.of(receipts), call.request().getAcks(0).getReceiptsList());
     assertEquals(List.of(receipts), call.request().getPublishesList().stream().map(one -> one.getMessages(0).getBody().toStringUtf8()).toList());
     return call;

@@ -5,7 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import bbq.client.Server.Feed;
+import bbq.client.Server.ServerStream;
 import bbq.v1.NackRequest;
 import bbq.v1.SubscribeRequest;
 import io.grpc.Status;
@@ -26,24 +26,24 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** What a worker does with messages, and how it stops. */
+/** Tests how a worker settles messages and how it stops. */
 @Timeout(300)
 class WorkerTest {
   private static final WorkOptions OPTIONS = new WorkOptions().concurrency(2).stopsOnSignals(false);
-  /** Kept here, as the JVM forgets loggers that nobody has, with their handlers. */
+  /** A strong reference, because the JVM collects unreferenced loggers along with their handlers. */
   private final Logger logger = Logger.getLogger("bbq.client");
-  private final BlockingQueue<String> told = new LinkedBlockingQueue<>();
+  private final BlockingQueue<String> warnings = new LinkedBlockingQueue<>();
   private final java.util.logging.Handler listener = new java.util.logging.Handler() {
     @Override
     public void publish(LogRecord line) {
       if (line.getLevel().intValue() >= java.util.logging.Level.WARNING.intValue()) {
-        told.add(line.getMessage());
+        warnings.add(line.getMessage());
       }
     }
 
     @Override
     public void flush() {
-      // Nothing is kept back.
+      // Nothing is buffered.
     }
 
     @Override
@@ -71,12 +71,51 @@ class WorkerTest {
   }
 
   @Test
+  void anAwaitingHandlerSettlesByTheOutcomeOfItsFuture() throws Exception {
+    BlockingQueue<CompletableFuture<Void>> started = new LinkedBlockingQueue<>();
+    work(OPTIONS, Handler.awaiting(job -> {
+      CompletableFuture<Void> future = new CompletableFuture<>();
+      started.add(future);
+      return future;
+    }));
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("r1");
+    Server.takeNext(started).completeExceptionally(new Permanent("bad"));
+    NackRequest nack = Server.takeNext(server.nacks);
+    assertEquals(List.of("r1"), nack.getReceiptsList());
+    assertTrue(nack.getDeadLetter());
+    stream.deliver("r2");
+    Server.takeNext(started).complete(null);
+    assertEquals(List.of("r2"), Server.takeNext(server.acks).getReceiptsList());
+    stop();
+  }
+
+  @Test
+  void interruptingAnAwaitingHandlerCancelsItsFuture() {
+    CompletableFuture<Void> future = new CompletableFuture<>();
+    Thread.currentThread().interrupt();
+    assertThrows(InterruptedException.class, () -> Handler.awaiting(job -> future).handle(null));
+    assertTrue(future.isCancelled());
+  }
+
+  @Test
+  void nullArgumentsAreRejectedBeforeAnythingIsSent() {
+    assertThrows(NullPointerException.class, () -> client.work("q", null, OPTIONS));
+    assertThrows(NullPointerException.class, () -> client.publisher(null));
+    assertThrows(NullPointerException.class, () -> client.publish("q", (String) null));
+    assertThrows(NullPointerException.class, () -> client.publish("q", (byte[]) null));
+    assertThrows(NullPointerException.class, () -> client.publish("q", (Message) null));
+    assertThrows(NullPointerException.class, () -> client.publisher("q").publish((Message) null));
+    assertTrue(server.streams.isEmpty());
+  }
+
+  @Test
   void aMessageIsAckedWhenItsHandlerReturns() throws Exception {
     work(OPTIONS, job -> {});
-    Server.soon(server.feeds).deliver("r1");
-    assertEquals(List.of("r1"), Server.soon(server.acks).getReceiptsList());
+    Server.takeNext(server.streams).deliver("r1");
+    assertEquals(List.of("r1"), Server.takeNext(server.acks).getReceiptsList());
     stop();
-    assertTrue(told.isEmpty(), told.toString());
+    assertTrue(warnings.isEmpty(), warnings.toString());
   }
 
   @Test
@@ -84,31 +123,31 @@ class WorkerTest {
     work(OPTIONS, job -> {
       throw new IOException("no such\ncustomer");
     });
-    Server.soon(server.feeds).deliver("r1");
-    NackRequest nack = Server.soon(server.nacks);
+    Server.takeNext(server.streams).deliver("r1");
+    NackRequest nack = Server.takeNext(server.nacks);
     assertEquals("java.io.IOException: no such\ncustomer", nack.getReason());
     assertFalse(nack.getDeadLetter() || nack.hasDelay() || nack.getUnstarted());
-    assertEquals("message 1 of q failed at attempt 1: java.io.IOException: no such customer", Server.soon(told));
+    assertEquals("message 1 of q failed at attempt 1: java.io.IOException: no such customer", Server.takeNext(warnings));
     stop();
   }
 
   @Test
-  void aPermanentFailureIsDeadLetteredAtOnceAndARetryTakesItsOwnDelay() throws Exception {
+  void permanentDeadLettersAndRetryAfterSetsTheDelay() throws Exception {
     work(OPTIONS.concurrency(1), job -> {
       throw job.text().equals("r1") ? new Permanent("no such customer") : new RetryAfter(Duration.ofMinutes(5), "closed");
     });
-    Server.soon(server.feeds).deliver("r1", "r2");
-    NackRequest permanent = Server.soon(server.nacks);
+    Server.takeNext(server.streams).deliver("r1", "r2");
+    NackRequest permanent = Server.takeNext(server.nacks);
     assertTrue(permanent.getDeadLetter());
     assertEquals("no such customer", permanent.getReason());
-    NackRequest later = Server.soon(server.nacks);
+    NackRequest later = Server.takeNext(server.nacks);
     assertFalse(later.getDeadLetter());
     assertEquals(Duration.ofMinutes(5), Times.duration(later.getDelay()));
     stop();
   }
 
   @Test
-  void whatAHandlerSettlesItselfIsNotSettledAgain() throws Exception {
+  void aMessageSettledByItsHandlerIsNotSettledAgain() throws Exception {
     work(OPTIONS.concurrency(1), job -> {
       if (job.text().equals("r1")) {
         job.ackAndPublish("results", "done");
@@ -117,20 +156,20 @@ class WorkerTest {
         throw new IOException("after that");
       }
     });
-    Server.soon(server.feeds).deliver("r1", "r2", "r3");
-    assertEquals(List.of("r3"), Server.soon(server.acks).getReceiptsList());
-    assertEquals(List.of("r2"), Server.soon(server.nacks).getReceiptsList());
+    Server.takeNext(server.streams).deliver("r1", "r2", "r3");
+    assertEquals(List.of("r3"), Server.takeNext(server.acks).getReceiptsList());
+    assertEquals(List.of("r2"), Server.takeNext(server.nacks).getReceiptsList());
     assertEquals(List.of("r1"), server.transactions.element().getAcks(0).getReceiptsList());
     stop();
     assertTrue(server.acks.isEmpty() && server.nacks.isEmpty());
   }
 
   @Test
-  void aHandlerWhoseTransactionWasRefusedHasItsMessageTriedAgain() throws Exception {
-    server.failures.add(Server.refusal(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
+  void aRejectedTransactionRetriesTheMessage() throws Exception {
+    server.failures.add(Server.rejection(Status.Code.RESOURCE_EXHAUSTED, "QUEUE_FULL"));
     work(OPTIONS, job -> job.ackAndPublish("results", "done"));
-    Server.soon(server.feeds).deliver("r1");
-    String reason = Server.soon(server.nacks).getReason();
+    Server.takeNext(server.streams).deliver("r1");
+    String reason = Server.takeNext(server.nacks).getReason();
     assertEquals("bbq.client.CallException: QUEUE_FULL; nothing was stored", reason);
     stop();
   }
@@ -152,38 +191,38 @@ class WorkerTest {
         interrupted.add(job.text() + " " + job.isLost());
       }
     });
-    Feed feed = Server.soon(server.feeds);
-    feed.deliver("r1", "r2");
+    ServerStream stream = Server.takeNext(server.streams);
+    stream.deliver("r1", "r2");
     assertTrue(began.await(60, TimeUnit.SECONDS));
-    feed.lose("r1");
-    assertEquals("r1 true", Server.soon(interrupted));
-    assertEquals("message 1 of q lost its lease while it was handled, so the handler was interrupted", Server.soon(told));
+    stream.lose("r1");
+    assertEquals("r1 true", Server.takeNext(interrupted));
+    assertEquals("message 1 of q lost its lease while it was handled, so the handler was interrupted", Server.takeNext(warnings));
     other.countDown();
-    assertEquals(List.of("r2"), Server.soon(server.acks).getReceiptsList());
+    assertEquals(List.of("r2"), Server.takeNext(server.acks).getReceiptsList());
     stop();
     assertTrue(server.acks.isEmpty() && server.nacks.isEmpty());
   }
 
   @Test
-  void aNewStreamTakesOverWhatTheWorkerHasAndHandlersGoOn() throws Exception {
+  void aNewStreamTakesOverTheLeasesWhileHandlersContinue() throws Exception {
     CountDownLatch gate = new CountDownLatch(1);
     CountDownLatch began = new CountDownLatch(2);
     work(OPTIONS.maxInFlight(3), job -> {
       began.countDown();
       gate.await();
     });
-    Feed first = Server.soon(server.feeds);
+    ServerStream first = Server.takeNext(server.streams);
     assertEquals(List.of(3, 2), List.of(first.request().getMaxInFlight(), first.request().getConcurrency()));
     first.deliver("r1", "r2", "r3");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     first.end(Status.UNAVAILABLE);
-    Server.soon(server.feeds).end(Status.INTERNAL);
-    Feed second = Server.soon(server.feeds);
+    Server.takeNext(server.streams).end(Status.INTERNAL);
+    ServerStream second = Server.takeNext(server.streams);
     assertEquals(first.request().getSession(), second.request().getSession());
     assertEquals(List.of("r1", "r2", "r3"), second.request().getReceiptsList());
-    // The first was begun, and the last was not.
+    // The first message was started, and the last was not.
     second.lose("r1", "r3");
-    assertTrue(Server.soon(told).contains("lost its lease"));
+    assertTrue(Server.takeNext(warnings).contains("lost its lease"));
     second.deliver("r4");
     gate.countDown();
     assertEquals(Set.of("r2", "r4"), acked(2));
@@ -192,27 +231,27 @@ class WorkerTest {
   }
 
   @Test
-  void aWorkerThatStopsGivesBackWhatIsNotBegunAndFinishesTheRest() throws Exception {
+  void aStoppingWorkerReturnsUnstartedMessagesAndFinishesTheRest() throws Exception {
     CountDownLatch gate = new CountDownLatch(1);
     CountDownLatch began = new CountDownLatch(2);
     work(OPTIONS, job -> {
       began.countDown();
       gate.await();
     });
-    Feed first = Server.soon(server.feeds);
+    ServerStream first = Server.takeNext(server.streams);
     first.deliver("r1", "r2", "r3");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     working.interrupt();
-    NackRequest unstarted = Server.soon(server.nacks);
+    NackRequest unstarted = Server.takeNext(server.nacks);
     assertEquals(List.of("r3"), unstarted.getReceiptsList());
     assertTrue(unstarted.getUnstarted());
-    // The same session, which gets nothing new.
-    SubscribeRequest last = Server.soon(server.feeds).request();
+    // The final stream has the same session and receives nothing new.
+    SubscribeRequest last = Server.takeNext(server.streams).request();
     assertEquals(first.request().getSession(), last.getSession());
     assertTrue(last.getReceiptsList().containsAll(List.of("r1", "r2")));
     assertTrue(last.getClosing());
-    // Their leases are kept meanwhile.
-    assertTrue(Server.soon(server.extensions).getReceiptsList().containsAll(List.of("r1", "r2")));
+    // Their leases are still extended meanwhile.
+    assertTrue(Server.takeNext(server.extensions).getReceiptsList().containsAll(List.of("r1", "r2")));
     assertFalse(returned.isDone());
     gate.countDown();
     returned.get(60, TimeUnit.SECONDS);
@@ -220,7 +259,7 @@ class WorkerTest {
   }
 
   @Test
-  void aHandlerIsInterruptedWhenTheGraceTimeIsOverAndItsMessageGivenBack() throws Exception {
+  void aHandlerIsInterruptedAfterTheGracePeriodAndItsMessageReturned() throws Exception {
     CountDownLatch began = new CountDownLatch(2);
     CountDownLatch never = new CountDownLatch(1);
     work(OPTIONS.grace(Duration.ofMillis(50)), job -> {
@@ -230,7 +269,7 @@ class WorkerTest {
       }
       never.await();
     });
-    Server.soon(server.feeds).deliver("r1", "deaf");
+    Server.takeNext(server.streams).deliver("r1", "deaf");
     assertTrue(began.await(60, TimeUnit.SECONDS));
     working.interrupt();
     returned.get(60, TimeUnit.SECONDS);
@@ -240,25 +279,25 @@ class WorkerTest {
       assertTrue(nack.getUnstarted(), "a restart uses up no attempt");
     }
     assertEquals(Set.of("deaf", "r1"), back);
-    assertEquals("message 1 of q is given back, as its handler did not end within the grace time", Server.soon(told));
+    assertEquals("message 1 of q is returned to the queue because its handler did not finish within the grace period", Server.takeNext(warnings));
     never.countDown();
   }
 
   @Test
-  void aWorkerEndsWithAnErrorIfTheQueueIsNotThere() throws Exception {
+  void workFailsIfTheQueueDoesNotExist() throws Exception {
     work(OPTIONS, job -> {});
-    Server.soon(server.feeds).answer().onError(Server.refusal(Status.Code.NOT_FOUND, "QUEUE_NOT_FOUND"));
+    Server.takeNext(server.streams).answer().onError(Server.rejection(Status.Code.NOT_FOUND, "QUEUE_NOT_FOUND"));
     Throwable error = assertThrows(Exception.class, () -> returned.get(60, TimeUnit.SECONDS)).getCause();
     assertEquals("QUEUE_NOT_FOUND", ((CallException) error).reason().orElseThrow());
   }
 
   @Test
-  void aWorkerWaitsForAServerThatIsNotThereYet() throws Exception {
+  void aWorkerWaitsForAnUnreachableServer() throws Exception {
     try (Proxy proxy = new Proxy(0); Client early = Client.connectLazily(Profile.of("http://127.0.0.1:" + proxy.port(), null, null))) {
       work(early, OPTIONS, job -> {});
-      proxy.become(server.port());
-      Server.soon(server.feeds).deliver("r1");
-      assertEquals(List.of("r1"), Server.soon(server.acks).getReceiptsList());
+      proxy.switchTo(server.port());
+      Server.takeNext(server.streams).deliver("r1");
+      assertEquals(List.of("r1"), Server.takeNext(server.acks).getReceiptsList());
       stop();
     }
   }
@@ -287,7 +326,7 @@ class WorkerTest {
   private Set<String> acked(int count) throws InterruptedException {
     Set<String> receipts = new TreeSet<>();
     while (receipts.size() < count) {
-      receipts.addAll(Server.soon(server.acks).getReceiptsList());
+      receipts.addAll(Server.takeNext(server.acks).getReceiptsList());
     }
     return receipts;
   }

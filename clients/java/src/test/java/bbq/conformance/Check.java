@@ -14,9 +14,9 @@ import java.util.List;
 import java.util.Objects;
 import java.util.function.BooleanSupplier;
 
-/** What must hold, and waiting for it with a bound. */
+/** Assertions for the scenarios, and waiting with a timeout. */
 final class Check {
-  /** The longest that anything which must happen may take. */
+  /** The timeout for events that must happen. */
   static final Duration BOUND = Duration.ofSeconds(60);
 
   private Check() {}
@@ -31,7 +31,7 @@ final class Check {
     holds(Objects.equals(wanted, found), what + ": wanted " + wanted + ", found " + found);
   }
 
-  /** Repeats until it holds. */
+  /** Polls until the condition holds. */
   static void until(String what, BooleanSupplier holds) {
     long end = System.nanoTime() + BOUND.toNanos();
     while (!holds.getAsBoolean()) {
@@ -68,7 +68,7 @@ final class Check {
     return take(subscription, 1).get(0);
   }
 
-  /** The queue's counts become these; -1 stands for any number of consumers. */
+  /** Waits for these counts; -1 means any number of consumers. */
   static void untilCounts(Client client, String queue, long ready, long leased, long consumers) {
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
     until("ready, leased, consumers of " + queue + " are " + List.of(ready, leased, consumers), () -> {
@@ -82,7 +82,7 @@ final class Check {
     untilCounts(client, queue, ready, leased, -1);
   }
 
-  /** A call fails with this code and, unless that is "any", this reason; null is none. */
+  /** Asserts that a call fails with this code and reason. "any" accepts every reason, and null means none. */
   static CallException fails(String code, String reason, Runnable call) {
     CallException error = failure(CallException.class, code, call);
     same(code, error.code().name(), "the code of: " + error.getMessage());
@@ -92,10 +92,10 @@ final class Check {
     return error;
   }
 
-  /** A receipt fails for this reason. */
+  /** Asserts that a receipt is rejected for this reason. */
   static void stale(String why, Runnable call) {
     ReceiptException error = failure(ReceiptException.class, why, call);
-    same("RECEIPT_FAILURE_REASON_" + why, error.why().name(), error.getMessage());
+    same("RECEIPT_FAILURE_REASON_" + why, error.reason().name(), error.getMessage());
   }
 
   private static <E extends BbqException> E failure(Class<E> type, String wanted, Runnable call) {

@@ -9,13 +9,13 @@ import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
 
-/** Who started the runner: one line of JSON each way. */
+/** The test process that started this runner. Each request and response is one line of JSON. */
 final class Host {
   private static final ObjectMapper JSON = new ObjectMapper();
   private final BufferedReader in = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
   private final PrintStream out = new PrintStream(System.out, true, StandardCharsets.UTF_8);
 
-  /** Tells the host something. */
+  /** Sends one line to the host. */
   void say(Map<String, String> line) {
     try {
       out.println(JSON.writeValueAsString(line));

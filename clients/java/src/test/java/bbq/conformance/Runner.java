@@ -6,13 +6,13 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 
-/** The runner: one scenario, as clients/conformance/scenarios.md says. */
+/** Runs one scenario of clients/conformance/scenarios.md. */
 final class Runner {
   private Runner() {}
 
   public static void main(String[] args) {
     Host host = new Host();
-    // A worker may be stopped before it has begun.
+    // A worker may get SIGTERM before it has started.
     Thread early = new Thread(() -> Runtime.getRuntime().halt(0));
     if (List.of(args).contains("work")) {
       Runtime.getRuntime().addShutdownHook(early);

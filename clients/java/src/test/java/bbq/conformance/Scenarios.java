@@ -55,7 +55,7 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.IntStream;
 
-/** The scenarios of clients/conformance/scenarios.md, in its order and words. */
+/** The scenarios of clients/conformance/scenarios.md, in the same order. */
 record Scenarios(Host host, Client client, String queue, int messages, int subscriptions) {
   private static final SubscribeOptions TEN_MINUTES = new SubscribeOptions().lease(Duration.ofMinutes(10));
   private static final Duration LONG = Duration.ofSeconds(30);
@@ -64,7 +64,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     switch (scenario) {
       case "publish-consume" -> publishConsume();
       case "cancel" -> cancel();
-      case "restart", "kill" -> comesBack(scenario);
+      case "restart", "kill" -> survives(scenario);
       case "lease-expiry" -> leaseExpiry();
       case "lease-extension" -> leaseExtension();
       case "stale-receipt" -> staleReceipt();
@@ -103,7 +103,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       int i = Integer.parseInt(delivery.text());
       boolean again = i % 100 == 0;
       if (again && delivery.attempt() == 1) {
-        settled.add(delivery.nackAsync(Nack.now()));
+        settled.add(delivery.nackAsync(Nack.withBackoff()));
         continue;
       }
       same(again ? 2 : 1, delivery.attempt(), "the attempt at " + i);
@@ -136,7 +136,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     }
   }
 
-  private void comesBack(String how) {
+  private void survives(String how) {
     create(queue);
     client.publishAll(queue, numbered(20));
     Subscription subscription = client.subscribe(queue, TEN_MINUTES.maxInFlight(5));
@@ -152,7 +152,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
         delivery.ack();
         acked.add(delivery.sequence());
       } catch (ReceiptException superseded) {
-        // It comes again.
+        // The restart ended its lease, so it is redelivered.
       }
     }
     while (acked.size() < 20) {
@@ -186,7 +186,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     same(List.of(first.sequence(), 2), List.of(second.sequence(), second.attempt()), "the second delivery");
     stale("SUPERSEDED", first::nack);
     stale("SUPERSEDED", () -> first.extend(Duration.ofSeconds(1)));
-    same(List.of("SUPERSEDED"), whys(client.ack(queue, List.of(first.receipt()))), "the late ack");
+    same(List.of("SUPERSEDED"), reasons(client.ack(queue, List.of(first.receipt()))), "the late ack");
     second.ack();
 
     client.publish(queue, "two");
@@ -223,11 +223,11 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Delivery second = both.get(1);
     both.get(0).ack();
     List<String> settled = List.of(both.get(0).receipt());
-    same(List.of(), whys(client.ack(queue, settled)), "ack again");
-    same(List.of("GONE"), whys(client.nack(queue, settled, Nack.now())), "nack of what is settled");
-    same(List.of("GONE"), whys(client.extend(queue, settled, null)), "extend of what is settled");
-    same(List.of("INVALID"), whys(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
-    same(List.of("INVALID"), whys(client.ack(other, List.of(second.receipt()))), "ack in another queue");
+    same(List.of(), reasons(client.ack(queue, settled)), "ack again");
+    same(List.of("GONE"), reasons(client.nack(queue, settled, Nack.withBackoff())), "nack of what is settled");
+    same(List.of("GONE"), reasons(client.extend(queue, settled, null)), "extend of what is settled");
+    same(List.of("INVALID"), reasons(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
+    same(List.of("INVALID"), reasons(client.ack(other, List.of(second.receipt()))), "ack in another queue");
     subscription.cancel();
     Subscription again = client.subscribe(queue, TEN_MINUTES);
     Delivery latest = take(again);
@@ -309,7 +309,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Profile profile = Profile.load(Path.of(answer.get("profile").textValue()));
     Set<String> codes = new HashSet<>();
     try (Client whole = Client.connect(profile)) {
-      // It connects with the first call, which is none of the cases.
+      // Connect with a first call that is not one of the cases.
       fails("INTERNAL", "any", () -> whole.publish("none", "x"));
       Client client = whole.withDeadline(Duration.ofSeconds(20));
       for (JsonNode row : answer.get("cases")) {
@@ -458,7 +458,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     untilCounts(client, queue, 0, 0, 0);
   }
 
-  /** Works until it gets SIGTERM, and says nothing. */
+  /** Runs a worker until SIGTERM, and reports no result. */
   private void work() {
     client.ensureQueue(queue);
     client.ensureQueue(queue + "-results");
@@ -477,7 +477,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       case "crash" -> new ProcessBuilder("sh", "-c", "kill -9 " + ProcessHandle.current().pid()).start().waitFor();
       case "long" -> Thread.sleep(3_000);
       default -> {
-        // A number alone.
+        // The body is only a number.
       }
     }
     job.ackAndPublish(queue + "-results", number);
@@ -502,7 +502,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     return IntStream.range(0, count).mapToObj(i -> Message.of(String.valueOf(i))).toList();
   }
 
-  private static List<String> whys(List<ReceiptFailure> failures) {
+  private static List<String> reasons(List<ReceiptFailure> failures) {
     return failures.stream().map(failure -> failure.getReason().name().replace("RECEIPT_FAILURE_REASON_", "")).toList();
   }
 

@@ -17,7 +17,7 @@ import java.util.UUID;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 
-/** Measures how fast each way to consume drains a queue of 1 KiB messages. All options have their defaults. */
+/** Measures how fast each consumer API drains a queue of 1 KiB messages, with default options. */
 final class Speed {
   private static final int FILL_BATCH = 500;
 

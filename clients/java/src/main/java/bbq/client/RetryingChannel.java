@@ -14,14 +14,14 @@ import java.time.Duration;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Where the generated stubs that block make their calls: each is tried again like the client's own. A stream has no deadline, and its
- * heartbeats are left out.
+ * A channel for the generated blocking stubs that gives unary calls the client's deadline and retries.
+ * Streams get no deadline, and their heartbeats are filtered out.
  */
-final class RepeatingChannel extends Channel {
+final class RetryingChannel extends Channel {
   private final Connection connection;
   private final Duration deadline;
 
-  RepeatingChannel(Connection connection, Duration deadline) {
+  RetryingChannel(Connection connection, Duration deadline) {
     this.connection = connection;
     this.deadline = deadline;
   }
@@ -36,11 +36,11 @@ final class RepeatingChannel extends Channel {
     if (method.getType() == MethodType.UNARY) {
       return new UnaryCall<>(method, options);
     }
-    Client.within(deadline, connection.nodes.choose());
+    Client.awaitQuietly(deadline, connection.nodes.choose());
     return new Stream<>(connection.channel.newCall(method, options));
   }
 
-  /** Made as a whole, on the thread of the stub, when the request is complete. */
+  /** Runs the whole call, with its retries, on the stub's thread in {@code halfClose}. */
   private final class UnaryCall<Q, R> extends ClientCall<Q, R> {
     private final MethodDescriptor<Q, R> method;
     private final CallOptions options;
@@ -80,12 +80,12 @@ final class RepeatingChannel extends Channel {
 
     @Override
     public void request(int messages) {
-      // There is one, and it comes unasked.
+      // The single response is delivered without flow control.
     }
 
     @Override
     public void cancel(String message, Throwable cause) {
-      // Over as soon as it is begun, for the stub's thread makes it.
+      // Nothing to cancel: the call has finished by the time halfClose returns.
     }
   }
 

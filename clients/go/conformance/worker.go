@@ -12,8 +12,8 @@ import (
 	bbq "bbq.internal/client"
 )
 
-// work is a worker process. It ends with SIGTERM, and may start while the server is away.
-func work(w *world) error {
+// work is a worker process. It stops on SIGTERM, and may start while the server is down.
+func work(w *fixture) error {
 	ctx, stop := signal.NotifyContext(w.ctx, syscall.SIGTERM)
 	defer stop()
 	client, err := w.profile.Connect(ctx)

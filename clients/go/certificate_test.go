@@ -13,7 +13,7 @@ import (
 func TestAClientCertificateNeedsItsKey(t *testing.T) {
 	certificate, key := selfSigned()
 	for _, profile := range []Profile{{ClientCertificate: certificate}, {ClientKey: key}} {
-		if _, err := profile.tls(); err == nil || !strings.Contains(err.Error(), "go together") {
+		if _, err := profile.tls(); err == nil || !strings.Contains(err.Error(), "must be set together") {
 			t.Error(err)
 		}
 	}
@@ -26,7 +26,7 @@ func TestARefusedClientCertificateEndsOnlyANewSubscription(t *testing.T) {
 	certificate, key := selfSigned()
 	profile := &Profile{URL: "https://" + udp.LocalAddr().String(), Transport: "http3", CA: certificate}
 	use := func(certificate, key string) {
-		profile.ClientCertificate, profile.ClientKey = written(directory, "chain", certificate), written(directory, "key", key)
+		profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate), writeFile(directory, "key", key)
 	}
 	use(certificate, key)
 	config := must(profile.tls())

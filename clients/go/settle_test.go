@@ -38,7 +38,7 @@ func TestTheFirstSettlementOfADeliveryCounts(t *testing.T) {
 	same(t, "settled", server.settlements(), []string{`nack for 1m0s "later" a`})
 }
 
-func TestASettlementGoesOnAfterItsCallHasGivenUp(t *testing.T) {
+func TestASettlementIsRetriedAfterItsCallTimedOut(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
 	back := make(chan struct{})
@@ -64,7 +64,7 @@ func TestASettlementGoesOnAfterItsCallHasGivenUp(t *testing.T) {
 	}
 }
 
-func TestAcksThatNobodyWaitsForShareCalls(t *testing.T) {
+func TestAckLaterIsBatched(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
 	var calls atomic.Int64
@@ -89,7 +89,7 @@ func TestAcksThatNobodyWaitsForShareCalls(t *testing.T) {
 	}
 }
 
-func TestNothingIsHandedOutBeforeTheAckOfAMessageAtRiskIsAnswered(t *testing.T) {
+func TestDeliveryPausesUntilTheAckOfARetriedMessageCompletes(t *testing.T) {
 	for _, first := range []*bbqv1.Delivery{{Receipt: "a", Attempt: 2}, {Receipt: "a", Attempt: 1, LastAttempt: true}} {
 		server := newServer()
 		subscription := server.serve(t).Subscribe(t.Context(), "q")
@@ -113,10 +113,10 @@ func TestNothingIsHandedOutBeforeTheAckOfAMessageAtRiskIsAnswered(t *testing.T) 
 	}
 }
 
-func TestAFailedAckThatNobodyWaitsForIsLoggedOnce(t *testing.T) {
+func TestAFailedAckLaterIsLoggedOnce(t *testing.T) {
 	server, logs := newServer(), logged(t)
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
-	server.onSettle = func(context.Context) error { return refusal(connect.CodePermissionDenied, "NOT_ALLOWED") }
+	server.onSettle = func(context.Context) error { return rejection(connect.CodePermissionDenied, "NOT_ALLOWED") }
 	server.deliver("a")
 	delivery := next(t, subscription)
 	delivery.AckLater(t.Context())
@@ -124,12 +124,12 @@ func TestAFailedAckThatNobodyWaitsForIsLoggedOnce(t *testing.T) {
 	if err := delivery.Ack(t.Context()); CodeOf(err) != connect.CodePermissionDenied {
 		t.Fatal(err)
 	}
-	if count := logs.lines("may come again"); count != 1 {
+	if count := logs.lines("may be redelivered"); count != 1 {
 		t.Fatalf("%d lines", count)
 	}
 }
 
-func TestAnAckAndWhatFollowsFromItAreOneTransaction(t *testing.T) {
+func TestAckAndPublishIsOneTransaction(t *testing.T) {
 	server := newServer()
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
 	var ids []string
@@ -139,7 +139,7 @@ func TestAnAckAndWhatFollowsFromItAreOneTransaction(t *testing.T) {
 		case 1:
 			return connect.NewError(connect.CodeUnavailable, errors.New("away"))
 		case 3:
-			return refusal(connect.CodeResourceExhausted, "QUEUE_FULL")
+			return rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
 		default:
 			return nil
 		}
@@ -150,7 +150,7 @@ func TestAnAckAndWhatFollowsFromItAreOneTransaction(t *testing.T) {
 		t.Fatal(err)
 	}
 	if ids[0] == "" || ids[0] != ids[1] {
-		t.Fatalf("repeated under other ids: %v", ids)
+		t.Fatalf("retried with different ids: %v", ids)
 	}
 	err := b.AckAndPublishToTopic(t.Context(), "topic", "key", Message{Body: []byte("y")})
 	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() || !strings.HasSuffix(err.Error(), "; nothing was stored") {
@@ -165,11 +165,11 @@ func TestAnAckAndWhatFollowsFromItAreOneTransaction(t *testing.T) {
 	same(t, "settled", server.settlements(), []string{"ack and publish x to next a", `dead-letter "no room" b`})
 }
 
-func TestAReasonFitsTheServerAndIsWhole(t *testing.T) {
+func TestAReasonIsTruncatedToValidUTF8(t *testing.T) {
 	for _, text := range []string{strings.Repeat("ж", 2000), "x" + strings.Repeat("🔥", 2000), strings.Repeat("x\xff", 2000)} {
-		cut := cut(text)
-		if !utf8.ValidString(cut) || len(cut) > 1024 || len(cut) < 1000 {
-			t.Fatalf("%d bytes, valid: %v", len(cut), utf8.ValidString(cut))
+		truncateReason := truncateReason(text)
+		if !utf8.ValidString(truncateReason) || len(truncateReason) > 1024 || len(truncateReason) < 1000 {
+			t.Fatalf("%d bytes, valid: %v", len(truncateReason), utf8.ValidString(truncateReason))
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func refusals(w *world) {
+func refusals(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue, bbq.MaxMessages(1)))
 	publish := func(queue string, message bbq.Message) error {
 		_, err := w.client.Publish(w.ctx, queue, message)
@@ -57,7 +57,7 @@ func refusals(w *world) {
 	}
 }
 
-func table(w *world) {
+func table(w *fixture) {
 	var answer struct {
 		Profile string
 		Cases   []struct {
@@ -86,7 +86,7 @@ func table(w *world) {
 	must(client.Close())
 }
 
-func deadline(w *world) {
+func deadline(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	w.publish("before")
 	ask("pause", nil)
@@ -101,7 +101,7 @@ func deadline(w *world) {
 	w.until("there", func(*bbqv1.QueueStats) bool { return true })
 }
 
-func outage(w *world) {
+func outage(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	ask("stop", nil)
 	type outcome struct {

@@ -1,4 +1,6 @@
-//! `bbq server`.
+//! `bbq server`: shows the server's version and limits, and the grants of the caller's token.
+//!
+//! Not to be confused with `bbq serve`, which runs a server.
 
 use anyhow::Result;
 use bbq_client::proto;

@@ -1,15 +1,85 @@
-//! The resource usage of a run: processor time, memory, fsyncs, bytes written.
+//! The results of a benchmark run as text and JSON, including its resource usage.
+//!
+//! CPU time, memory and bytes written come from `/proc`, and fsyncs from the server's metrics. The server's
+//! usage is known only if the benchmark spawned it.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use hdrhistogram::Histogram;
+use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::target::BenchServer;
 
-/// Ticks of `/proc/PID/stat` a second: USER_HZ, which Linux fixes at 100 for what it shows to programs.
+/// The upper bound of the histograms: an hour, in microseconds.
+const LATENCY_MAX_US: u64 = 3_600_000_000;
+/// Significant digits of the histograms. Runs vary by more than that.
+const DIGITS: u8 = 3;
+
+/// Returns a histogram of latencies in microseconds.
+pub(super) fn latencies() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("the bounds are valid constants")
+}
+
+/// The results of a run, as ordered text rows and as a JSON object.
+#[derive(Default)]
+pub(super) struct Report {
+    rows: Vec<(String, String)>,
+    json: Map<String, Value>,
+}
+
+impl Report {
+    /// Adds a result. An empty `unit` means a count.
+    pub(super) fn add(&mut self, name: &str, value: f64, unit: &str) {
+        let is_count = unit.is_empty() && value.fract() == 0.0;
+        let shown = if is_count || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
+        self.rows.push((name.replace('_', " "), format!("{shown} {unit}")));
+        let exact = (value * 1000.0).round() / 1000.0;
+        self.json.insert(name.to_owned(), json!(exact));
+    }
+
+    pub(super) fn percentiles(&mut self, prefix: &str, latencies: &Histogram<u64>) {
+        for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99_9", 0.999), ("max", 1.0)] {
+            let micros = latencies.value_at_quantile(quantile);
+            self.rows.push((format!("{prefix}{}", name.replace('_', ".")), format!("{micros} us")));
+            self.json.insert(format!("{prefix}{name}_us"), json!(micros));
+        }
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
+    pub(super) fn usage(&mut self, usage: Usage, messages: f64) {
+        self.add("client_cpu_s", usage.client_cpu_s, "s");
+        if let Some(cpu) = usage.server_cpu_s {
+            self.add("server_cpu_s", cpu, "s");
+            self.add("cpu_us_per_message", (cpu + usage.client_cpu_s) * 1e6 / messages, "us, both ends");
+        }
+        if let Some(kib) = usage.server_peak_kib {
+            self.add("server_peak_mib", kib as f64 / 1024.0, "MiB");
+        }
+        if let Some(fsyncs) = usage.fsyncs {
+            self.add("fsyncs", fsyncs, "");
+        }
+        if let Some(bytes) = usage.bytes_written {
+            self.add("bytes_written_per_message", bytes / messages, "bytes");
+        }
+    }
+
+    /// Formats one aligned line per result.
+    pub(super) fn text(&self) -> String {
+        let width = self.rows.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
+        let lines = self.rows.iter().map(|(name, value)| format!("{name:width$}  {}", value.trim_end()));
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    pub(super) fn json(self) -> Value {
+        Value::Object(self.json)
+    }
+}
+
+/// The unit of the times in `/proc/PID/stat`: `USER_HZ`, which Linux fixes at 100.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The resources used so far.
@@ -51,14 +121,14 @@ impl Usage {
     }
 }
 
-/// A size of a process in KiB, by its name in `/proc/PID/status`.
+/// Reads the field `name` of `/proc/PID/status`, in KiB.
 pub(super) fn status_kib(pid: &str, name: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Bytes below a directory, as the file system has allocated them.
+/// The bytes that the file system has allocated for a directory tree.
 pub(super) fn allocated(directory: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -82,7 +152,7 @@ fn written(pid: &str) -> Option<f64> {
 }
 
 async fn scrape(address: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address).await.context("the server's metrics can't be read")?;
+    let mut stream = TcpStream::connect(address).await.context("cannot read the server's metrics")?;
     let request = format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut text = String::new();

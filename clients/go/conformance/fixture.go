@@ -19,14 +19,14 @@ import (
 
 const (
 	bound = time.Minute
-	// What takes less did not wait for an idle timeout, or for another transport.
+	// Anything faster than this did not wait for an idle timeout or for another transport.
 	atOnce = 5 * time.Second
-	// A lease that ends in no scenario.
+	// A lease that outlasts every scenario.
 	longLease = bbq.LeaseDuration(10 * time.Minute)
 )
 
-// world is what every scenario has.
-type world struct {
+// fixture is the state that every scenario gets.
+type fixture struct {
 	ctx           context.Context
 	client        *bbq.Client
 	profile       bbq.Profile
@@ -37,7 +37,7 @@ type world struct {
 
 var stdin = bufio.NewReader(os.Stdin)
 
-// ask has the host do something, and decodes its answer when it is done.
+// ask sends a request to the test host and decodes its response.
 func ask(what string, answer any) {
 	say(map[string]string{"ask": what})
 	line, err := stdin.ReadBytes('\n')
@@ -56,7 +56,7 @@ func say(what map[string]string) {
 	fmt.Println(string(line))
 }
 
-// failure ends a scenario.
+// failure is the panic value that fails a scenario.
 type failure struct{ error }
 
 func must(err error) {
@@ -85,8 +85,8 @@ func refused(what string, err error, code connect.Code, reason string) *bbq.Erro
 	return own
 }
 
-// work starts a worker, and returns what ends it.
-func (w *world) work(handler bbq.Handler, options ...bbq.WorkOption) (stop func()) {
+// work starts a worker and returns a function that stops it.
+func (w *fixture) work(handler bbq.Handler, options ...bbq.WorkOption) (stop func()) {
 	ctx, cancel := context.WithCancel(w.ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- w.client.Work(ctx, w.queue, handler, options...) }()
@@ -96,11 +96,11 @@ func (w *world) work(handler bbq.Handler, options ...bbq.WorkOption) (stop func(
 	}
 }
 
-func (w *world) subscribe(inFlight uint32) *bbq.Subscription {
+func (w *fixture) subscribe(inFlight uint32) *bbq.Subscription {
 	return w.client.Subscribe(w.ctx, w.queue, bbq.MaxInFlight(inFlight), longLease)
 }
 
-func (w *world) publish(bodies ...string) {
+func (w *fixture) publish(bodies ...string) {
 	var messages []bbq.Message
 	for _, body := range bodies {
 		messages = append(messages, bbq.Message{Body: []byte(body)})
@@ -108,7 +108,7 @@ func (w *world) publish(bodies ...string) {
 	get(w.client.PublishAll(w.ctx, w.queue, messages...))
 }
 
-func (w *world) publishNumbers(count int) {
+func (w *fixture) publishNumbers(count int) {
 	var numbers []string
 	for number := range count {
 		numbers = append(numbers, strconv.Itoa(number))
@@ -116,18 +116,18 @@ func (w *world) publishNumbers(count int) {
 	w.publish(numbers...)
 }
 
-func (w *world) counts(ready, leased uint64) {
+func (w *fixture) counts(ready, leased uint64) {
 	w.until(fmt.Sprintf("%d ready, %d leased", ready, leased), func(stats *bbqv1.QueueStats) bool {
 		return stats.GetReady() == ready && stats.GetLeased() == leased
 	})
 }
 
-func (w *world) consumers(count uint64) {
+func (w *fixture) consumers(count uint64) {
 	w.until(fmt.Sprintf("%d consumers", count), func(stats *bbqv1.QueueStats) bool { return stats.GetConsumers() == count })
 }
 
-// until waits until the queue's counts are so.
-func (w *world) until(what string, fact func(*bbqv1.QueueStats) bool) {
+// until polls the queue's stats until fact holds.
+func (w *fixture) until(what string, fact func(*bbqv1.QueueStats) bool) {
 	for end := time.Now().Add(bound); ; time.Sleep(20 * time.Millisecond) {
 		shown := get(w.client.Admin.GetQueue(w.ctx, &bbqv1.GetQueueRequest{Name: w.queue}))
 		stats := shown.GetQueue().GetStats()
@@ -135,12 +135,12 @@ func (w *world) until(what string, fact func(*bbqv1.QueueStats) bool) {
 			return
 		}
 		if time.Now().After(end) {
-			panic(failure{fmt.Errorf("never %s, but %v", what, stats)})
+			panic(failure{fmt.Errorf("timed out waiting for %s; the stats are %v", what, stats)})
 		}
 	}
 }
 
-func (w *world) next(subscription *bbq.Subscription) *bbq.Delivery {
+func (w *fixture) next(subscription *bbq.Subscription) *bbq.Delivery {
 	ctx, cancel := context.WithTimeout(w.ctx, bound)
 	defer cancel()
 	delivery, err := subscription.Next(ctx)
@@ -150,7 +150,7 @@ func (w *world) next(subscription *bbq.Subscription) *bbq.Delivery {
 	return get(delivery, err)
 }
 
-func (w *world) take(subscription *bbq.Subscription, count int) []*bbq.Delivery {
+func (w *fixture) take(subscription *bbq.Subscription, count int) []*bbq.Delivery {
 	var deliveries []*bbq.Delivery
 	for range count {
 		deliveries = append(deliveries, w.next(subscription))
@@ -165,5 +165,5 @@ func why(failed []*bbq.ReceiptError, err error) string {
 	if len(failed) == 0 {
 		return ""
 	}
-	return failed[0].Why
+	return failed[0].Reason
 }

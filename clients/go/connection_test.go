@@ -18,7 +18,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestNothingGoesInTheClearButOnLoopback(t *testing.T) {
+func TestPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
 	for _, url := range []string{"http://example.com", "http://10.0.0.1:6789", "http://127.0.0.1.example.com"} {
 		if _, err := (&Profile{URL: url, Token: "secret"}).Connect(t.Context()); err == nil || !strings.Contains(err.Error(), "in the clear") {
 			t.Fatal(url, err)
@@ -31,9 +31,9 @@ func TestNothingGoesInTheClearButOnLoopback(t *testing.T) {
 	}
 }
 
-func TestNoServerFailsTheConnecting(t *testing.T) {
+func TestConnectFailsWithoutAServer(t *testing.T) {
 	for _, transport := range []string{"http2", "auto"} {
-		_, err := choosing(t, &Profile{URL: "https://127.0.0.1:1", Transport: transport}).connect(t.Context())
+		_, err := dualStack(t, &Profile{URL: "https://127.0.0.1:1", Transport: transport}).connect(t.Context())
 		own, ok := errors.AsType[*Error](err)
 		if !ok || own.Code != connect.CodeUnavailable || !own.Unprocessed() || !strings.Contains(own.Message, "is the server running") {
 			t.Fatal(transport, err)
@@ -72,7 +72,7 @@ func TestAProgramMayStartBeforeItsServer(t *testing.T) {
 	}
 }
 
-func TestConnectingSaysWhyItFailed(t *testing.T) {
+func TestConnectErrorNamesTheCause(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	_, err := (&Profile{URL: "http://127.0.0.1:1"}).Connect(ctx)
@@ -81,17 +81,17 @@ func TestConnectingSaysWhyItFailed(t *testing.T) {
 	}
 }
 
-func TestACertificateOfSomebodyElseIsFinal(t *testing.T) {
+func TestAnUntrustedServerCertificateIsAPermanentError(t *testing.T) {
 	profile, serveHTTP3 := newServer().serveTLS(t)
 	t.Cleanup(serveHTTP3())
-	// Without `ca` it is the system's that count.
+	// Without `ca`, the system's roots are used.
 	profile.CA = ""
 	for _, transport := range []string{"http2", "http3", "auto"} {
 		profile.Transport = transport
 		since := time.Now()
 		_, err := profile.Connect(t.Context())
 		own, ok := errors.AsType[*Error](err)
-		if !ok || !own.final || !strings.Contains(own.Message, "the profile's `ca`") {
+		if !ok || !own.permanent || !strings.Contains(own.Message, "the profile's `ca`") {
 			t.Fatal(transport, err)
 		}
 		if took := time.Since(since); took > bound {
@@ -100,7 +100,7 @@ func TestACertificateOfSomebodyElseIsFinal(t *testing.T) {
 	}
 }
 
-func TestARefusedStreamIsRepeated(t *testing.T) {
+func TestARefusedStreamIsRetried(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -121,14 +121,14 @@ func TestARefusedStreamIsRepeated(t *testing.T) {
 			})
 		}
 	}()
-	wire := choosing(t, &Profile{URL: "http://" + listener.Addr().String()})
-	wire.chosen = wire.nodes[0].http2
-	wire.chosen.alive = func() bool { return true }
-	client := newClient(wire)
+	connection := dualStack(t, &Profile{URL: "http://" + listener.Addr().String()})
+	connection.chosen = connection.nodes[0].http2
+	connection.chosen.alive = func() bool { return true }
+	client := newClient(connection)
 	t.Cleanup(func() { _ = client.Close() })
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
 	defer cancel()
-	// Without a producer's number it is repeated only while it was certainly not processed.
+	// Without a sequence number, it is retried only while it was certainly not processed.
 	_, err = client.Queues.Publish(ctx, &bbqv1.PublishRequest{})
 	own, ok := errors.AsType[*Error](err)
 	if !ok || own.Unprocessed() || requests.Load() != 3 {
@@ -158,95 +158,95 @@ func refuse(conn net.Conn, with func() http2.ErrCode) {
 	}
 }
 
-func TestARefusedStreamDidNothing(t *testing.T) {
+func TestARefusedStreamIsUnprocessed(t *testing.T) {
 	for code, unprocessed := range map[string]bool{"REFUSED_STREAM": true, "INTERNAL_ERROR": false} {
 		reset := connect.NewError(connect.CodeUnavailable, errors.New("stream error: stream ID 3; "+code+"; received from peer"))
-		if own := typed(t.Context(), reset); own.Unprocessed() != unprocessed {
+		if own := toError(t.Context(), reset); own.Unprocessed() != unprocessed {
 			t.Fatal(code, own)
 		}
 	}
 }
 
-// choosing is a wire to both.
-func choosing(t *testing.T, profile *Profile) *wire {
+// dualStack returns a connection that may use HTTP/3 or HTTP/2.
+func dualStack(t *testing.T, profile *Profile) *connection {
 	t.Helper()
-	wire, err := newWire(profile)
+	connection, err := newConnection(profile)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = wire.close() })
-	return wire
+	t.Cleanup(func() { _ = connection.close() })
+	return connection
 }
 
 // overUDP says whether the connection is HTTP/3; HTTP/2 is tried after the head start.
-func (w *wire) overUDP(t *testing.T, headStart time.Duration) bool {
+func (c *connection) overUDP(t *testing.T, headStart time.Duration) bool {
 	t.Helper()
-	w.nodes[0].headStart = headStart
+	c.nodes[0].headStart = headStart
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
 	defer cancel()
-	link, err := w.connect(ctx)
+	link, err := c.connect(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return link == w.nodes[0].http3
+	return link == c.nodes[0].http3
 }
 
 func TestHTTP2IsKeptNoLongerThanItsConnection(t *testing.T) {
 	profile, serveHTTP3 := newServer().serveTLS(t)
-	wire := choosing(t, profile)
-	if wire.overUDP(t, 0) {
-		t.Fatal("there is no HTTP/3")
+	connection := dualStack(t, profile)
+	if connection.overUDP(t, 0) {
+		t.Fatal("connected over HTTP/3, which the server does not offer")
 	}
 	t.Cleanup(serveHTTP3())
-	if wire.overUDP(t, bound) {
-		t.Fatal("the connection is still there")
+	if connection.overUDP(t, bound) {
+		t.Fatal("the HTTP/2 connection was replaced while alive")
 	}
-	wire.nodes[0].http2.idle()
-	until(t, "the connection is gone", func() bool { return !wire.nodes[0].http2.alive() })
-	if !wire.overUDP(t, bound) {
+	connection.nodes[0].http2.closeIdle()
+	until(t, "the connection is gone", func() bool { return !connection.nodes[0].http2.alive() })
+	if !connection.overUDP(t, bound) {
 		t.Fatal("HTTP/2 is kept for ever")
 	}
 }
 
-func TestWhereHTTP3IsLostHTTP2TakesOver(t *testing.T) {
+func TestHTTP2TakesOverWhenHTTP3IsLost(t *testing.T) {
 	profile, serveHTTP3 := newServer().serveTLS(t)
 	stop := serveHTTP3()
-	wire := choosing(t, profile)
-	if !wire.overUDP(t, bound) {
-		t.Fatal("it is not preferred")
+	connection := dualStack(t, profile)
+	if !connection.overUDP(t, bound) {
+		t.Fatal("HTTP/3 was not preferred")
 	}
 	stop()
-	until(t, "the connection is gone", func() bool { return !wire.nodes[0].http3.alive() })
-	if wire.overUDP(t, 0) {
-		t.Fatal("there is no HTTP/3")
+	until(t, "the connection is gone", func() bool { return !connection.nodes[0].http3.alive() })
+	if connection.overUDP(t, 0) {
+		t.Fatal("connected over HTTP/3, which the server no longer offers")
 	}
 }
 
-func TestFailuresChooseNothing(t *testing.T) {
-	// A port that nobody listens on, and that nobody gets without naming it.
-	wire := choosing(t, &Profile{URL: "https://127.0.0.1:1"})
-	if link, err := wire.connect(t.Context()); err == nil || wire.chosen != nil {
+func TestFailedAttemptsChooseNoLink(t *testing.T) {
+	// A closed port outside the ephemeral range, so that no other test gets it.
+	connection := dualStack(t, &Profile{URL: "https://127.0.0.1:1"})
+	if link, err := connection.connect(t.Context()); err == nil || connection.chosen != nil {
 		t.Fatal(link, err)
 	}
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := wire.connect(canceled); err == nil {
-		t.Fatal("nobody waits")
+	if _, err := connection.connect(canceled); err == nil {
+		t.Fatal("connect succeeded with a cancelled context")
 	}
-	if wire.chosen != nil {
-		t.Fatal("chosen by somebody who had left")
+	if connection.chosen != nil {
+		t.Fatal("a failed attempt chose a link")
 	}
 }
 
-func TestACallerThatLeavesDoesNotEndTheAttemptOfOthers(t *testing.T) {
+func TestACancelledCallerDoesNotEndTheSharedAttempt(t *testing.T) {
 	profile, _ := newServer().serveTLS(t)
-	wire := choosing(t, profile)
-	wire.nodes[0].headStart = 0
+	connection := dualStack(t, profile)
+	connection.nodes[0].headStart = 0
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, left := wire.connect(canceled)
-	link, err := wire.connect(t.Context())
-	if left == nil || err != nil || link != wire.nodes[0].http2 {
+	_, left := connection.connect(canceled)
+	link, err := connection.connect(t.Context())
+	if left == nil || err != nil || link != connection.nodes[0].http2 {
 		t.Fatal(left, err)
 	}
 }

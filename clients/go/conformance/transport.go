@@ -10,7 +10,7 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func auto(w *world) {
+func auto(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	var answer struct{ Profile string }
 	ask("port", &answer)
@@ -21,10 +21,10 @@ func auto(w *world) {
 	_, err := profile.Connect(ctx)
 	refused("connecting to nobody", err, connect.CodeUnavailable, "")
 	ask("open-port", nil)
-	// A busy machine may need another try, but what waits for UDP first takes longer each time.
+	// Retry, for a busy machine. A client that waits for UDP to time out is slow on every try.
 	for end := time.Now().Add(bound); ; {
-		spoken, took := w.spoken(profile)
-		same("where UDP is blocked", spoken, "h2")
+		transportUsed, took := w.transportUsed(profile)
+		same("where UDP is blocked", transportUsed, "h2")
 		if took < atOnce {
 			break
 		}
@@ -32,16 +32,16 @@ func auto(w *world) {
 	}
 	own := w.profile
 	own.Transport = "auto"
-	// HTTP/3 has a head start only, which a busy machine may use up.
+	// On a busy machine HTTP/3 may use up its head start and lose the race.
 	for end := time.Now().Add(bound); ; {
-		if spoken, _ := w.spoken(&own); spoken == "h3" {
+		if transportUsed, _ := w.transportUsed(&own); transportUsed == "h3" {
 			break
 		}
 		same("whether HTTP/3 may still win", time.Now().Before(end), true)
 	}
 }
 
-func nodeLost(w *world) {
+func nodeLost(w *fixture) {
 	var answer struct{ Profile string }
 	ask("cluster", &answer)
 	profile := get(bbq.LoadProfile(answer.Profile))
@@ -61,14 +61,15 @@ func nodeLost(w *world) {
 	must(client.Close())
 }
 
-func (w *world) connect(profile *bbq.Profile) (*bbq.Client, error) {
+func (w *fixture) connect(profile *bbq.Profile) (*bbq.Client, error) {
 	ctx, cancel := context.WithTimeout(w.ctx, bound)
 	defer cancel()
 	return profile.Connect(ctx)
 }
 
-// spoken publishes and takes a message over a connection of its own, and returns what that speaks and how long connecting took.
-func (w *world) spoken(profile *bbq.Profile) (string, time.Duration) {
+// transportUsed publishes and consumes a message on a new connection, and returns its transport and the time
+// it took to connect.
+func (w *fixture) transportUsed(profile *bbq.Profile) (string, time.Duration) {
 	since := time.Now()
 	client := get(w.connect(profile))
 	took := time.Since(since)

@@ -13,7 +13,7 @@ import (
 	bbq "bbq.internal/client"
 )
 
-func publishConsume(w *world) {
+func publishConsume(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	publisher := w.client.Publisher(w.queue)
 	var confirmations []*bbq.Confirmation
@@ -37,7 +37,7 @@ func publishConsume(w *world) {
 		if int(delivery.Attempt) != attempts[number] {
 			wrong = fmt.Errorf("%d came as attempt %d, not %d", number, delivery.Attempt, attempts[number])
 		}
-		// What a handler fails with gives the message back.
+		// A handler's error nacks the message.
 		if number%100 == 0 && delivery.Attempt == 1 {
 			return errors.New("not yet")
 		}
@@ -56,7 +56,7 @@ func publishConsume(w *world) {
 	w.consumers(0)
 }
 
-func cancel(w *world) {
+func cancel(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	w.publishNumbers(10)
 	ctx, cancel := context.WithCancel(w.ctx)
@@ -76,7 +76,7 @@ func cancel(w *world) {
 	for _, delivery := range again[:6] {
 		must(delivery.Ack(w.ctx))
 	}
-	// Closing the client gives the last one back at once; a busy machine may need another try.
+	// Closing the client requeues the last message immediately. A busy machine may need another try.
 	for attempt, end := uint64(3), time.Now().Add(bound); ; attempt += 2 {
 		since := time.Now()
 		must(other.Close())
@@ -95,14 +95,14 @@ func cancel(w *world) {
 	w.counts(0, 0)
 }
 
-func (w *world) secondClient() (*bbq.Client, *bbq.Subscription) {
+func (w *fixture) secondClient() (*bbq.Client, *bbq.Subscription) {
 	other := get(w.profile.Connect(w.ctx))
 	return other, other.Subscribe(w.ctx, w.queue, longLease)
 }
 
-// outlived has the server restarted or killed while a subscription holds messages.
-func outlived(how string) func(*world) {
-	return func(w *world) {
+// survives returns the scenario that restarts or kills the server while a subscription holds messages.
+func survives(how string) func(*fixture) {
+	return func(w *fixture) {
 		must(w.client.EnsureQueue(w.ctx, w.queue))
 		w.publishNumbers(20)
 		subscription := w.subscribe(5)
@@ -117,8 +117,8 @@ func outlived(how string) func(*world) {
 			same(fmt.Sprintf("whether %s was acked before", delivery.Body), seen[number(delivery)], false)
 			err := delivery.Ack(w.ctx)
 			if failed, ok := errors.AsType[*bbq.ReceiptError](err); ok {
-				// Its lease was lost with the server, so it comes again.
-				same("the ack", failed.Why, "SUPERSEDED")
+				// The restart ended its lease, so it is redelivered.
+				same("the ack", failed.Reason, "SUPERSEDED")
 				return
 			}
 			must(err)
@@ -145,7 +145,7 @@ func outlived(how string) func(*world) {
 	}
 }
 
-func idle(w *world) {
+func idle(w *fixture) {
 	must(w.client.EnsureQueue(w.ctx, w.queue))
 	var subscriptions []*bbq.Subscription
 	for range w.subscriptions {

@@ -1,0 +1,247 @@
+package bbq
+
+import (
+	"context"
+	"errors"
+	"io"
+	"math"
+	"math/rand/v2"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"connectrpc.com/connect"
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/propagation"
+	"google.golang.org/protobuf/proto"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+// Deadline is the timeout of a call whose context has no deadline, retries included.
+const Deadline = 30 * time.Second
+
+const (
+	forever = time.Duration(math.MaxInt64)
+	// The server deduplicates a publish for 10 minutes and a transaction for an hour. These windows leave a
+	// margin for transit.
+	publishWindow     = 9 * time.Minute
+	transactionWindow = 55 * time.Minute
+	// A retry needs more than this much time before the deadline.
+	attemptMin = 50 * time.Millisecond
+)
+
+// interceptor gives every call the token and converts failures to [Error]. Unary calls also get a deadline,
+// and retries where they are safe.
+type interceptor struct {
+	credentials *credentials
+	// ctx is the client's context. Cancelling it cancels all calls.
+	ctx context.Context
+}
+
+// withDeadline applies limit as a timeout, unless ctx already has a deadline.
+func withDeadline(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, limit)
+}
+
+// callContext derives a context that is also cancelled when the client closes.
+func (c interceptor) callContext(ctx context.Context) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(c.ctx, func() { cancel(errClientClosed) })
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
+}
+
+func (c interceptor) authorize(header http.Header) {
+	if token := c.credentials.tokenAt(time.Now()); token != "" {
+		header.Set("Authorization", "Bearer "+token)
+	}
+}
+
+func (c interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
+	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
+		limit := Deadline
+		if receive, ok := request.Any().(*bbqv1.ReceiveRequest); ok {
+			limit += receive.GetWait().AsDuration()
+		}
+		ctx, cancel := withDeadline(ctx, limit)
+		defer cancel()
+		if c.ctx.Err() != nil {
+			return nil, errClientClosed
+		}
+		ctx, done := c.callContext(ctx)
+		defer done()
+		otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
+		response, err := c.retry(ctx, request, next)
+		if err != nil {
+			err.stores = stores(request)
+			return nil, err
+		}
+		return response, nil
+	}
+}
+
+// sentKey is the context key of an attempt's *atomic.Bool. The transport sets it before sending, and the
+// caller after a failure. If the caller is first, the request was not sent and never will be.
+type sentKey struct{}
+
+// batchedKey marks the context of a call that batches several callers' transactions. Its rejections are not
+// retried, because a queue may never have space for the whole batch.
+type batchedKey struct{}
+
+// retry repeats a call until it succeeds, fails permanently, or has no time left for another attempt.
+func (c interceptor) retry(ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc) (connect.AnyResponse, *Error) {
+	end, _ := ctx.Deadline()
+	window, retries := deduplicationWindow(request), newBackoff()
+	// The start time of the first failed attempt that may have taken effect.
+	var firstUnknownAt time.Time
+	var before *Error
+	for {
+		started, sent := time.Now(), new(atomic.Bool)
+		c.authorize(request.Header())
+		response, err := next(context.WithValue(ctx, sentKey{}, sent), request)
+		if err == nil {
+			return response, nil
+		}
+		failure := toError(ctx, err)
+		// Setting the flag also stops the transport from sending this attempt later.
+		failure.unprocessed = sent.CompareAndSwap(false, true) || failure.unprocessed
+		if !failure.unprocessed && firstUnknownAt.IsZero() {
+			firstUnknownAt = started
+		}
+		failure.unprocessed = firstUnknownAt.IsZero()
+		if before != nil && failure.Code == connect.CodeDeadlineExceeded {
+			failure.Message += "; the previous attempt failed: " + before.Message
+		}
+		if isRejection(failure.Code) && ctx.Value(batchedKey{}) != nil {
+			return nil, failure
+		}
+		delay, ok := retries.before(end, failure)
+		if !ok || !failure.isTransient() || (!failure.unprocessed && time.Since(firstUnknownAt)+delay > window) {
+			return nil, failure
+		}
+		if err := sleep(ctx, delay); err != nil {
+			ended := toError(ctx, err)
+			ended.unprocessed = failure.unprocessed
+			return nil, ended
+		}
+		before = failure
+	}
+}
+
+// deduplicationWindow returns how long a request can be repeated without taking effect twice.
+func deduplicationWindow(request connect.AnyRequest) time.Duration {
+	if request.Spec().IdempotencyLevel != connect.IdempotencyUnknown {
+		return forever
+	}
+	switch message := request.Any().(type) {
+	case *bbqv1.PublishRequest:
+		if message.GetProducerId() != "" {
+			return publishWindow
+		}
+	case *bbqv1.TransactRequest:
+		if message.GetTransactionId() != "" {
+			return transactionWindow
+		}
+	}
+	return 0
+}
+
+// stores reports whether a request publishes messages.
+func stores(request connect.AnyRequest) bool {
+	switch request.Any().(type) {
+	case *bbqv1.PublishRequest, *bbqv1.TransactRequest:
+		return true
+	default:
+		return false
+	}
+}
+
+func (c interceptor) WrapStreamingClient(next connect.StreamingClientFunc) connect.StreamingClientFunc {
+	return func(ctx context.Context, spec connect.Spec) connect.StreamingClientConn {
+		ctx, done := c.callContext(ctx)
+		conn := next(ctx, spec)
+		c.authorize(conn.RequestHeader())
+		return &stream{StreamingClientConn: conn, ctx: ctx, done: done}
+	}
+}
+
+func (c interceptor) WrapStreamingHandler(next connect.StreamingHandlerFunc) connect.StreamingHandlerFunc {
+	return next
+}
+
+// stream converts a server stream's failures to [Error] and filters out its heartbeats.
+type stream struct {
+	connect.StreamingClientConn
+	ctx  context.Context
+	done func()
+	// started is set once a message has been received.
+	started bool
+}
+
+func (s *stream) CloseResponse() error {
+	defer s.done()
+	return s.StreamingClientConn.CloseResponse()
+}
+
+func (s *stream) Receive(message any) error {
+	err := s.StreamingClientConn.Receive(message)
+	for err == nil && isHeartbeat(message) {
+		err = s.StreamingClientConn.Receive(message)
+	}
+	if err == nil {
+		s.started = true
+		return nil
+	}
+	if errors.Is(err, io.EOF) {
+		return err
+	}
+	failure := toError(s.ctx, err)
+	failure.unprocessed = failure.unprocessed && !s.started
+	s.done()
+	return failure
+}
+
+// isHeartbeat reports whether a message is empty, sent only to keep proxies from closing the stream.
+func isHeartbeat(message any) bool {
+	switch message := message.(type) {
+	case *bbqv1.SubscribeResponse:
+		return proto.Size(message) == 0
+	case *bbqv1.WatchStatsResponse:
+		return proto.Size(message) == 0
+	default:
+		return false
+	}
+}
+
+// backoff is exponential backoff with full jitter from 100 ms to 2 s, added to the delay that the server
+// requests. docs/protocol.md specifies it.
+type backoff struct{ bound time.Duration }
+
+func newBackoff() *backoff { return &backoff{bound: 100 * time.Millisecond} }
+
+func (b *backoff) after(failed *Error) time.Duration {
+	jittered := rand.N(b.bound)
+	b.bound = min(2*b.bound, 2*time.Second)
+	return failed.RetryAfter + jittered
+}
+
+// before returns a delay that leaves time for a retry before end, or false if too little time is left.
+func (b *backoff) before(end time.Time, failed *Error) (time.Duration, bool) {
+	left := time.Until(end) - failed.RetryAfter
+	return min(b.after(failed), failed.RetryAfter+left/2), left > attemptMin
+}
+
+func sleep(ctx context.Context, delay time.Duration) error {
+	select {
+	case <-time.After(delay):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

@@ -1,0 +1,195 @@
+package bbq
+
+import (
+	"context"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+const (
+	// receiptsMax is the server's limit on receipts in one call.
+	receiptsMax = 10_000
+	// reasonBytesMax is the server's limit on the length of a reason.
+	reasonBytesMax = 1024
+	// settleTimeout is how long a settlement is retried: the longest possible lease.
+	settleTimeout = 12 * time.Hour
+)
+
+// NackOption is an option of [Delivery.Nack] and [Client.Nack].
+type NackOption interface {
+	nack(disposition *disposition)
+}
+
+// Delay is the time before a nacked message's next attempt, instead of the queue's backoff. It is at most 12
+// h; 0 means immediately.
+type Delay time.Duration
+
+// Reason is stored with the message if it is dead-lettered. It is truncated to 1 KiB.
+type Reason string
+
+func (d Delay) nack(disposition *disposition) {
+	disposition.delayed, disposition.delay = true, time.Duration(d)
+}
+func (r Reason) nack(disposition *disposition) { disposition.reason = truncateReason(string(r)) }
+
+// settlement is an ack or nack of one receipt.
+type settlement struct {
+	receipt     string
+	disposition disposition
+}
+
+// tracedSettlement is a settlement with the span that waits for it.
+type tracedSettlement struct {
+	settlement
+	span trace.SpanContext
+}
+
+// disposition is an ack, or a nack with its options. Settlements with equal dispositions share a call.
+type disposition struct {
+	ack bool
+	// unstarted means that processing never began, so the attempt does not count.
+	unstarted  bool
+	delayed    bool
+	delay      time.Duration
+	deadLetter bool
+	reason     string
+}
+
+func nackDisposition(options []NackOption) disposition {
+	var disposition disposition
+	for _, option := range options {
+		option.nack(&disposition)
+	}
+	return disposition
+}
+
+// truncateReason makes text valid UTF-8 of at most reasonBytesMax bytes.
+func truncateReason(text string) string {
+	text = strings.ToValidUTF8(text, "\uFFFD")
+	if len(text) <= reasonBytesMax {
+		return text
+	}
+	return strings.ToValidUTF8(text[:reasonBytesMax], "")
+}
+
+// Ack acks messages by receipt. It returns the receipts that failed; all others succeeded.
+func (c *Client) Ack(ctx context.Context, queue string, receipts []string) ([]*ReceiptError, error) {
+	return c.settleTraced(ctx, queue, receipts, disposition{ack: true})
+}
+
+// Nack returns messages for another attempt. It returns the receipts that failed; all others succeeded.
+func (c *Client) Nack(ctx context.Context, queue string, receipts []string, options ...NackOption) ([]*ReceiptError, error) {
+	return c.settleTraced(ctx, queue, receipts, nackDisposition(options))
+}
+
+// DeadLetter dead-letters messages by receipt. It returns the receipts that failed; all others succeeded.
+func (c *Client) DeadLetter(ctx context.Context, queue string, receipts []string, reason string) ([]*ReceiptError, error) {
+	return c.settleTraced(ctx, queue, receipts, disposition{deadLetter: true, reason: truncateReason(reason)})
+}
+
+// Extend makes leases end this long from now; 0 means the queue's lease duration. It returns the receipts
+// that failed.
+func (c *Client) Extend(ctx context.Context, queue string, receipts []string, lease time.Duration) ([]*ReceiptError, error) {
+	return inChunks(receipts, func(part []string) ([]*bbqv1.ReceiptFailure, error) {
+		response, err := c.Queues.Extend(ctx, &bbqv1.ExtendRequest{Queue: queue, Receipts: part, LeaseDuration: duration(lease)})
+		return response.GetFailures(), err
+	})
+}
+
+func (c *Client) settleTraced(ctx context.Context, queue string, receipts []string, disposition disposition) ([]*ReceiptError, error) {
+	ctx, span := startSettle(ctx, queue, receipts, disposition)
+	failed, err := c.settle(ctx, queue, receipts, disposition)
+	span.end(err)
+	return failed, err
+}
+
+func (c *Client) settle(ctx context.Context, queue string, receipts []string, disposition disposition) ([]*ReceiptError, error) {
+	return inChunks(receipts, func(part []string) ([]*bbqv1.ReceiptFailure, error) {
+		if disposition.ack {
+			response, err := c.Queues.Ack(ctx, &bbqv1.AckRequest{Queue: queue, Receipts: part})
+			return response.GetFailures(), err
+		}
+		request := &bbqv1.NackRequest{Queue: queue, Receipts: part, DeadLetter: disposition.deadLetter, Reason: disposition.reason, Unstarted: disposition.unstarted}
+		if disposition.delayed {
+			request.Delay = durationpb.New(disposition.delay)
+		}
+		response, err := c.Queues.Nack(ctx, request)
+		return response.GetFailures(), err
+	})
+}
+
+// inChunks splits receipts into calls of at most receiptsMax.
+func inChunks(receipts []string, call func([]string) ([]*bbqv1.ReceiptFailure, error)) ([]*ReceiptError, error) {
+	var failed []*ReceiptError
+	for part := range slices.Chunk(receipts, receiptsMax) {
+		more, err := call(part)
+		if err != nil {
+			return nil, err
+		}
+		for _, failure := range more {
+			failed = append(failed, receiptError(failure))
+		}
+	}
+	return failed, nil
+}
+
+// settler returns the batcher for the acks and nacks of one queue.
+func (c *Client) settler(queue string) *batcher[tracedSettlement, struct{}] {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	settler, ok := c.settlers[queue]
+	if !ok {
+		settle := func(batch []tracedSettlement) []outcome[struct{}] { return c.settleAll(queue, batch) }
+		// Without yielding, the first ack is sent by itself, and the acks of runnable handlers wait a whole
+		// round trip.
+		settler = &batcher[tracedSettlement, struct{}]{call: settle, itemsMax: receiptsMax, gather: runtime.Gosched}
+		c.settlers[queue] = settler
+	}
+	return settler
+}
+
+func (c *Client) settleAll(queue string, batch []tracedSettlement) []outcome[struct{}] {
+	groups := map[disposition][]string{}
+	// A call belongs to the trace of its first receipt.
+	spans := map[disposition]trace.SpanContext{}
+	for _, settlement := range batch {
+		if len(groups[settlement.disposition]) == 0 {
+			spans[settlement.disposition] = settlement.span
+		}
+		groups[settlement.disposition] = append(groups[settlement.disposition], settlement.receipt)
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, settleTimeout)
+	defer cancel()
+	var mutex sync.Mutex
+	var running sync.WaitGroup
+	failed := map[settlement]error{}
+	for disposition, receipts := range groups {
+		running.Go(func() {
+			errs, err := c.settle(trace.ContextWithSpanContext(ctx, spans[disposition]), queue, receipts, disposition)
+			mutex.Lock()
+			defer mutex.Unlock()
+			for _, failure := range errs {
+				failed[settlement{failure.Receipt, disposition}] = failure
+			}
+			if err != nil {
+				for _, receipt := range receipts {
+					failed[settlement{receipt, disposition}] = err
+				}
+			}
+		})
+	}
+	running.Wait()
+	outcomes := make([]outcome[struct{}], len(batch))
+	for i, tracedSettlement := range batch {
+		outcomes[i].err = failed[tracedSettlement.settlement]
+	}
+	return outcomes
+}
