@@ -38,10 +38,12 @@ pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
 pub use clock::{ClockView, Wall, wall as wall_clock};
+pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
     ANSWER_BYTES, DELIVERY_OVERHEAD, Delivery, LeaseGuard, Subscription, SubscriptionEvent, Unsent,
 };
 pub use dispatch::ring::{ConsumerRing, Selector};
+pub use dispatch::{DispatchPass, MessageSource, PassLimits, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;
 pub(crate) use maintenance::dead_letters::{attribute_value as attribute, dead_letter_source};

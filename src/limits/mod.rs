@@ -5,21 +5,16 @@
 //! and unauthenticated calls, which can be evicted. `usage` counts what each caller keeps in the broker's
 //! memory. `quotas` enforces the fixed limits that an operator sets for a namespace.
 
-mod caller_shares;
-mod name_shares;
-mod publisher_shares;
 mod quotas;
 mod semaphore;
 mod slots;
-mod unsaved;
+mod usage;
 
-pub(crate) use caller_shares::{CallerUsage, tracked_unscheduled};
-pub(crate) use name_shares::ResourceUsage;
 pub(crate) use quotas::{NamespaceChange, NamespaceUsage, QuotaExceeded};
 pub(crate) use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
-pub(crate) use unsaved::MemtableUsage;
+pub(crate) use usage::{CallerUsage, MemtableUsage, ResourceUsage, tracked_unscheduled};
 
 /// The name of a caller's token. Tokens with the same name share their limits.
 pub(crate) type CallerName = std::sync::Arc<str>;

@@ -1,32 +1,33 @@
-//! Quotas of namespaces: how many queues, messages and bytes each may have.
+//! Namespace quotas: fixed limits on the number of queues, messages and bytes.
 //!
-//! The leader counts; it is no part of the state. Workers go on in a full namespace as long as they
-//! publish no more than they ack. Without quotas, nothing is counted.
+//! The leader computes the usage; it is not part of the replicated state. Namespaces without a quota are
+//! not counted. In a full namespace, a transaction still succeeds if it publishes no more than it acks, so
+//! that workers can drain it.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bbq_engine::{Engine, Queue};
 use bbq_types::{DEFAULT_QUOTA_KEY, NamespaceQuota, QueueId, QueueName};
 
-/// Queues, messages and bytes. A change may be negative.
+/// Queues, messages and bytes. Signed, so that it can also hold a difference.
 type Amounts = [i128; 3];
-const THINGS: [&str; 3] = ["queues", "messages", "bytes"];
+const UNITS: [&str; 3] = ["queues", "messages", "bytes"];
 
-/// A namespace would have more than its quota.
+/// A request would take a namespace over its quota.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "namespace {namespace:?} would have {wanted} {things}, its quota is {limit} (quotas.namespaces); \
-     make room there, or ask for a larger quota"
+    "namespace {namespace:?} would have {wanted} {unit}, its quota is {limit} (quotas.namespaces); \
+     free some of them, or ask for a larger quota"
 )]
 pub struct QuotaExceeded {
-    /// Empty for names without a `/`.
+    /// Empty for the default namespace.
     pub namespace: String,
-    things: &'static str,
+    unit: &'static str,
     wanted: u64,
     limit: u64,
 }
 
-/// How a call would change its namespace. No call concerns two.
+/// How a request would change the usage of its namespace. A request never spans namespaces.
 #[derive(Default)]
 pub(crate) struct NamespaceChange<'a> {
     namespace: &'a str,
@@ -36,12 +37,12 @@ pub(crate) struct NamespaceChange<'a> {
 
 pub(crate) struct NamespaceUsage {
     quotas: BTreeMap<String, NamespaceQuota>,
-    /// Only namespaces with a quota and a queue.
+    /// Only namespaces with a quota and at least one queue.
     used: HashMap<String, Amounts>,
     counted: HashMap<QueueId, (QueueName, Amounts)>,
 }
 
-fn add(to: &mut Amounts, more: Amounts) {
+fn accumulate(to: &mut Amounts, more: Amounts) {
     to.iter_mut().zip(more).for_each(|(to, more)| *to += more);
 }
 
@@ -52,11 +53,11 @@ impl<'a> NamespaceChange<'a> {
 
     pub(crate) fn add(&mut self, queue: &'a Queue, messages: u64, bytes: u64) {
         self.namespace = queue.record().name.namespace();
-        add(&mut self.added, [0, messages.into(), bytes.into()]);
+        accumulate(&mut self.added, [0, messages.into(), bytes.into()]);
     }
 
     pub(crate) fn remove(&mut self, messages: u64, bytes: u64) {
-        add(&mut self.removed, [0, messages.into(), bytes.into()]);
+        accumulate(&mut self.removed, [0, messages.into(), bytes.into()]);
     }
 }
 
@@ -65,12 +66,12 @@ impl NamespaceUsage {
         Self { quotas, used: HashMap::new(), counted: HashMap::new() }
     }
 
-    /// Whether a quota holds for this queue.
+    /// Whether a quota applies to `queue`.
     pub(crate) fn covers(&self, queue: QueueId) -> bool {
         self.counted.contains_key(&queue)
     }
 
-    /// Begins to count a queue that is new, or new to this leader.
+    /// Starts counting a queue that was just created, or that existed when this node became leader.
     pub(crate) fn delivery_state(&mut self, engine: &Engine, id: QueueId, name: &QueueName) {
         if self.quota(name.namespace()).is_some() {
             self.used.entry(name.namespace().to_owned()).or_default();
@@ -79,14 +80,14 @@ impl NamespaceUsage {
         }
     }
 
-    /// A queue has changed, or is gone.
+    /// Recounts a queue after it changed or was deleted.
     pub(crate) fn refresh(&mut self, engine: &Engine, id: QueueId) {
         let Some((name, counted)) = self.counted.get_mut(&id) else { return };
         let Some(used) = self.used.get_mut(name.namespace()) else { return };
         let depth = engine.queue(id).map(Queue::depth);
-        add(used, counted.map(|amount| -amount));
+        accumulate(used, counted.map(|amount| -amount));
         *counted = depth.map_or([0; 3], |depth| [1, depth.messages().into(), depth.bytes.into()]);
-        add(used, *counted);
+        accumulate(used, *counted);
         if *used == [0; 3] {
             self.used.remove(name.namespace());
         }
@@ -96,17 +97,19 @@ impl NamespaceUsage {
     }
 
     pub(crate) fn check(&self, change: &NamespaceChange<'_>) -> Result<(), QuotaExceeded> {
-        let &NamespaceChange { namespace, added: come, removed: go } = change;
+        let &NamespaceChange { namespace, added, removed } = change;
         let Some(quota) = self.quota(namespace) else { return Ok(()) };
         let used = self.used.get(namespace).copied().unwrap_or_default();
-        for (at, limit) in [quota.queues, quota.messages, quota.bytes].into_iter().enumerate() {
-            let Some(limit) = limit.filter(|_| come[at] > 0) else { continue };
-            let wanted = u64::try_from(used[at] + come[at] - go[at]).unwrap_or(u64::MAX);
-            // Dead letters grow by their reasons. Without a second bound, a caller could trade those for bodies again and again.
-            if wanted > if come[at] > go[at] { limit } else { limit.saturating_mul(2) } {
+        for (index, limit) in [quota.queues, quota.messages, quota.bytes].into_iter().enumerate() {
+            let Some(limit) = limit.filter(|_| added[index] > 0) else { continue };
+            let wanted = u64::try_from(used[index] + added[index] - removed[index]).unwrap_or(u64::MAX);
+            // Dead-lettering adds a reason to a message and is exempt from the quota. A request that does
+            // not grow the usage is still capped at twice the quota; otherwise a caller could repeatedly
+            // trade those extra bytes for larger bodies.
+            if wanted > if added[index] > removed[index] { limit } else { limit.saturating_mul(2) } {
                 return Err(QuotaExceeded {
                     namespace: namespace.to_owned(),
-                    things: THINGS[at],
+                    unit: UNITS[index],
                     wanted,
                     limit,
                 });

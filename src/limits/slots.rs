@@ -1,14 +1,11 @@
-//! Places for guests that may have to go again when others need them.
+//! A fixed number of slots whose occupants, such as connections, can be evicted to admit new ones.
 //!
-//! Always true:
-//! - at most `limit` places are taken;
-//! - a newcomer gets in as long as there is a guest whose place was not kept. When all are taken it gets the oldest of the owner
-//!   that has the most;
-//! - an owner keeps no more than its share, but `least` places in any case: if that is one too many, the owner that keeps the most
-//!   loses one;
-//! - a sixteenth of the places is never kept, so that newcomers get in.
+//! A slot starts out evictable and can be pinned. Methods return the evicted occupant; the caller closes it.
 //!
-//! It ends nobody itself: whoever lets a newcomer in, or keeps a place, tells the guest that lost its own.
+//! Invariants:
+//! - When all slots are taken, a newcomer evicts the oldest evictable occupant of the owner with the most.
+//! - A sixteenth of the slots is never pinned, so that newcomers can always get in.
+//! - An owner can pin its fair share. To reach `minimum`, it can evict from the owner with the most pins.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -18,198 +15,204 @@ use bbq_types::remaining_share;
 
 use super::ShareExhausted;
 
-/// All places. Clones are the same ones.
+/// A table of slots for occupants `T` of owners `K`. Clones share the table.
 #[derive(Debug)]
-pub struct Slots<K, G>(Arc<Mutex<PlaceTable<K, G>>>);
+pub struct Slots<K, T>(Arc<Mutex<SlotTable<K, T>>>);
 
-/// A place, free again when this is dropped.
+/// An occupied slot. Freed on drop.
 #[derive(Debug)]
-pub struct Slot<K: Eq + Hash, G> {
-    places: Slots<K, G>,
-    number: u64,
-    hold: Mutex<Firmness<K>>,
+pub struct Slot<K: Eq + Hash, T> {
+    slots: Slots<K, T>,
+    id: u64,
+    eviction: Mutex<Eviction<K>>,
 }
 
-/// How firmly a place is held.
+/// Whether a slot can be evicted, and the owner that it is charged to.
 #[derive(Debug)]
-enum Firmness<K> {
-    /// Until a newcomer needs it.
-    Loose(K),
-    /// For as long as the guest stays.
-    Kept(K),
+enum Eviction<K> {
+    Evictable(K),
+    Pinned(K),
 }
 
 #[derive(Debug)]
-struct PlaceTable<K, G> {
+struct SlotTable<K, T> {
     limit: u64,
-    /// The number of places that each owner is guaranteed, however many others use.
-    least: u64,
-    loose: Guests<K, G>,
-    kept: Guests<K, G>,
+    /// The number of slots that each owner may pin regardless of its fair share.
+    minimum: u64,
+    evictable: Occupants<K, T>,
+    pinned: Occupants<K, T>,
     next: u64,
 }
 
-/// Guests by owner, the oldest first; only owners that have some.
+/// Occupants by owner, oldest first.
 #[derive(Debug)]
-struct Guests<K, G> {
-    by_owner: HashMap<K, BTreeMap<u64, G>>,
+struct Occupants<K, T> {
+    by_owner: HashMap<K, BTreeMap<u64, T>>,
     count: u64,
 }
 
-impl<K, G> Clone for Slots<K, G> {
+impl<K, T> Clone for Slots<K, T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<K: Eq + Hash + Clone, G> Slots<K, G> {
-    /// So many places, all free, of which each owner may keep `least`.
+impl<K: Eq + Hash + Clone, T> Slots<K, T> {
+    /// Creates `limit` free slots, of which each owner may pin at least `minimum`.
     #[must_use]
-    pub fn new(limit: u64, least: u64) -> Self {
-        let table = PlaceTable { limit, least, loose: Guests::default(), kept: Guests::default(), next: 0 };
+    pub fn new(limit: u64, minimum: u64) -> Self {
+        let table = SlotTable {
+            limit,
+            minimum,
+            evictable: Occupants::default(),
+            pinned: Occupants::default(),
+            next: 0,
+        };
         Self(Arc::new(Mutex::new(table)))
     }
 
-    /// Lets a guest in, perhaps in the place of another, which is returned and has to be told.
+    /// Admits `occupant` to an evictable slot. Also returns the occupant that was evicted for it, if any.
     ///
     /// # Errors
-    /// If all places are kept.
-    pub fn admit(&self, owner: &K, guest: G) -> Result<(Slot<K, G>, Option<G>), ShareExhausted> {
+    /// If all slots are pinned.
+    pub fn admit(&self, owner: &K, occupant: T) -> Result<(Slot<K, T>, Option<T>), ShareExhausted> {
         let mut table = self.lock();
-        let mut loser = None;
-        if table.loose.count + table.kept.count >= table.limit {
-            loser = table.loose.take_oldest(owner);
-            if loser.is_none() {
+        let mut victim = None;
+        if table.evictable.count + table.pinned.count >= table.limit {
+            victim = table.evictable.evict_oldest(owner);
+            if victim.is_none() {
                 return Err(ShareExhausted { held: 0, limit: table.limit });
             }
         }
-        let number = table.next;
+        let id = table.next;
         table.next += 1;
-        table.loose.insert(owner.clone(), number, guest);
+        table.evictable.insert(owner.clone(), id, occupant);
         drop(table);
-        let hold = Mutex::new(Firmness::Loose(owner.clone()));
-        Ok((Slot { places: self.clone(), number, hold }, loser))
+        let eviction = Mutex::new(Eviction::Evictable(owner.clone()));
+        Ok((Slot { slots: self.clone(), id, eviction }, victim))
     }
 }
 
-impl<K, G> Slots<K, G> {
-    fn lock(&self) -> MutexGuard<'_, PlaceTable<K, G>> {
+impl<K, T> Slots<K, T> {
+    fn lock(&self) -> MutexGuard<'_, SlotTable<K, T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K, G> Default for Guests<K, G> {
+impl<K, T> Default for Occupants<K, T> {
     fn default() -> Self {
         Self { by_owner: HashMap::new(), count: 0 }
     }
 }
 
-impl<K: Eq + Hash, G> Guests<K, G> {
-    fn of(&self, owner: &K) -> u64 {
-        self.by_owner.get(owner).map_or(0, |guests| guests.len() as u64)
+impl<K: Eq + Hash, T> Occupants<K, T> {
+    fn count_of(&self, owner: &K) -> u64 {
+        self.by_owner.get(owner).map_or(0, |occupants| occupants.len() as u64)
     }
 
-    fn insert(&mut self, owner: K, number: u64, guest: G) {
-        self.by_owner.entry(owner).or_default().insert(number, guest);
+    fn insert(&mut self, owner: K, id: u64, occupant: T) {
+        self.by_owner.entry(owner).or_default().insert(id, occupant);
         self.count += 1;
     }
 
-    fn remove(&mut self, owner: &K, number: u64) -> Option<G> {
-        let guests = self.by_owner.get_mut(owner)?;
-        let guest = guests.remove(&number)?;
+    fn remove(&mut self, owner: &K, id: u64) -> Option<T> {
+        let occupants = self.by_owner.get_mut(owner)?;
+        let occupant = occupants.remove(&id)?;
         self.count -= 1;
-        if guests.is_empty() {
+        if occupants.is_empty() {
             self.by_owner.remove(owner);
         }
-        Some(guest)
+        Some(occupant)
     }
 
-    /// The owner with the most guests. `newcomer` wins a tie.
-    fn largest(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, G>)> {
-        self.by_owner.iter().max_by_key(|(owner, guests)| (guests.len(), *owner == newcomer))
-    }
-}
-
-impl<K: Eq + Hash + Clone, G> Guests<K, G> {
-    /// Takes the oldest of whoever has the most.
-    fn take_oldest(&mut self, newcomer: &K) -> Option<G> {
-        let (owner, guests) = self.largest(newcomer)?;
-        let (owner, number) = (owner.clone(), *guests.keys().next()?);
-        self.remove(&owner, number)
+    /// The owner with the most occupants. In a tie it is `newcomer`, which then evicts one of its own.
+    fn largest(&self, newcomer: &K) -> Option<(&K, &BTreeMap<u64, T>)> {
+        self.by_owner.iter().max_by_key(|(owner, occupants)| (occupants.len(), *owner == newcomer))
     }
 }
 
-impl<K: Eq + Hash + Clone, G> PlaceTable<K, G> {
-    /// Makes room for one more place that `owner` keeps, if it may have one. Who lost its own for that.
-    fn make_room_to_keep(&mut self, owner: &K) -> Result<Option<G>, ShareExhausted> {
-        let (own, most) = (self.kept.of(owner), self.limit - self.limit / 16);
-        if remaining_share(most, self.kept.count, own) > 0 || (own < self.least && self.kept.count < most) {
+impl<K: Eq + Hash + Clone, T> Occupants<K, T> {
+    /// Removes the oldest occupant of the owner that has the most.
+    fn evict_oldest(&mut self, newcomer: &K) -> Option<T> {
+        let (owner, occupants) = self.largest(newcomer)?;
+        let (owner, id) = (owner.clone(), *occupants.keys().next()?);
+        self.remove(&owner, id)
+    }
+}
+
+impl<K: Eq + Hash + Clone, T> SlotTable<K, T> {
+    /// Checks that `owner` may pin another slot. Returns the occupant that was evicted for it, if any.
+    fn reserve_pin(&mut self, owner: &K) -> Result<Option<T>, ShareExhausted> {
+        let (own, pinned_max) = (self.pinned.count_of(owner), self.limit - self.limit / 16);
+        if remaining_share(pinned_max, self.pinned.count, own) > 0
+            || (own < self.minimum && self.pinned.count < pinned_max)
+        {
             return Ok(None);
         }
-        let largest = self.kept.largest(owner).map_or(0, |(_, guests)| guests.len() as u64);
-        // Or both would take it from each other for ever.
-        if own < self.least && own + 1 < largest {
-            return Ok(self.kept.take_oldest(owner));
+        let largest = self.pinned.largest(owner).map_or(0, |(_, occupants)| occupants.len() as u64);
+        // Require a lead of two, or two owners would keep evicting each other.
+        if own < self.minimum && own + 1 < largest {
+            return Ok(self.pinned.evict_oldest(owner));
         }
         Err(ShareExhausted { held: own, limit: self.limit })
     }
 }
 
-impl<K: Eq + Hash + Clone, G> Slot<K, G> {
-    /// Keeps the place for as long as the guest stays, and counts it for `owner`. Once it is kept that changes no more. Another
-    /// guest may lose its place for that; it is returned and has to be told.
+impl<K: Eq + Hash + Clone, T> Slot<K, T> {
+    /// Protects the slot from newcomers and charges it to `owner`. Does nothing if it is already pinned.
+    /// Returns the occupant that was evicted to give `owner` its minimum, if any.
     ///
     /// # Errors
-    /// If that owner keeps its share already.
-    pub fn pin(&self, owner: &K) -> Result<Option<G>, ShareExhausted> {
-        let mut hold = self.lock();
-        let Firmness::Loose(guest_of) = &*hold else { return Ok(None) };
-        let mut table = self.places.lock();
-        // If it is not there, it has lost its place, and is about to go.
-        let Some(guest) = table.loose.remove(guest_of, self.number) else { return Ok(None) };
-        let room = table.make_room_to_keep(owner);
-        if room.is_err() {
-            table.loose.insert(guest_of.clone(), self.number, guest);
-            return room;
+    /// If `owner` has already pinned its share.
+    pub fn pin(&self, owner: &K) -> Result<Option<T>, ShareExhausted> {
+        let mut eviction = self.lock();
+        let Eviction::Evictable(previous_owner) = &*eviction else { return Ok(None) };
+        let mut table = self.slots.lock();
+        // An occupant that is missing has been evicted and is about to close.
+        let Some(occupant) = table.evictable.remove(previous_owner, self.id) else { return Ok(None) };
+        let reserved = table.reserve_pin(owner);
+        if reserved.is_err() {
+            table.evictable.insert(previous_owner.clone(), self.id, occupant);
+            return reserved;
         }
-        table.kept.insert(owner.clone(), self.number, guest);
+        table.pinned.insert(owner.clone(), self.id, occupant);
         drop(table);
-        *hold = Firmness::Kept(owner.clone());
-        room
+        *eviction = Eviction::Pinned(owner.clone());
+        reserved
     }
 
-    /// Gives up the right to stay: the next newcomer that needs a place may have this one.
+    /// Makes the slot evictable again.
     pub fn unpin(&self) {
-        let mut hold = self.lock();
-        if let Firmness::Kept(owner) = &*hold {
+        let mut eviction = self.lock();
+        if let Eviction::Pinned(owner) = &*eviction {
             let owner = owner.clone();
-            let mut table = self.places.lock();
-            if let Some(guest) = table.kept.remove(&owner, self.number) {
-                table.loose.insert(owner.clone(), self.number, guest);
+            let mut table = self.slots.lock();
+            if let Some(occupant) = table.pinned.remove(&owner, self.id) {
+                table.evictable.insert(owner.clone(), self.id, occupant);
             }
-            *hold = Firmness::Loose(owner);
+            *eviction = Eviction::Evictable(owner);
         }
     }
 }
 
-impl<K: Eq + Hash, G> Slot<K, G> {
-    fn lock(&self) -> MutexGuard<'_, Firmness<K>> {
-        self.hold.lock().unwrap_or_else(PoisonError::into_inner)
+impl<K: Eq + Hash, T> Slot<K, T> {
+    fn lock(&self) -> MutexGuard<'_, Eviction<K>> {
+        self.eviction.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K: Eq + Hash, G> Drop for Slot<K, G> {
+impl<K: Eq + Hash, T> Drop for Slot<K, T> {
     fn drop(&mut self) {
-        let hold = self.hold.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut table = self.places.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Nobody is there if another has the place.
-        let guest = match hold {
-            Firmness::Loose(owner) => table.loose.remove(owner, self.number),
-            Firmness::Kept(owner) => table.kept.remove(owner, self.number),
+        let eviction = self.eviction.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // An evicted occupant is no longer in the table.
+        let occupant = match eviction {
+            Eviction::Evictable(owner) => table.evictable.remove(owner, self.id),
+            Eviction::Pinned(owner) => table.pinned.remove(owner, self.id),
         };
         drop(table);
-        // Dropping a guest may run any code, so do it outside the lock.
-        drop(guest);
+        // Dropping an occupant can run arbitrary code, so do it outside the lock.
+        drop(occupant);
     }
 }
 
@@ -219,103 +222,104 @@ mod tests {
 
     type Held = Vec<Slot<&'static str, u32>>;
 
-    /// Lets guests in, numbered as they come, and says who had to go.
+    /// Admits `occupants`, and returns their slots and the evicted occupants.
     fn fill(
-        places: &Slots<&'static str, u32>,
+        slots: &Slots<&'static str, u32>,
         owner: &'static str,
-        guests: std::ops::Range<u32>,
+        occupants: std::ops::Range<u32>,
     ) -> (Held, Vec<u32>) {
-        let entered = guests.map(|guest| places.admit(&owner, guest).unwrap());
-        let (held, losers): (Vec<_>, Vec<_>) = entered.unzip();
-        (held, losers.into_iter().flatten().collect())
+        let entered = occupants.map(|occupant| slots.admit(&owner, occupant).unwrap());
+        let (held, victims): (Vec<_>, Vec<_>) = entered.unzip();
+        (held, victims.into_iter().flatten().collect())
     }
 
-    /// How many may have to go, and how many stay.
-    fn taken<K>(places: &Slots<K, u32>) -> (u64, u64) {
-        let table = places.lock();
-        (table.loose.count, table.kept.count)
+    /// The number of evictable and of pinned slots.
+    fn taken<K>(slots: &Slots<K, u32>) -> (u64, u64) {
+        let table = slots.lock();
+        (table.evictable.count, table.pinned.count)
     }
 
     #[test]
-    fn a_flood_from_one_address_replaces_itself_and_keeps_nobody_out() {
-        let places = Slots::new(10, 0);
-        let (honest, _) = fill(&places, "honest", 0..1);
-        let (flood, losers) = fill(&places, "flood", 100..200);
-        assert_eq!(losers, (100..191).collect::<Vec<_>>(), "the oldest of its own");
-        let (newcomer, losers) = fill(&places, "newcomer", 1..4);
-        assert!(losers.len() == 3 && losers.iter().all(|&loser| loser >= 191), "{losers:?}");
-        assert_eq!(taken(&places), (10, 0));
+    fn a_flood_from_one_address_evicts_only_itself() {
+        let slots = Slots::new(10, 0);
+        let (honest, _) = fill(&slots, "honest", 0..1);
+        let (flood, victims) = fill(&slots, "flood", 100..200);
+        assert_eq!(victims, (100..191).collect::<Vec<_>>(), "the flood evicts its own oldest");
+        let (newcomer, victims) = fill(&slots, "newcomer", 1..4);
+        assert!(victims.len() == 3 && victims.iter().all(|&victim| victim >= 191), "{victims:?}");
+        assert_eq!(taken(&slots), (10, 0));
         drop((honest, flood, newcomer));
-        let table = places.lock();
-        assert_eq!((table.loose.count, table.loose.by_owner.len()), (0, 0));
+        let table = slots.lock();
+        assert_eq!((table.evictable.count, table.evictable.by_owner.len()), (0, 0));
     }
 
     #[test]
-    fn a_kept_place_is_for_its_guest_and_counts_for_its_new_owner() {
-        let places = Slots::new(8, 0);
-        let mut kept = Vec::new();
-        for guest in 0..4 {
-            let (place, _) = places.admit(&"address", guest).unwrap();
-            place.pin(&"token").unwrap();
-            place.pin(&"other").unwrap();
-            kept.push(place);
+    fn a_pinned_slot_is_not_evicted_and_is_charged_to_its_new_owner() {
+        let slots = Slots::new(8, 0);
+        let mut pinned = Vec::new();
+        for occupant in 0..4 {
+            let (slot, _) = slots.admit(&"address", occupant).unwrap();
+            slot.pin(&"token").unwrap();
+            slot.pin(&"other").unwrap();
+            pinned.push(slot);
         }
-        let (fifth, _) = places.admit(&"address", 4).unwrap();
+        let (fifth, _) = slots.admit(&"address", 4).unwrap();
         assert_eq!(fifth.pin(&"token"), Err(ShareExhausted { held: 4, limit: 8 }));
         assert_eq!(fifth.pin(&"other"), Ok(None));
-        let (guests, losers) = fill(&places, "address", 5..50);
-        assert_eq!(losers.len(), 45 - 3, "those that are kept stay: {losers:?}");
-        drop((kept, fifth, guests));
-        assert_eq!(taken(&places), (0, 0));
+        let (occupants, victims) = fill(&slots, "address", 5..50);
+        assert_eq!(victims.len(), 45 - 3, "pinned slots stay: {victims:?}");
+        drop((pinned, fifth, occupants));
+        assert_eq!(taken(&slots), (0, 0));
     }
 
     #[test]
-    fn only_when_all_are_kept_nobody_gets_in() {
-        let places = Slots::new(1, 0);
-        let (only, _) = places.admit(&"a", 1).unwrap();
+    fn admission_fails_only_when_all_slots_are_pinned() {
+        let slots = Slots::new(1, 0);
+        let (only, _) = slots.admit(&"a", 1).unwrap();
         only.pin(&"token").unwrap();
-        assert_eq!(places.admit(&"b", 2).unwrap_err(), ShareExhausted { held: 0, limit: 1 });
+        assert_eq!(slots.admit(&"b", 2).unwrap_err(), ShareExhausted { held: 0, limit: 1 });
         only.unpin();
-        let (second, loser) = places.admit(&"b", 2).unwrap();
-        assert_eq!(loser, Some(1));
-        assert_eq!(only.pin(&"token"), Ok(None), "it is about to go");
+        let (second, victim) = slots.admit(&"b", 2).unwrap();
+        assert_eq!(victim, Some(1));
+        assert_eq!(only.pin(&"token"), Ok(None), "it has been evicted");
         drop((only, second));
-        assert_eq!(taken(&places), (0, 0));
+        assert_eq!(taken(&slots), (0, 0));
     }
-    /// Lets a guest in and keeps its place, if it may; tells the guests that lose theirs by dropping them.
-    fn keep(places: &Slots<u32, u32>, held: &mut HashMap<u32, Slot<u32, u32>>, owner: u32) -> bool {
-        let guest = u32::try_from(places.lock().next).unwrap();
-        let (place, loser) = places.admit(&owner, guest).unwrap();
-        loser.map(|loser| held.remove(&loser));
-        let kept = place.pin(&owner);
-        if let Ok(loser) = kept {
-            loser.map(|loser| held.remove(&loser).expect("it had a place"));
-            held.insert(guest, place);
+
+    /// Admits an occupant and tries to pin its slot. Drops the slots of evicted occupants.
+    fn admit_and_pin(slots: &Slots<u32, u32>, held: &mut HashMap<u32, Slot<u32, u32>>, owner: u32) -> bool {
+        let occupant = u32::try_from(slots.lock().next).unwrap();
+        let (slot, victim) = slots.admit(&owner, occupant).unwrap();
+        victim.map(|victim| held.remove(&victim));
+        let result = slot.pin(&owner);
+        if let Ok(victim) = result {
+            victim.map(|victim| held.remove(&victim).expect("the evicted occupant had a slot"));
+            held.insert(occupant, slot);
         }
-        kept.is_ok()
+        result.is_ok()
     }
 
     #[test]
-    fn a_new_owner_keeps_a_place_however_many_have_taken_their_share() {
-        let (places, mut held) = (Slots::new(64, 2), HashMap::new());
+    fn a_new_owner_can_pin_its_minimum_in_a_full_table() {
+        let (slots, mut held) = (Slots::new(64, 2), HashMap::new());
         for owner in 0..20 {
-            while keep(&places, &mut held, owner) {}
-            assert!(taken(&places).1 <= 60, "some are left for newcomers");
+            while admit_and_pin(&slots, &mut held, owner) {}
+            assert!(taken(&slots).1 <= 60, "some slots stay unpinned");
         }
-        assert!(keep(&places, &mut held, 99) && keep(&places, &mut held, 99));
-        let all = places.lock().kept.by_owner.values().map(BTreeMap::len).collect::<Vec<_>>();
+        assert!(admit_and_pin(&slots, &mut held, 99) && admit_and_pin(&slots, &mut held, 99));
+        let all = slots.lock().pinned.by_owner.values().map(BTreeMap::len).collect::<Vec<_>>();
         assert!(all.len() == 21 && all.iter().all(|&count| count >= 2), "{all:?}");
     }
 
     #[test]
-    fn owners_that_have_the_least_take_nothing_from_each_other() {
-        let (places, mut held) = (Slots::new(16, 4), HashMap::new());
+    fn owners_below_the_minimum_do_not_evict_each_other() {
+        let (slots, mut held) = (Slots::new(16, 4), HashMap::new());
         for owner in (0..30).chain(0..30) {
-            while keep(&places, &mut held, owner) {}
+            while admit_and_pin(&slots, &mut held, owner) {}
         }
         assert_eq!(held.len(), 15);
-        let before = places.lock().kept.by_owner.keys().copied().collect::<std::collections::BTreeSet<_>>();
-        assert_eq!(before.len(), 15, "one each, and it stays so");
-        assert!(!keep(&places, &mut held, 99));
+        let before = slots.lock().pinned.by_owner.keys().copied().collect::<std::collections::BTreeSet<_>>();
+        assert_eq!(before.len(), 15, "one slot each");
+        assert!(!admit_and_pin(&slots, &mut held, 99));
     }
 }

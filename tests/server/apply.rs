@@ -137,7 +137,7 @@ async fn a_file_that_cannot_be_is_refused_as_a_whole() {
         ("[queues.a]\ndead_letter_queue = \"team/b\"", "team/b is in another namespace"),
         ("[topics.t]\nbindings = [{ queue = \"nobody\" }]", "add [queues.\"nobody\"]"),
         ("[topics.\"team/t\"]\nbindings = [{ queue = \"made\" }]", "in the same namespace"),
-        ("[topics.t]\nbindings = [{ queue = \"made\", pattern = \"x..y\" }]", "a word of it is empty"),
+        ("[topics.t]\nbindings = [{ queue = \"made\", pattern = \"x..y\" }]", "it contains an empty word"),
         ("[topics.\"t t\"]", "topic \"t t\""),
         ("[queues.a]\ndead_letter_queue = \"b\"\n[queues.b]\ndead_letter_queue = \"a\"", "a -> b, b -> a"),
         ("[queues.a]\nlease_duration = \"0s\"", "queue a: settings.lease_duration"),

@@ -159,7 +159,7 @@ async fn a_redrive_ends_where_there_is_no_room() {
     server.run(&["queue", "update", "jobs", "--max-messages", "2"]).await.ok();
     let redrive = ["redrive", "dead"];
     let why = server.run(&redrive).await.refused();
-    let says = "2 messages were moved: queue jobs is full: it holds 2 messages, 1 message came";
+    let says = "2 messages were moved: queue jobs is full: it holds 2 messages, the publish adds 1 message";
     assert!(why.contains(says), "{why}");
     assert_eq!((depth(&client, "dead").await.ready, depth(&client, "jobs").await.ready), (1, 2));
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "1"]).await.ok(), "a\n");
@@ -169,7 +169,7 @@ async fn a_redrive_ends_where_there_is_no_room() {
     server.run(&["queue", "create", "tight", "--max-bytes", "10"]).await.ok();
     server.run(&["publish", "dead", &"x".repeat(20)]).await.ok();
     let why = server.run(&["redrive", "dead", "--target", "tight"]).await.refused();
-    assert!(why.contains("never fit into 10 bytes"), "{why}");
+    assert!(why.contains("more than the queue's limit of 10 bytes"), "{why}");
     assert_eq!((depth(&client, "dead").await.ready, depth(&client, "tight").await.ready), (1, 0));
     // One that drops its oldest takes everything.
     server.run(&["queue", "update", "tight", "--overflow", "drop-oldest"]).await.ok();

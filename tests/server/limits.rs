@@ -35,7 +35,10 @@ async fn a_full_queue_refuses_a_publish_and_names_the_way_out() {
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "QUEUE_FULL"));
     assert!(message.contains("max_messages") && message.contains("DROP_OLDEST"), "{message}");
     let never = refusal(raw.queues.publish(request(&["b", "c", "d"], "")).await).3;
-    assert!(never.contains("3 messages at once never fit into 2 messages (max_messages)"), "{never}");
+    assert!(
+        never.contains("has 3 messages, more than the queue's limit of 2 messages (max_messages)"),
+        "{never}"
+    );
     raw.queues.publish(request(&["b"], "")).await.unwrap();
     assert_eq!(server.run(&["subscribe", "q", "--count", "2"]).await.ok(), "a\nb\n");
     raw.queues.publish(request(&["c"], "")).await.unwrap();

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bbq::broker::{BrokerError, ConsumerOptions, Credit, Handle};
-use bbq_types as types;
 use rand::RngExt as _;
 
 use super::clocks::Clocks;

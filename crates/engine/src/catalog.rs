@@ -1,14 +1,16 @@
-//! Queues come, change and go.
+//! Creating, updating and deleting queues.
 //!
-//! Always true: whoever follows the names of dead-letter queues comes to an end.
+//! Invariants:
+//! - The `dead_letter_queue` settings form no cycle.
+//! - A queue cannot be deleted while a binding or another queue's `dead_letter_queue` refers to it.
 
-use bbq_types::{Change, QueueId, QueueName, QueueRecord, QueueSettings, Sequence, SubQueue, Timestamp};
+use bbq_types::{Change, QueueId, QueueName, QueueRecord, QueueSettings, Timestamp};
 
 use super::outcome::{Created, Effects, Outcome, Updated};
 use super::{Engine, Queue};
 
-/// A queue that has more in flight is not dropped by the engine itself.
-const REMAINS_MIN: usize = 10_000;
+/// A deleted queue with more tracked messages than this is handed to the caller as [`crate::Garbage`].
+const GARBAGE_TRACKED_MIN: usize = 10_000;
 
 impl Engine {
     pub(super) fn create(&mut self, name: QueueName, settings: QueueSettings, now: Timestamp) -> Outcome {
@@ -16,7 +18,7 @@ impl Engine {
             return Outcome::Created(unchanged);
         }
         let id = self.record.next_queue;
-        self.record.next_queue = QueueId(id.0.checked_add(1).expect("fewer than 2^32 queues in a life"));
+        self.record.next_queue = QueueId(id.0.checked_add(1).expect("fewer than 2^32 queues were created"));
         self.names.insert(name.clone(), id);
         self.update_dead_letter_index(id, None, settings.dead_letter_queue.clone());
         self.queues.insert(id, Queue::new(QueueRecord::new(id, name, settings, now)));
@@ -24,7 +26,7 @@ impl Engine {
         Outcome::Created(Created::New(id))
     }
 
-    /// Why creating a queue would change nothing; none if the queue would be made.
+    /// Predicts the result of creating a queue. `None` means that a new queue would be created.
     #[must_use]
     pub fn check_create(&self, name: &QueueName, settings: &QueueSettings) -> Option<Created> {
         match self.queue_by_name(name) {
@@ -34,7 +36,7 @@ impl Engine {
         }
     }
 
-    /// Why a queue can't have these settings; none if it can.
+    /// Returns why `queue` cannot be given `settings`, or `None` if it can.
     #[must_use]
     pub fn check_update(&self, queue: &Queue, settings: &QueueSettings) -> Option<Updated> {
         if queue.depth().messages() > 0
@@ -47,8 +49,8 @@ impl Engine {
 
     pub(super) fn update(&mut self, id: QueueId, settings: QueueSettings) -> Outcome {
         let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
-        if let Some(refused) = self.check_update(queue, &settings) {
-            return Outcome::Updated(refused);
+        if let Some(rejection) = self.check_update(queue, &settings) {
+            return Outcome::Updated(rejection);
         }
         let (old, new) = (queue.settings().dead_letter_queue.clone(), settings.dead_letter_queue.clone());
         self.update_dead_letter_index(id, old, new);
@@ -63,80 +65,38 @@ impl Engine {
         if let Some((topic, binding)) = self.topics.binding_of(id) {
             return Outcome::QueueBound { topic, binding };
         }
-        if let Some(by) = self.dead_letter_sources(&queue.record().name).next() {
-            return Outcome::DeadLetterQueueOf(by.record().name.clone());
+        if let Some(source) = self.dead_letter_sources(&queue.record().name).next() {
+            return Outcome::DeadLetterQueueOf(source.record().name.clone());
         }
         let Some(queue) = self.queues.remove(&id) else { return Outcome::NoQueue };
         self.names.remove(&queue.record().name);
         self.update_dead_letter_index(id, queue.settings().dead_letter_queue.clone(), None);
         self.dirty.remove(&id);
         self.deduplication_ids -= queue.deduplication.len();
-        queue.deduplication.noted.map(|at| self.prune_schedule.remove(&(at, id)));
+        queue.deduplication.prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
         self.blocked -= queue.blocked_count();
         self.tracked -= queue.tracked_count();
         self.scheduled -= queue.scheduled_count();
-        self.holders.delete(id);
+        self.lease_owners.delete(id);
         effects.changes.push(Change::Deleted { queue: id });
         let messages = queue.depth().messages();
         let timers = self.timers.take(id);
-        if queue.tracked_count() > REMAINS_MIN {
+        if queue.tracked_count() > GARBAGE_TRACKED_MIN {
             self.garbage.push(Box::new((queue, timers)));
         }
         Outcome::Deleted { messages }
     }
 
-    pub(super) fn purge(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
-        let untracked = self.purge_untracked(id, effects);
-        let all = (Sequence(0), Sequence(u64::MAX));
-        match (untracked, self.purge_tracked(id, all, u32::MAX, effects)) {
-            (Outcome::Purged { messages }, Outcome::PurgedPart { messages: more, .. }) => {
-                Outcome::Purged { messages: messages + more }
-            }
-            _ => Outcome::NoQueue,
-        }
+    /// The queues whose dead-letter queue is `dead_letter_queue`, in id order.
+    pub fn dead_letter_sources(&self, dead_letter_queue: &QueueName) -> impl Iterator<Item = &Queue> {
+        self.dead_letter_sources
+            .get(dead_letter_queue)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.queues.get(id))
     }
 
-    /// Takes all that is untracked; that costs no more if it is more.
-    pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        let deleted = queue.deleted_count();
-        let messages = queue.record().sub_queues.messages() - deleted as u64;
-        queue.purge_untracked(effects);
-        self.tracked -= deleted;
-        self.dirty.insert(id);
-        Outcome::Purged { messages }
-    }
-
-    /// Takes what nobody holds of up to `limit` messages that are tracked or blocked, from one up to another.
-    pub(super) fn purge_tracked(
-        &mut self,
-        id: QueueId,
-        (from, until): (Sequence, Sequence),
-        limit: u32,
-        effects: &mut Effects,
-    ) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
-        let most = usize::try_from(limit).unwrap_or(usize::MAX);
-        let (waiting, next) = queue.scan_unleased(from, until, most);
-        for &sequence in &waiting {
-            let blocked = self.queues.get_mut(&id).and_then(|queue| queue.unblock(sequence));
-            if blocked.is_some() {
-                self.blocked -= 1;
-                effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
-            } else {
-                self.settle(id, sequence, effects);
-            }
-        }
-        self.dirty.insert(id);
-        Outcome::PurgedPart { messages: waiting.len() as u64, next }
-    }
-
-    /// The queues that name `dead` as their dead-letter queue, by id.
-    pub fn dead_letter_sources(&self, dead: &QueueName) -> impl Iterator<Item = &Queue> {
-        self.dead_letter_sources.get(dead).into_iter().flatten().filter_map(|id| self.queues.get(id))
-    }
-
-    /// A queue names another dead-letter queue than before.
+    /// Records that the dead-letter queue of `id` changed from `old` to `new`.
     pub(super) fn update_dead_letter_index(
         &mut self,
         id: QueueId,
@@ -159,22 +119,24 @@ impl Engine {
         }
     }
 
-    /// Whether the dead letters of other queues go to this one.
+    /// Whether any queue has `name` as its dead-letter queue.
     #[must_use]
     pub fn is_dead_letter_queue(&self, name: &QueueName) -> bool {
         self.dead_letter_sources.contains_key(name)
     }
 
-    /// The circle that dead-letter queues would form if `name` had these settings.
+    /// The cycle of dead-letter queues that would arise if `name` had `settings`.
     pub(super) fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
         let mut chain = vec![name.clone()];
         let mut next = settings.dead_letter_queue.as_ref();
-        while let Some(dead) = next {
-            chain.push(dead.clone());
-            if dead == name {
+        while let Some(dead_letter_queue) = next {
+            chain.push(dead_letter_queue.clone());
+            if dead_letter_queue == name {
                 return Some(chain);
             }
-            next = self.queue_by_name(dead).and_then(|queue| queue.settings().dead_letter_queue.as_ref());
+            next = self
+                .queue_by_name(dead_letter_queue)
+                .and_then(|queue| queue.settings().dead_letter_queue.as_ref());
         }
         None
     }

@@ -1,7 +1,11 @@
-//! Leases: how they begin, move and end.
+//! The life cycle of a lease: grant, ack, nack, extend, expiry, release and session resume.
 //!
-//! A receipt is a fencing token. Only the latest attempt's receipt settles a message; an ack, and only an ack, that
-//! comes after its lease ended still counts as long as nobody else got the message.
+//! Invariants:
+//! - Only the receipt of the latest attempt is accepted. An ack is still accepted after the lease has
+//!   expired, as long as the message was not leased again.
+//! - In a FIFO queue or within an ordering key, requeueing a message revokes all leases after it. Their
+//!   consumer must not settle them before the earlier message is redelivered.
+//! - After a session resumes, only its new stream holds the session's leases. Receipts stay valid.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -9,29 +13,26 @@ use std::sync::Arc;
 
 use bbq_types::{
     Attempt, Change, CountedAttempts, DeliveryState, DeliveryStatus, Duration, Epoch, Lease, LeaseCandidate,
-    LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, Receipt, ReceiptFailure, Retry, Sequence, SubQueue,
-    Timestamp,
+    LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK,
+    Receipt, ReceiptFailure, Retry, RetryBackoff, Sequence, SessionId, SubQueue, Timestamp,
 };
 
-use super::holders::owner_key;
-use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome};
-use super::requeue::RequeueCause;
+use super::index::{OwnerKey, owner_key};
+use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, Resumed};
 use super::{Engine, Queue};
 
-/// The state of a claim that may still settle its message.
-pub(super) enum ClaimState {
-    /// It holds the message.
-    Leased,
-    /// It held the message last, and nobody has got it since: the lease ended, or its deadline has come and only the
-    /// `Expire` that says so has not.
-    Over,
+/// The state of the lease that a receipt for the latest attempt refers to.
+pub(super) enum LeaseStatus {
+    Active,
+    /// The lease has ended, or its deadline has passed and its timer has yet to fire.
+    Expired,
 }
 
 impl Engine {
     pub(super) fn grant(
         &mut self,
         id: QueueId,
-        offers: &[LeaseTerms],
+        all_terms: &[LeaseTerms],
         candidates: &[LeaseCandidate],
         effects: &mut Effects,
     ) -> Outcome {
@@ -40,55 +41,48 @@ impl Engine {
         let (blocked, tracked) = (queue.blocked_count(), queue.tracked_count());
         let mut granted = Vec::with_capacity(candidates.len());
         let before = effects.changes.len();
-        for &pick in candidates {
-            let sequence = pick.sequence;
-            let Some(place) = pick.terms_index else {
-                let blocked = block(queue, pick, effects);
-                effects.changes.extend(blocked.map(|delivery_state| Change::Tracked {
+        for &candidate in candidates {
+            let sequence = candidate.sequence;
+            let Some(index) = candidate.terms_index else {
+                let blocked = block(queue, candidate, effects);
+                effects.changes.extend(blocked.map(|state| Change::Tracked {
                     queue: id,
                     sequence,
-                    delivery_state,
+                    delivery_state: state,
                 }));
                 continue;
             };
-            let offer = usize::try_from(place).ok().and_then(|place| offers.get(place));
-            let delivery_state = offer.and_then(|offer| take(queue, pick, lease(offer, now, epoch), effects));
-            let Some(delivery_state) = delivery_state else { continue };
-            let DeliveryState { attempt, .. } = delivery_state;
-            granted.push(GrantedLease { sequence, attempt, counted: delivery_state.counted_attempts() });
+            let terms = usize::try_from(index).ok().and_then(|index| all_terms.get(index));
+            let state = terms
+                .and_then(|terms| start_attempt(queue, candidate, new_lease(terms, now, epoch), effects));
+            let Some(state) = state else { continue };
+            let DeliveryState { attempt, .. } = state;
+            granted.push(GrantedLease { sequence, attempt, counted: state.counted_attempts() });
             if queue.at_most_once() {
-                if queue.remove(sequence).is_some_and(|delivery_state| delivery_state.sub_queue.is_delayed())
-                {
+                if queue.remove(sequence).is_some_and(|state| state.sub_queue.is_delayed()) {
                     self.scheduled -= 1;
                 }
-                effects.changes.push(Change::Settled {
-                    queue: id,
-                    sub_queue: delivery_state.sub_queue,
-                    sequence,
-                });
+                effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
             } else {
-                queue.put(sequence, delivery_state.clone());
-                effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state });
+                queue.put(sequence, state.clone());
+                effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
             }
         }
         self.blocked = self.blocked + queue.blocked_count() - blocked;
         self.tracked = self.tracked + queue.tracked_count() - tracked;
         self.dirty.insert(id);
         for change in &effects.changes[before..] {
-            if let Change::Tracked { sequence, delivery_state, .. } = change {
-                self.index(id, *sequence, delivery_state);
+            if let Change::Tracked { sequence, delivery_state: state, .. } = change {
+                self.index(id, *sequence, state);
             }
         }
         Outcome::Leased(granted)
     }
 
     pub(super) fn ack(&mut self, id: QueueId, lease_refs: &[LeaseRef], effects: &mut Effects) -> Outcome {
-        self.lease_ref(id, lease_refs, 0..lease_refs.len(), |engine, sequence, _| match engine {
-            Acting::On(engine) => {
-                engine.settle(id, sequence, effects);
-                Ok(())
-            }
-            Acting::Gone => Ok(()),
+        self.for_each_lease(id, lease_refs, 0..lease_refs.len(), Ok(()), |engine, sequence, _| {
+            engine.settle(id, sequence, effects);
+            Ok(())
         })
     }
 
@@ -100,24 +94,26 @@ impl Engine {
         reason: &Arc<str>,
         effects: &mut Effects,
     ) -> Outcome {
-        // Where there is an order the last goes first, because what was leased after one that goes back goes with it.
-        let in_order = self.queues.get(&id).is_some_and(Queue::is_ordered);
-        let mut places: Vec<_> = (0..lease_refs.len()).collect();
-        if in_order {
-            places.sort_by_key(|&place| Reverse(lease_refs[place].sequence));
+        // In an ordered queue, nack from the back: requeueing a message revokes the leases after it, which
+        // would make their receipts fail.
+        let is_ordered = self.queues.get(&id).is_some_and(Queue::is_ordered);
+        let mut indexes: Vec<_> = (0..lease_refs.len()).collect();
+        if is_ordered {
+            indexes.sort_by_key(|&index| Reverse(lease_refs[index].sequence));
         }
-        self.lease_ref(id, lease_refs, places, |engine, sequence, standing| match (engine, standing) {
-            (Acting::On(engine), ClaimState::Leased) => {
-                engine.requeue(id, sequence, RequeueCause::Nack(retry, reason), effects);
-                Ok(())
+        self.for_each_lease(id, lease_refs, indexes, Err(ReceiptFailure::Gone), |engine, sequence, status| {
+            let cause = RequeueCause::Nack(retry, reason);
+            match status {
+                LeaseStatus::Active => _ = engine.requeue(id, sequence, cause, effects),
+                // An unstarted attempt does not count, even if its deadline has already passed.
+                LeaseStatus::Expired if retry == Retry::Unstarted => {
+                    if engine.requeue(id, sequence, cause, effects) == 0 {
+                        return Err(ReceiptFailure::Expired);
+                    }
+                }
+                LeaseStatus::Expired => return Err(ReceiptFailure::Expired),
             }
-            // Nobody began it, so it matters little whether its deadline has come.
-            (Acting::On(engine), ClaimState::Over) if retry == Retry::Unstarted => {
-                let ended = engine.requeue(id, sequence, RequeueCause::Nack(retry, reason), effects);
-                if ended > 0 { Ok(()) } else { Err(ReceiptFailure::Expired) }
-            }
-            (Acting::On(_), ClaimState::Over) => Err(ReceiptFailure::Expired),
-            (Acting::Gone, _) => Err(ReceiptFailure::Gone),
+            Ok(())
         })
     }
 
@@ -129,14 +125,10 @@ impl Engine {
         effects: &mut Effects,
     ) -> Outcome {
         let now = self.record.now;
-        self.lease_ref(id, lease_refs, 0..lease_refs.len(), |engine, sequence, standing| {
-            match (engine, standing) {
-                (Acting::On(engine), ClaimState::Leased) => {
-                    engine.extend_lease(id, sequence, now, duration, effects)
-                }
-                (Acting::On(_), ClaimState::Over) => Err(ReceiptFailure::Expired),
-                (Acting::Gone, _) => Err(ReceiptFailure::Gone),
-            }
+        let (indexes, if_gone) = (0..lease_refs.len(), Err(ReceiptFailure::Gone));
+        self.for_each_lease(id, lease_refs, indexes, if_gone, |engine, sequence, status| match status {
+            LeaseStatus::Active => engine.extend_lease(id, sequence, now, duration, effects),
+            LeaseStatus::Expired => Err(ReceiptFailure::Expired),
         })
     }
 
@@ -144,56 +136,57 @@ impl Engine {
         &mut self,
         id: QueueId,
         lease_owner: LeaseOwnerId,
-        charged: &CountedAttempts,
+        counted: &CountedAttempts,
         limit: u32,
         effects: &mut Effects,
     ) -> Outcome {
-        let of = (self.record.epoch, lease_owner, id);
-        Outcome::Requeued { messages: self.requeue_leases_of(of, charged, limit, effects) }
+        let key = (self.record.epoch, lease_owner, id);
+        Outcome::Requeued { messages: self.requeue_leases_of(key, counted, limit, effects) }
     }
 
-    /// Ends leases of streams that died with an earlier epoch, of those with sessions if nobody waits for them; how many.
+    /// Releases up to `limit` leases held by streams of earlier epochs, and returns how many ended.
     pub(super) fn release_old_streams(&mut self, limit: u32, sessions: bool, effects: &mut Effects) -> u64 {
         let mut messages = 0;
         while messages < u64::from(limit)
-            && let Some(of) = self.holders.stream_before(self.record.epoch, sessions)
+            && let Some(key @ (.., queue)) = self.lease_owners.stream_before(self.record.epoch, sessions)
         {
-            let left = u64::from(limit) - messages;
-            let left = u32::try_from(left).unwrap_or(u32::MAX);
-            if self.queues.contains_key(&of.2) {
-                messages += self.requeue_leases_of(of, &CountedAttempts::None, left, effects);
+            let budget = u64::from(limit) - messages;
+            let budget = u32::try_from(budget).unwrap_or(u32::MAX);
+            if self.queues.contains_key(&queue) {
+                messages += self.requeue_leases_of(key, &CountedAttempts::None, budget, effects);
             } else {
-                self.holders.forget_stream(of);
+                self.lease_owners.remove_stream(key);
             }
         }
         messages
     }
 
-    /// Gives back what a holder has in a queue, the first `limit` messages of it; how many leases ended.
+    /// Requeues up to `limit` of an owner's messages, and returns how many leases ended.
     fn requeue_leases_of(
         &mut self,
-        (epoch, lease_owner, id): (Epoch, LeaseOwnerId, QueueId),
-        charged: &CountedAttempts,
+        (epoch, lease_owner, id): OwnerKey,
+        counted: &CountedAttempts,
         limit: u32,
         effects: &mut Effects,
     ) -> u64 {
-        let most = usize::try_from(limit).unwrap_or(usize::MAX);
-        let held = || self.holders.held(epoch, lease_owner, id);
-        if self.queues.get(&id).is_some_and(Queue::is_ordered) && held().nth(most).is_some() {
-            // From the back, so that what is still leased stays the beginning of its order.
-            let last: Vec<_> = held().rev().take(most).collect();
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let leased = || self.lease_owners.leased(epoch, lease_owner, id);
+        if self.queues.get(&id).is_some_and(Queue::is_ordered) && leased().nth(limit).is_some() {
+            // Only some fit in `limit`. Revoke from the back, so that the remaining leases stay a prefix of
+            // the order.
+            let last: Vec<_> = leased().rev().take(limit).collect();
             last.iter().for_each(|&sequence| self.revoke(id, sequence, effects));
             return last.len() as u64;
         }
-        // The consumer can't have begun work on any message after the first of an order.
-        let mut begun = BTreeSet::new();
+        // Within an ordering group, the consumer can only have started on the first message.
+        let mut started_groups = BTreeSet::new();
         let mut messages = 0;
-        for sequence in held().take(most).collect::<Vec<_>>() {
-            let order = self.queues.get(&id).and_then(|queue| queue.ordering_group(sequence));
-            let first = order.is_none_or(|order| begun.insert(order));
-            let ending =
-                if first && charged.counts(sequence) { RequeueCause::Release } else { RequeueCause::Server };
-            messages += self.requeue(id, sequence, ending, effects);
+        for sequence in leased().take(limit).collect::<Vec<_>>() {
+            let group = self.queues.get(&id).and_then(|queue| queue.ordering_group(sequence));
+            let first = group.is_none_or(|group| started_groups.insert(group));
+            let cause =
+                if first && counted.counts(sequence) { RequeueCause::Release } else { RequeueCause::Server };
+            messages += self.requeue(id, sequence, cause, effects);
         }
         messages
     }
@@ -212,16 +205,16 @@ impl Engine {
         self.remove(id, sequence, LeaseEnd::Settled, effects);
     }
 
-    /// Takes a tracked message out of its queue. If a consumer holds it, `end` says how that ended.
+    /// Removes a tracked message. If it is leased, `end` is reported as the reason the lease ended.
     pub(super) fn remove(&mut self, id: QueueId, sequence: Sequence, end: LeaseEnd, effects: &mut Effects) {
-        let Some(delivery_state) = self.queues.get_mut(&id).and_then(|queue| queue.remove(sequence)) else {
+        let Some(state) = self.queues.get_mut(&id).and_then(|queue| queue.remove(sequence)) else {
             return;
         };
         self.tracked -= 1;
-        self.scheduled -= usize::from(delivery_state.sub_queue.is_delayed());
-        self.unindex(id, sequence, &delivery_state);
-        self.report_lease_end(id, (sequence, &delivery_state), end, effects);
-        effects.changes.push(Change::Settled { queue: id, sub_queue: delivery_state.sub_queue, sequence });
+        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        self.unindex(id, sequence, &state);
+        self.report_lease_end(id, sequence, &state, end, effects);
+        effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence });
     }
 
     fn extend_lease(
@@ -233,117 +226,119 @@ impl Engine {
         effects: &mut Effects,
     ) -> Result<(), ReceiptFailure> {
         let queue = self.queues.get_mut(&id).ok_or(ReceiptFailure::Gone)?;
-        let mut delivery_state = queue.delivery_state(sequence).cloned().ok_or(ReceiptFailure::Gone)?;
-        let DeliveryStatus::Leased(lease) = &mut delivery_state.status else {
+        let mut state = queue.delivery_state(sequence).cloned().ok_or(ReceiptFailure::Gone)?;
+        let DeliveryStatus::Leased(lease) = &mut state.status else {
             return Err(ReceiptFailure::Expired);
         };
         self.timers.remove(lease.deadline, id, sequence);
         lease.deadline = now.after(duration);
         self.timers.insert(lease.deadline, id, sequence);
-        queue.put(sequence, delivery_state.clone());
-        effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state });
+        queue.put(sequence, state.clone());
+        effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
         Ok(())
     }
 
-    /// Checks each claim, in the order of `places`, and lets `act` do what it may; collects why it may not.
-    fn lease_ref(
+    /// Validates the `lease_refs` in the order of `indexes`, calls `action` on the valid ones, and collects
+    /// the failures. `if_gone` is the result for a message that no longer exists.
+    fn for_each_lease(
         &mut self,
         id: QueueId,
         lease_refs: &[LeaseRef],
-        places: impl IntoIterator<Item = usize>,
-        mut act: impl FnMut(Acting<'_>, Sequence, ClaimState) -> Result<(), ReceiptFailure>,
+        indexes: impl IntoIterator<Item = usize>,
+        if_gone: Result<(), ReceiptFailure>,
+        mut action: impl FnMut(&mut Self, Sequence, LeaseStatus) -> Result<(), ReceiptFailure>,
     ) -> Outcome {
         if !self.queues.contains_key(&id) {
             return Outcome::NoQueue;
         }
         let mut failures = Vec::new();
-        for place in places {
-            let lease_ref = lease_refs[place];
-            let standing = self.check_lease_ref(id, lease_ref);
-            let done = match standing {
-                Ok(standing) => act(Acting::On(self), lease_ref.sequence, standing),
-                Err(ReceiptFailure::Gone) => act(Acting::Gone, lease_ref.sequence, ClaimState::Over),
+        for index in indexes {
+            let lease_ref = lease_refs[index];
+            let status = self.check_lease_ref(id, lease_ref);
+            let result = match status {
+                Ok(status) => action(self, lease_ref.sequence, status),
+                Err(ReceiptFailure::Gone) => if_gone,
                 Err(failure) => Err(failure),
             };
-            if let Err(failure) = done {
-                failures.push((place, failure));
+            if let Err(failure) = result {
+                failures.push((index, failure));
             }
         }
-        failures.sort_unstable_by_key(|&(place, _)| place);
+        failures.sort_unstable_by_key(|&(index, _)| index);
         Outcome::ReceiptsApplied(failures)
     }
 
-    /// Checks whether a claim may still settle its message.
+    /// Checks that `lease_ref` refers to the latest attempt of an existing message.
     pub(super) fn check_lease_ref(
         &self,
         id: QueueId,
         lease_ref: LeaseRef,
-    ) -> Result<ClaimState, ReceiptFailure> {
+    ) -> Result<LeaseStatus, ReceiptFailure> {
         let queue = self.queues.get(&id).ok_or(ReceiptFailure::Gone)?;
         if lease_ref.attempt.0 == 0 || lease_ref.sequence.0 == 0 || lease_ref.epoch > self.record.epoch {
             return Err(ReceiptFailure::Invalid);
         }
-        let Some(delivery_state) =
-            queue.delivery_state(lease_ref.sequence).filter(|delivery_state| !delivery_state.is_dead())
-        else {
+        let Some(state) = queue.delivery_state(lease_ref.sequence).filter(|state| !state.is_dead()) else {
             let granted = lease_ref.sequence < queue.record().sub_queues.high_water_mark;
             return Err(if granted { ReceiptFailure::Gone } else { ReceiptFailure::Invalid });
         };
-        match lease_ref.attempt.cmp(&delivery_state.attempt) {
-            Ordering::Less if lease_ref.epoch > delivery_state.epoch => Err(ReceiptFailure::Invalid),
+        match lease_ref.attempt.cmp(&state.attempt) {
+            Ordering::Less if lease_ref.epoch > state.epoch => Err(ReceiptFailure::Invalid),
             Ordering::Less => Err(ReceiptFailure::Superseded),
             Ordering::Greater => Err(ReceiptFailure::Invalid),
-            Ordering::Equal if lease_ref.epoch != delivery_state.epoch => Err(ReceiptFailure::Invalid),
-            Ordering::Equal => match &delivery_state.status {
-                DeliveryStatus::Leased(lease) if lease.deadline > self.record.now => Ok(ClaimState::Leased),
+            Ordering::Equal if lease_ref.epoch != state.epoch => Err(ReceiptFailure::Invalid),
+            Ordering::Equal => match &state.status {
+                DeliveryStatus::Leased(lease) if lease.deadline > self.record.now => Ok(LeaseStatus::Active),
                 DeliveryStatus::Leased(_)
                 | DeliveryStatus::Ready
                 | DeliveryStatus::Delayed { .. }
                 | DeliveryStatus::Blocked
                 | DeliveryStatus::Deleted
-                | DeliveryStatus::Dead { .. } => Ok(ClaimState::Over),
+                | DeliveryStatus::Dead { .. } => Ok(LeaseStatus::Expired),
             },
         }
     }
 
-    /// Credit of an earlier epoch went with its consumers.
+    /// Reports that a lease ended, so that its consumer regains credit. Consumers of earlier epochs are
+    /// gone, so their leases are not reported.
     pub(super) fn report_lease_end(
         &self,
         queue: QueueId,
-        (sequence, delivery_state): (Sequence, &DeliveryState),
+        sequence: Sequence,
+        state: &DeliveryState,
         end: LeaseEnd,
         effects: &mut Effects,
     ) {
-        let Some((epoch, lease_owner)) = delivery_state.lease().map(owner_key) else { return };
+        let Some((epoch, lease_owner)) = state.lease().map(owner_key) else { return };
         if epoch == self.record.epoch {
-            let receipt =
-                Receipt { queue, sequence, attempt: delivery_state.attempt, epoch: delivery_state.epoch };
-            effects.ended_leases.push(EndedLease { receipt, lease_owner, end, size: delivery_state.size });
+            let receipt = Receipt { queue, sequence, attempt: state.attempt, epoch: state.epoch };
+            effects.ended_leases.push(EndedLease { receipt, lease_owner, end, size: state.size });
         }
     }
 
-    /// Keeps a message's new delivery state, in every index and for the store.
+    /// Sets a message's delivery state, indexes it and reports it to the store. The caller must
+    /// [`Self::unindex`] the previous state first.
     pub(super) fn put(
         &mut self,
         id: QueueId,
         sequence: Sequence,
-        delivery_state: DeliveryState,
+        state: DeliveryState,
         effects: &mut Effects,
     ) {
-        self.index(id, sequence, &delivery_state);
+        self.index(id, sequence, &state);
         if let Some(queue) = self.queues.get_mut(&id) {
             let before = queue.tracked_count();
-            queue.put(sequence, delivery_state.clone());
+            queue.put(sequence, state.clone());
             self.tracked += queue.tracked_count() - before;
         }
-        effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state });
+        effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
     }
 
-    pub(super) fn index(&mut self, id: QueueId, sequence: Sequence, delivery_state: &DeliveryState) {
-        match &delivery_state.status {
+    pub(super) fn index(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
+        match &state.status {
             DeliveryStatus::Leased(lease) => {
                 self.timers.insert(lease.deadline, id, sequence);
-                self.holders.insert(lease, id, sequence);
+                self.lease_owners.insert(lease, id, sequence);
             }
             DeliveryStatus::Delayed { until } => self.timers.insert(*until, id, sequence),
             DeliveryStatus::Ready
@@ -353,8 +348,8 @@ impl Engine {
         }
     }
 
-    pub(super) fn unindex(&mut self, id: QueueId, sequence: Sequence, delivery_state: &DeliveryState) {
-        let lease = match &delivery_state.status {
+    pub(super) fn unindex(&mut self, id: QueueId, sequence: Sequence, state: &DeliveryState) {
+        let lease = match &state.status {
             DeliveryStatus::Leased(lease) => lease,
             DeliveryStatus::Delayed { until } => return self.timers.remove(*until, id, sequence),
             DeliveryStatus::Ready
@@ -363,62 +358,54 @@ impl Engine {
             | DeliveryStatus::Dead { .. } => return,
         };
         self.timers.remove(lease.deadline, id, sequence);
-        self.holders.remove(lease, id, sequence);
+        self.lease_owners.remove(lease, id, sequence);
     }
 }
 
-/// Tells an action whether its message still exists.
-enum Acting<'a> {
-    /// The message is there.
-    On(&'a mut Engine),
-    /// The message is gone.
-    Gone,
-}
-
-/// The lease that an offer gives now.
-fn lease(offer: &LeaseTerms, since: Timestamp, epoch: Epoch) -> Lease {
+fn new_lease(terms: &LeaseTerms, granted_at: Timestamp, epoch: Epoch) -> Lease {
     Lease {
-        lease_owner: offer.lease_owner,
+        lease_owner: terms.lease_owner,
         epoch,
-        granted_at: since,
-        deadline: since.after(offer.duration),
-        duration: offer.duration,
-        consumer: Arc::clone(&offer.consumer),
+        granted_at,
+        deadline: granted_at.after(terms.duration),
+        duration: terms.duration,
+        consumer: Arc::clone(&terms.consumer),
     }
 }
 
-/// Takes a picked message for its next attempt, if it can still be had.
-fn take(
+/// Starts the next attempt on `candidate`. `None` if the message is not available to this lease's owner.
+fn start_attempt(
     queue: &mut Queue,
-    pick: LeaseCandidate,
+    candidate: LeaseCandidate,
     lease: Lease,
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
-    let mut key = pick.key.filter(|_| queue.is_by_key());
-    if !queue.may_lease(pick.sequence, key, &lease) || queue.is_deleted(pick.priority, pick.sequence) {
+    let mut key = candidate.key.filter(|_| queue.is_by_key());
+    if !queue.may_lease(candidate.sequence, key, &lease)
+        || queue.is_deleted(candidate.priority, candidate.sequence)
+    {
         return None;
     }
     let (mut uncounted, mut suspect) = (0, false);
-    let (attempt, size, sub_queue) = if queue.is_next(pick.priority, pick.sequence) {
-        effects.changes.extend(queue.advance(pick.priority, pick.sequence, pick.size));
-        (Attempt(1), pick.size, SubQueue::of(pick.priority))
-    } else if let Some((own, size)) = queue.unblock(pick.sequence) {
-        key = Some(own);
+    let (attempt, size, sub_queue) = if queue.is_next(candidate.priority, candidate.sequence) {
+        effects.changes.extend(queue.advance(candidate.priority, candidate.sequence, candidate.size));
+        (Attempt(1), candidate.size, SubQueue::of(candidate.priority))
+    } else if let Some((blocked_key, size)) = queue.unblock(candidate.sequence) {
+        key = Some(blocked_key);
         (Attempt(1), size, SubQueue::default())
     } else {
-        let delivery_state =
-            queue.delivery_state(pick.sequence).filter(|delivery_state| delivery_state.is_ready())?;
-        (key, uncounted, suspect) = (delivery_state.key, delivery_state.uncounted, delivery_state.suspect);
-        (Attempt(delivery_state.attempt.0.checked_add(1)?), delivery_state.size, delivery_state.sub_queue)
+        let state = queue.delivery_state(candidate.sequence).filter(|state| state.is_ready())?;
+        (key, uncounted, suspect) = (state.key, state.uncounted, state.suspect);
+        (Attempt(state.attempt.0.checked_add(1)?), state.size, state.sub_queue)
     };
-    let (epoch, state) = (lease.epoch, DeliveryStatus::Leased(lease));
-    Some(DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue, key, status: state })
+    let (epoch, status) = (lease.epoch, DeliveryStatus::Leased(lease));
+    Some(DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue, key, status })
 }
 
-/// Steps over a picked message whose key has to wait, if it is the next of its lane.
-fn block(queue: &mut Queue, pick: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
-    let LeaseCandidate { sequence, size, priority, .. } = pick;
-    let key = pick.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
+/// Moves the cursor past `candidate` and records it as blocked. `None` if it is not next in its sub-queue.
+fn block(queue: &mut Queue, candidate: LeaseCandidate, effects: &mut Effects) -> Option<DeliveryState> {
+    let LeaseCandidate { sequence, size, priority, .. } = candidate;
+    let key = candidate.key.filter(|_| queue.is_by_key() && !queue.at_most_once())?;
     if !queue.is_next(priority, sequence) || queue.is_deleted(priority, sequence) {
         return None;
     }
@@ -428,4 +415,285 @@ fn block(queue: &mut Queue, pick: LeaseCandidate, effects: &mut Effects) -> Opti
         key: Some(key),
         ..DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Blocked)
     })
+}
+
+/// Why a lease ends without an ack.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequeueCause<'a> {
+    /// The consumer nacked the message, with a reason that may be empty.
+    Nack(Retry, &'a Arc<str>),
+    /// The lease expired.
+    Deadline,
+    /// The consumer's stream ended.
+    Release,
+    /// The server ended the lease, so the attempt does not count.
+    Server,
+}
+
+impl RequeueCause<'_> {
+    fn counts(self) -> bool {
+        match self {
+            Self::Nack(Retry::Backoff | Retry::After(_) | Retry::Never, _)
+            | Self::Deadline
+            | Self::Release => true,
+            Self::Nack(Retry::Unstarted, _) | Self::Server => false,
+        }
+    }
+
+    /// Whether the consumer started the message and never responded, which makes the message suspect.
+    fn is_abandoned(self) -> bool {
+        match self {
+            Self::Deadline | Self::Release => true,
+            Self::Nack(..) | Self::Server => false,
+        }
+    }
+
+    fn lease_end(self) -> LeaseEnd {
+        match self {
+            Self::Nack(Retry::Unstarted, _) => LeaseEnd::Unstarted,
+            Self::Nack(..) => LeaseEnd::Settled,
+            Self::Deadline => LeaseEnd::Expired,
+            Self::Release | Self::Server => LeaseEnd::Released,
+        }
+    }
+}
+
+impl Engine {
+    /// Ends a message's lease, if any, and returns how many leases ended, including revoked ones.
+    pub(super) fn requeue(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        cause: RequeueCause<'_>,
+        effects: &mut Effects,
+    ) -> u64 {
+        let Some(queue) = self.queues.get(&id) else { return 0 };
+        let Some(old) = queue.delivery_state(sequence).filter(|state| state.lease().is_some()).cloned()
+        else {
+            return 0;
+        };
+        let uncounted = old.uncounted + u32::from(!cause.counts());
+        let attempts = old.attempt.0.saturating_sub(uncounted);
+        let status = status_after_requeue(queue.settings(), attempts, cause, self.record.now);
+        let dead = matches!(status, DeliveryStatus::Dead { .. });
+        let suspect = old.suspect || cause.is_abandoned() && !queue.is_ordered();
+        if dead && queue.settings().dead_letter_queue.is_none() {
+            self.remove(id, sequence, cause.lease_end(), effects);
+            effects.dropped += 1;
+            return 1;
+        }
+        self.unindex(id, sequence, &old);
+        self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
+        self.put(id, sequence, DeliveryState { uncounted, suspect, status, ..old }, effects);
+        if dead { 1 } else { 1 + self.revoke_later_leases(id, sequence, effects) }
+    }
+
+    /// Revokes the leases after `sequence` in its ordering group, and returns how many there were.
+    fn revoke_later_leases(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
+        let later = self.queues.get(&id).map_or_else(Vec::new, |queue| queue.leased_after(sequence));
+        later.iter().for_each(|&later| self.revoke(id, later, effects));
+        later.len() as u64
+    }
+
+    /// Ends a lease and invalidates its receipt by skipping an attempt number. Neither the revoked attempt
+    /// nor the skipped one counts.
+    pub(super) fn revoke(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
+        let old = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
+        let Some(old) = old else { return };
+        self.unindex(id, sequence, &old);
+        self.report_lease_end(id, sequence, &old, LeaseEnd::Revoked, effects);
+        let attempt = Attempt(old.attempt.0.saturating_add(1));
+        let uncounted = old.uncounted.saturating_add(2);
+        self.put(
+            id,
+            sequence,
+            DeliveryState { attempt, uncounted, status: DeliveryStatus::Ready, ..old },
+            effects,
+        );
+    }
+
+    /// Ends a message's lease or delay, and returns how many messages were affected.
+    pub(super) fn fire_timer(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) -> u64 {
+        let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
+        let Some(state) = state else { return 0 };
+        let Some(lease) = state.lease() else {
+            self.unindex(id, sequence, &state);
+            self.put(id, sequence, DeliveryState { status: DeliveryStatus::Ready, ..state }, effects);
+            return 1;
+        };
+        if self.is_in_grace_period(lease) {
+            self.extend_to_grace_end(id, sequence, &state, effects);
+            return 1;
+        }
+        // A stream of an earlier epoch had no chance to extend its lease, so the attempt does not count.
+        let is_old_stream =
+            matches!(lease.lease_owner, LeaseOwner::Stream(_)) && lease.epoch < self.record.epoch;
+        self.requeue(
+            id,
+            sequence,
+            if is_old_stream { RequeueCause::Server } else { RequeueCause::Deadline },
+            effects,
+        )
+    }
+}
+
+/// The status of a message whose lease just ended, after `attempts` counted attempts.
+fn status_after_requeue(
+    settings: &QueueSettings,
+    attempts: u32,
+    cause: RequeueCause<'_>,
+    now: Timestamp,
+) -> DeliveryStatus {
+    let exhausted = settings.max_attempts > 0 && attempts >= settings.max_attempts;
+    let dead = |reason: &str, default: &str| DeliveryStatus::Dead {
+        reason: if reason.is_empty() { default.into() } else { reason.into() },
+    };
+    let after = |delay| {
+        let until = now.after(delay);
+        if until > now { DeliveryStatus::Delayed { until } } else { DeliveryStatus::Ready }
+    };
+    let backoff = |backoff: Option<RetryBackoff>| {
+        backoff.map_or(DeliveryStatus::Ready, |backoff| after(backoff.delay(attempts)))
+    };
+    match cause {
+        RequeueCause::Nack(Retry::Unstarted, _) => DeliveryStatus::Ready,
+        RequeueCause::Nack(Retry::Never, reason) => dead(reason, REASON_NACK),
+        RequeueCause::Nack(_, reason) if exhausted => dead(reason, REASON_MAX_ATTEMPTS),
+        RequeueCause::Deadline | RequeueCause::Release if exhausted => dead("", REASON_MAX_ATTEMPTS),
+        RequeueCause::Nack(Retry::After(delay), _) => after(delay),
+        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Deadline => backoff(settings.retry_backoff),
+        RequeueCause::Release | RequeueCause::Server => DeliveryStatus::Ready,
+    }
+}
+
+impl Engine {
+    /// Whether sessions of earlier epochs still hold leases.
+    #[must_use]
+    pub fn has_old_sessions(&self) -> bool {
+        self.lease_owners.stream_before(self.record.epoch, true).is_some()
+    }
+
+    /// Whether `session` holds leases in `queue`.
+    #[must_use]
+    pub fn has_session(&self, queue: QueueId, session: SessionId) -> bool {
+        self.lease_owners.of_session(queue, session).next().is_some()
+    }
+
+    /// Any stream that holds session leases in `queue`. The stream itself may have ended.
+    #[must_use]
+    pub fn any_session_owner(&self, queue: QueueId) -> Option<(Epoch, LeaseOwnerId)> {
+        self.lease_owners.any_session(queue)
+    }
+
+    /// Transfers the listed leases of a session to its new stream, and requeues the session's others.
+    pub(super) fn resume(
+        &mut self,
+        id: QueueId,
+        terms: &LeaseTerms,
+        lease_refs: &[LeaseRef],
+        effects: &mut Effects,
+    ) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let session = terms.consumer.session;
+        let is_valid = |lease_ref: &&LeaseRef| self.check_lease_ref(id, **lease_ref).is_ok();
+        let mut wanted: Vec<_> =
+            lease_refs.iter().filter(is_valid).map(|lease_ref| lease_ref.sequence).collect();
+        wanted.sort_unstable();
+        if let Some(session) = session {
+            self.requeue_unwanted(id, session, &wanted, effects);
+        }
+        let mut resumed = Resumed::default();
+        let mut seen = BTreeSet::new();
+        for (index, lease_ref) in
+            lease_refs.iter().enumerate().filter(|(_, lease_ref)| seen.insert(lease_ref.sequence))
+        {
+            match self
+                .check_lease_ref(id, *lease_ref)
+                .and_then(|_| self.transfer_lease(id, lease_ref.sequence, terms, effects))
+            {
+                Ok(size) => {
+                    resumed.held.messages += 1;
+                    resumed.held.bytes += u64::from(size);
+                    resumed.kept.push(index);
+                }
+                Err(failure) => resumed.failures.push((index, failure)),
+            }
+        }
+        Outcome::Resumed(resumed)
+    }
+
+    /// Requeues the session's messages that are not in `wanted`. The consumer never started them.
+    fn requeue_unwanted(
+        &mut self,
+        id: QueueId,
+        session: SessionId,
+        wanted: &[Sequence],
+        effects: &mut Effects,
+    ) {
+        let owners: Vec<_> = self.lease_owners.of_session(id, session).collect();
+        for (epoch, lease_owner) in owners {
+            let rest = self.lease_owners.leased(epoch, lease_owner, id);
+            let rest: Vec<_> = rest.filter(|sequence| wanted.binary_search(sequence).is_err()).collect();
+            // From the back, because requeueing a message revokes the leases after it in its ordering group.
+            for sequence in rest.into_iter().rev() {
+                self.requeue(id, sequence, RequeueCause::Server, effects);
+            }
+        }
+    }
+
+    /// Transfers a lease to a new stream of the same session, and returns the message's size.
+    fn transfer_lease(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        terms: &LeaseTerms,
+        effects: &mut Effects,
+    ) -> Result<u32, ReceiptFailure> {
+        let old = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence)).cloned();
+        let old = old.ok_or(ReceiptFailure::Gone)?;
+        let DeliveryStatus::Leased(lease) = &old.status else { return Err(ReceiptFailure::Expired) };
+        if lease.consumer.session.is_none() || lease.consumer.session != terms.consumer.session {
+            return Err(ReceiptFailure::Invalid);
+        }
+        let now = self.record.now;
+        let lease = Lease {
+            lease_owner: terms.lease_owner,
+            epoch: self.record.epoch,
+            granted_at: lease.granted_at,
+            deadline: now.after(terms.duration),
+            duration: terms.duration,
+            consumer: terms.consumer.clone(),
+        };
+        self.unindex(id, sequence, &old);
+        let size = old.size;
+        self.put(id, sequence, DeliveryState { status: DeliveryStatus::Leased(lease), ..old }, effects);
+        Ok(size)
+    }
+
+    /// Extends an expiring session lease to the end of the grace period.
+    pub(super) fn extend_to_grace_end(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        old: &DeliveryState,
+        effects: &mut Effects,
+    ) {
+        self.unindex(id, sequence, old);
+        let mut status = old.status.clone();
+        if let DeliveryStatus::Leased(lease) = &mut status {
+            lease.deadline = self.record.sessions_until;
+        }
+        self.put(id, sequence, DeliveryState { status, ..old.clone() }, effects);
+    }
+
+    /// Whether the lease belongs to a session of an earlier epoch that may still resume.
+    pub(super) fn is_in_grace_period(&self, lease: &Lease) -> bool {
+        let is_stream = matches!(lease.lease_owner, LeaseOwner::Stream(_));
+        is_stream
+            && lease.epoch < self.record.epoch
+            && lease.consumer.session.is_some()
+            && self.record.now < self.record.sessions_until
+    }
 }

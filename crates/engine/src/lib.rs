@@ -1,33 +1,23 @@
-//! The queue engine: what every command does to every queue.
+//! BBQ's deterministic state machine. [`Engine::apply`] defines what each command does.
 //!
-//! Pure: the time arrives with the command. It never awaits, logs, reads a clock, draws randomness or sees a body.
-//! The same commands give the same state, bit for bit.
+//! The engine does no I/O, reads no clock and uses no randomness, so replaying the same commands gives the
+//! same state. It keeps no message bodies.
 //!
-//! Always true:
-//! - a message is in exactly one of untracked (at or past its lane's frontier), returned, delayed, leased, blocked, dead,
-//!   gone;
-//! - a timer stands if and only if its message is leased or delayed;
-//! - dead-letter queues form no circle;
-//! - memory follows what was tracked and is not settled, never the backlog.
+//! Invariants, checked by [`Engine::verify`]:
+//! - A message is either untracked (at or after its sub-queue's cursor) or has exactly one delivery status.
+//! - Memory grows with the number of tracked messages, not with the backlog.
 
 mod catalog;
-mod duplicate;
-mod holders;
+mod index;
 mod leases;
 mod outcome;
 mod producers;
-mod publication;
-mod publishing;
+mod publish;
 mod queue;
-mod relocation;
-mod requeue;
+mod removal;
 mod routing;
-mod sessions;
-mod single_messages;
-mod timer;
 mod topic;
 mod transactions;
-mod verify;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,56 +25,53 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
 use bbq_types::{
-    Command, DeliveryState, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner, LeaseOwnerId, QueueId,
-    QueueName, QueueRecord, Sequence, Timestamp,
+    Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, LeaseOwner,
+    LeaseOwnerId, QueueId, QueueName, QueueRecord, Sequence, Timestamp,
 };
-pub use duplicate::Deduplicated;
-use holders::LeaseOwners;
+use index::{LeaseOwners, Timers};
 pub use outcome::{
     Created, Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, PriorResult, PublishError, Resumed,
     StaleAck, TopicOutcome, Updated,
 };
 use producers::Producers;
-pub use publishing::Removals;
+pub use publish::{Deduplicated, Removals};
 pub use queue::{Depth, Eligibility, Queue};
-use timer::Timers;
 use topic::Topics;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};
 use transactions::Transactions;
 
-/// Holders of deleted queues that each command forgets, at most.
-const HOLDERS_TIDIED: usize = 256;
+/// How many lease owners of deleted queues each command cleans up.
+const OWNERS_SWEPT_PER_COMMAND: usize = 256;
 
-/// All queues and what is in flight in them.
+/// The replicated state: queues, leases, topics, and the results retained for retries.
 #[derive(Debug, Default)]
 pub struct Engine {
     record: EngineRecord,
     queues: BTreeMap<QueueId, Queue>,
     names: BTreeMap<QueueName, QueueId>,
     timers: Timers,
-    holders: LeaseOwners,
-    /// The queues that name a queue as their dead-letter queue, which need not be there.
+    lease_owners: LeaseOwners,
+    /// For each dead-letter queue, which need not exist, the queues that refer to it.
     dead_letter_sources: BTreeMap<QueueName, BTreeSet<QueueId>>,
     topics: Topics,
     transactions: Transactions,
     producers: Producers,
     dirty: BTreeSet<QueueId>,
-    /// How many deduplication ids all queues remember, and when each queue is to forget its first.
+    /// The number of deduplication ids in all queues. `prune_schedule` has each queue's next expiry.
     deduplication_ids: usize,
     prune_schedule: BTreeSet<(Timestamp, QueueId)>,
-    /// How many messages that were published with a delay are in all queues, waiting or not.
+    /// See [`Self::scheduled_count`].
     scheduled: usize,
-    /// How many messages of all queues are blocked.
     blocked: u64,
     tracked: usize,
     garbage: Vec<Garbage>,
 }
 
-/// The memory of a deleted queue. Dropping it is slow if many messages were in flight, so drop it where nobody waits.
+/// The memory of a large deleted queue. Dropping it is slow, so drop it on a background thread.
 pub type Garbage = Box<dyn Any + Send + Sync>;
 
 impl Engine {
-    /// The engine as it was when `record`, `queues` and `tracked` were taken from it.
+    /// Rebuilds an engine from a checkpoint. `tracked` must be in sequence order within each queue.
     #[must_use]
     pub fn restore(
         record: EngineRecord,
@@ -97,11 +84,11 @@ impl Engine {
             engine.update_dead_letter_index(queue.id, None, queue.settings.dead_letter_queue.clone());
             engine.queues.insert(queue.id, Queue::new(queue));
         }
-        for (id, sequence, delivery_state) in tracked {
+        for (id, sequence, state) in tracked {
             if engine.queues.contains_key(&id) {
-                engine.index(id, sequence, &delivery_state);
-                engine.scheduled += usize::from(delivery_state.sub_queue.is_delayed());
-                engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, delivery_state));
+                engine.index(id, sequence, &state);
+                engine.scheduled += usize::from(state.sub_queue.is_delayed());
+                engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
         }
         engine.blocked = engine.queues.values().map(Queue::blocked_count).sum();
@@ -109,94 +96,93 @@ impl Engine {
         engine
     }
 
-    /// The engine's stored state, apart from its queues.
+    /// The persistent state that belongs to no queue.
     #[must_use]
     pub fn record(&self) -> EngineRecord {
         self.record
     }
 
-    /// A queue by its id.
     #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Queue> {
         self.queues.get(&id)
     }
 
-    /// A queue by its name.
     #[must_use]
     pub fn queue_by_name(&self, name: &QueueName) -> Option<&Queue> {
         self.names.get(name).and_then(|id| self.queues.get(id))
     }
 
-    /// Queues by name, from `first` on, which need not be a name.
+    /// The queues whose name is `first` or sorts after it, in name order.
     pub fn queues_from(&self, first: &str) -> impl Iterator<Item = &Queue> {
         let named = self.names.range::<str, _>((Bound::Included(first), Bound::Unbounded));
         named.filter_map(|(_, id)| self.queues.get(id))
     }
 
-    /// How many messages of all queues are blocked.
+    /// The number of blocked messages in all queues.
     #[must_use]
     pub fn blocked_count(&self) -> u64 {
         self.blocked
     }
 
-    /// How many messages of all queues are known one by one: leased, ready after that, delayed, or dead.
+    /// The sum of [`Queue::tracked_count`] over all queues.
     #[must_use]
     pub fn tracked_count(&self) -> usize {
         self.tracked
     }
 
-    /// How many topics and bindings there are together.
+    /// The number of topics plus the number of bindings.
     #[must_use]
     pub fn topic_entries(&self) -> usize {
         self.topics.len()
     }
 
-    /// How many queues there are.
     #[must_use]
     pub fn queue_count(&self) -> usize {
         self.queues.len()
     }
 
-    /// Whether streams of earlier epochs still hold something that waits for nobody: see `Command::EndStreams`.
+    /// Whether sessionless streams of earlier epochs still hold leases; see [`Command::ReleaseOldStreams`].
     #[must_use]
     pub fn has_old_streams(&self) -> bool {
-        self.holders.stream_before(self.record.epoch, false).is_some()
+        self.lease_owners.stream_before(self.record.epoch, false).is_some()
     }
 
-    /// Takes the memory of the queues that were deleted since the last call.
+    /// Takes the memory of the large queues that were deleted since the last call.
     pub fn take_garbage(&mut self) -> Vec<Garbage> {
         std::mem::take(&mut self.garbage)
     }
 
-    /// All queues, by id.
+    /// All queues, in id order.
     pub fn queues(&self) -> impl Iterator<Item = &Queue> {
         self.queues.values()
     }
 
-    /// The queue and the kind of a holder, if it holds any leases.
+    /// The queue and kind of a lease owner of the current epoch. `None` if it holds no leases.
     #[must_use]
     pub fn find_lease_owner(&self, lease_owner: LeaseOwnerId) -> Option<(QueueId, LeaseOwner)> {
-        self.holders.find(self.record.epoch, lease_owner).filter(|(queue, _)| self.queues.contains_key(queue))
+        self.lease_owners
+            .find(self.record.epoch, lease_owner)
+            .filter(|(queue, _)| self.queues.contains_key(queue))
     }
 
-    /// Messages whose lease or delay is over at `now`, queue by queue.
+    /// The messages whose lease or delay has ended at `now`, grouped by queue.
     pub fn due_timers(&self, now: Timestamp) -> impl Iterator<Item = (QueueId, Sequence)> {
         self.timers.all_due(now)
     }
 
-    /// When the first lease or delay ends, if any stands.
+    /// When the earliest lease or delay ends.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         self.timers.first()
     }
 
-    /// How many messages that were published with a delay are in all queues, waiting or not. Each is known one by one.
+    /// The sum of [`Queue::scheduled_count`] over all queues.
     #[must_use]
     pub fn scheduled_count(&self) -> usize {
         self.scheduled
     }
 
-    /// Takes the changes since the last call, except those to messages.
+    /// Takes the records that changed since the last call.
     pub fn take_dirty(&mut self) -> DirtyRecords {
         let dirty = std::mem::take(&mut self.dirty);
         let queues = dirty.iter().filter_map(|id| self.queues.get(id));
@@ -207,7 +193,7 @@ impl Engine {
         dirty
     }
 
-    /// Feeds the whole state to `hasher`: equal states give equal hashes.
+    /// Feeds the replicated state to `hasher`, so that replicas can be compared.
     pub fn digest(&self, hasher: &mut impl Hasher) {
         self.record.hash(hasher);
         for queue in self.queues.values() {
@@ -218,28 +204,26 @@ impl Engine {
         self.producers.hash(hasher);
     }
 
-    /// Does what `command` says, at `now`, and adds what came of it to `effects`. `now` must not go back.
+    /// Applies `command` at time `now` and appends its side effects to `effects`.
     ///
     /// # Panics
-    /// If `now` is before the time of an earlier command: the journal would not replay to the same state.
+    /// If `now` is earlier than the time of the previous command, because replay would then diverge.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Effects) -> Outcome {
         assert!(now >= self.record.now, "time went back from {:?} to {now:?}", self.record.now);
         self.record.now = now;
-        self.holders.tidy(HOLDERS_TIDIED);
+        self.lease_owners.sweep(OWNERS_SWEPT_PER_COMMAND);
         match command {
             Command::StartEpoch { limit, grace } => self.start_epoch(limit, grace, effects),
             Command::ReleaseOldStreams { limit, sessions } => {
                 Outcome::Requeued { messages: self.release_old_streams(limit, sessions, effects) }
             }
-            Command::Resume { queue, terms: offer, lease_refs } => {
-                self.resume(queue, &offer, &lease_refs, effects)
-            }
+            Command::Resume { queue, terms, lease_refs } => self.resume(queue, &terms, &lease_refs, effects),
             Command::CreateQueue { name, settings } => self.create(name, settings, now),
             Command::DeleteQueue { queue } => self.delete(queue, effects),
             Command::PurgeQueue { queue } => self.purge(queue, effects),
             Command::PurgeUntracked { queue } => self.purge_untracked(queue, effects),
             Command::PurgeTracked { queue, from, until, limit } => {
-                self.purge_tracked(queue, (from, until), limit, effects)
+                self.purge_tracked(queue, from..until, limit, effects)
             }
             Command::Publish(publication) => self.publish(publication, effects),
             Command::Drop { queue, candidates } => self.drop_messages(queue, &candidates, effects),
@@ -253,9 +237,7 @@ impl Engine {
                 self.record.clock_offset = offset;
                 Outcome::ClockSet
             }
-            Command::Lease { queue, terms: offers, candidates } => {
-                self.grant(queue, &offers, &candidates, effects)
-            }
+            Command::Lease { queue, terms, candidates } => self.grant(queue, &terms, &candidates, effects),
             Command::Ack { queue, lease_refs } => self.ack(queue, &lease_refs, effects),
             Command::Nack { queue, lease_refs, retry, reason } => {
                 self.nack(queue, &lease_refs, retry, &reason, effects)
@@ -263,25 +245,87 @@ impl Engine {
             Command::Extend { queue, lease_refs, duration } => {
                 self.extend(queue, &lease_refs, duration, effects)
             }
-            Command::Release { queue, lease_owner, counted: charged, limit } => {
-                self.release(queue, lease_owner, &charged, limit, effects)
+            Command::Release { queue, lease_owner, counted, limit } => {
+                self.release(queue, lease_owner, &counted, limit, effects)
             }
             Command::FireTimers { limit } => self.fire_timers(limit, effects),
             Command::UpdateQueue { queue, settings } => self.update(queue, settings),
-            Command::Move { queue, kind: which, messages } => self.relocate(queue, which, messages, effects),
+            Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
         }
     }
 
     fn start_epoch(&mut self, limit: u32, grace: Duration, effects: &mut Effects) -> Outcome {
-        let epoch = self.record.epoch.0.checked_add(1).expect("fewer than 2^32 starts");
+        let epoch = self.record.epoch.0.checked_add(1).expect("fewer than 2^32 epochs");
         self.record.epoch = Epoch(epoch);
-        let waits = grace > Duration::default();
-        self.record.sessions_until = if waits { self.record.now.after(grace) } else { Timestamp::default() };
+        let has_grace = grace > Duration::default();
+        self.record.sessions_until =
+            if has_grace { self.record.now.after(grace) } else { Timestamp::default() };
         let released = self.release_old_streams(limit, false, effects);
         Outcome::Started { epoch: self.record.epoch, released }
     }
-}
 
-#[cfg(test)]
-mod tests;
+    /// Checks every invariant by rebuilding the indexes. The cost is linear in the tracked messages.
+    ///
+    /// # Panics
+    /// If an invariant is broken: the engine has a bug, or was restored from inconsistent records.
+    pub fn verify(&self) {
+        let mut timers = Timers::default();
+        let mut lease_owners = LeaseOwners::default();
+        let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
+        for (&id, queue) in &self.queues {
+            let record = queue.record();
+            assert_eq!(record.id, id, "a queue is stored under the wrong id");
+            assert_eq!(self.names.get(&record.name), Some(&id), "a queue is missing from the name index");
+            assert!(id < self.record.next_queue, "{id:?} would be assigned again");
+            queue.verify();
+            if let Some(dead) = &record.settings.dead_letter_queue {
+                sources.entry(dead.clone()).or_default().insert(id);
+            }
+            assert_eq!(
+                self.find_cycle(&record.name, &record.settings),
+                None,
+                "dead-letter queues form a cycle"
+            );
+            for (&sequence, state) in queue.tracked() {
+                assert!(state.epoch <= self.record.epoch, "{sequence} was leased in a future epoch");
+                if let DeliveryStatus::Delayed { until } = state.status {
+                    timers.insert(until, id, sequence);
+                }
+                let Some(lease) = state.lease() else { continue };
+                assert!(lease.epoch >= state.epoch, "a lease is older than its attempt");
+                assert!(lease.granted_at <= self.record.now, "{sequence} was leased in the future");
+                timers.insert(lease.deadline, id, sequence);
+                lease_owners.insert(lease, id, sequence);
+            }
+        }
+        self.topics.verify(&self.queues);
+        self.transactions.verify();
+        self.producers.verify();
+        let deduplication_ids = self.queues.values().map(|queue| queue.deduplication.len()).sum::<usize>();
+        assert_eq!(self.deduplication_ids, deduplication_ids, "wrong deduplication id count");
+        for queue in self.queues.values() {
+            let scheduled = queue.tracked().filter(|(_, state)| state.sub_queue.is_delayed()).count();
+            assert_eq!(queue.scheduled_count(), scheduled, "wrong scheduled count of a queue");
+        }
+        let prune_at =
+            self.queues.iter().filter_map(|(&id, queue)| Some((queue.deduplication.prune_at?, id)));
+        assert_eq!(self.prune_schedule, prune_at.collect(), "the prune schedule is out of date");
+        let scheduled = self.queues.values().map(Queue::scheduled_count).sum::<usize>();
+        assert_eq!(self.scheduled, scheduled, "wrong scheduled count");
+        let blocked = self.queues.values().map(Queue::blocked_count).sum::<u64>();
+        assert_eq!(self.blocked, blocked, "wrong blocked count");
+        let tracked = self.queues.values().map(Queue::tracked_count).sum::<usize>();
+        assert_eq!(self.tracked, tracked, "wrong tracked count");
+        assert_eq!(self.names.len(), self.queues.len(), "the name index has a stray entry");
+        assert_eq!(self.timers, timers, "the timer index is out of date");
+        let exists = |id| self.queues.contains_key(&id);
+        assert_eq!(
+            self.lease_owners.all(exists),
+            lease_owners.all(exists),
+            "the lease owner index is out of date"
+        );
+        assert_eq!(self.dead_letter_sources, sources, "the dead-letter index is out of date");
+        assert!(self.dirty.iter().all(|id| self.queues.contains_key(id)), "a deleted queue is marked dirty");
+    }
+}

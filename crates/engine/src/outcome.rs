@@ -1,4 +1,7 @@
-//! The results of applying a command: an outcome for the caller, and effects for everyone else.
+//! The results of applying a command.
+//!
+//! The [`Outcome`] is for the caller that submitted the command. The [`Effects`] are for the store and the
+//! dispatcher.
 
 use bbq_types::{
     Attempt, Binding, Change, Credit, Epoch, LeaseOwnerId, LimitExceeded, PublishResult, Published, QueueId,
@@ -8,127 +11,130 @@ use bbq_types::{
 /// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The queue is not, or no longer, there. Nothing changed.
+    /// The queue does not exist. Nothing changed.
     NoQueue,
     /// A new epoch has begun.
     Started {
         epoch: Epoch,
-        /// How many leases of dead streams it ended.
+        /// The number of leases of old streams that were released.
         released: u64,
     },
-    /// See [`Created`].
     Created(Created),
-    /// The queue is gone.
-    Deleted { messages: u64 },
-    /// The queue stays: a binding names it.
-    QueueBound { topic: TopicName, binding: Binding },
-    /// See [`TopicOutcome`].
+    /// The queue was deleted, with this many messages.
+    Deleted {
+        messages: u64,
+    },
+    /// The queue was not deleted, because a binding refers to it.
+    QueueBound {
+        topic: TopicName,
+        binding: Binding,
+    },
     Topic(TopicOutcome),
-    /// All of a publication is done: what became of each of its copies.
+    /// The publication was applied. One result per fan-out.
     Published(SmallList<Published>),
-    /// See [`PublishError`].
     PublishFailed(PublishError),
-    /// The queue holds only what is leased.
-    Purged { messages: u64 },
-    /// A part of a large purge is done.
+    /// This many messages were purged.
+    Purged {
+        messages: u64,
+    },
+    /// One step of an incremental purge is done.
     PurgedPart {
         messages: u64,
-        /// The next message to look at; none if all were.
+        /// Where the next step starts. `None` if the range is finished.
         next: Option<Sequence>,
     },
-    /// Messages went, to make room or because somebody wanted it.
-    Dropped { messages: u64 },
-    /// Messages went whose time to live is over.
-    Expired { messages: u64 },
-    /// The wall clock's offset is known.
+    /// This many messages were dropped or deleted.
+    Dropped {
+        messages: u64,
+    },
+    /// This many messages expired.
+    Expired {
+        messages: u64,
+    },
     ClockSet,
-    /// Deduplication ids whose time is over are forgotten.
     Pruned,
-    /// These of the picks were leased, or handed out; the others were not to be had.
+    /// The candidates that were leased. The others were blocked or no longer available.
     Leased(Vec<GrantedLease>),
-    /// Claims were settled or extended, but for these: their place in the command, and why.
+    /// An ack, nack or extension was applied. Lists the index and cause of each receipt that failed.
     ReceiptsApplied(Vec<(usize, ReceiptFailure)>),
-    /// See [`Resumed`].
     Resumed(Resumed),
-    /// Leases ended, or delays.
-    Requeued { messages: u64 },
-    /// See [`Updated`].
+    /// This many leases or delays ended.
+    Requeued {
+        messages: u64,
+    },
     Updated(Updated),
-    /// The queue stays: this one names it as its dead-letter queue.
+    /// The queue was not deleted, because it is the dead-letter queue of the named one.
     DeadLetterQueueOf(QueueName),
-    /// Messages were moved.
-    Moved { messages: u64 },
+    /// This many messages were moved.
+    Moved {
+        messages: u64,
+    },
 }
 
 /// The result of creating a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Created {
-    /// It was made.
     New(QueueId),
-    /// It is there already, with the same settings.
+    /// The queue already exists with the same settings.
     Existed(QueueId),
-    /// It is there already, with other settings. Nothing changed.
+    /// The queue already exists with different settings. Nothing changed.
     Conflict,
-    /// Dead-letter queues would form this circle. Nothing changed.
+    /// The dead-letter queues would form this cycle. Nothing changed.
     Cycle(Vec<QueueName>),
 }
 
 /// The result of updating a queue's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Updated {
-    /// They are as asked for.
     Done,
-    /// This one may change only while the queue is empty. Nothing changed.
+    /// This setting can change only while the queue is empty. Nothing changed.
     NotEmpty(SettingsField),
-    /// Dead-letter queues would form this circle. Nothing changed.
+    /// The dead-letter queues would form this cycle. Nothing changed.
     Cycle(Vec<QueueName>),
 }
 
 /// The leases of a consumer that resumed its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resumed {
-    /// How much it holds.
+    /// The number and size of the messages that it keeps.
     pub held: Credit,
-    /// The places of the claims that it keeps.
+    /// The indexes of the receipts whose leases were transferred.
     pub kept: Vec<usize>,
-    /// The others: their places, and why it can't keep them.
+    /// The index and cause of each receipt that failed.
     pub failures: Vec<(usize, ReceiptFailure)>,
 }
 
-/// A message that was leased, or handed out.
+/// A message that was leased or, in an at-most-once queue, removed for delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantedLease {
     pub sequence: Sequence,
-    /// The number of this lease of the message.
     pub attempt: Attempt,
     /// The attempt's number among those that count towards `max_attempts`.
     pub counted: u32,
 }
 
-/// How a lease ended, as far as its consumer is concerned.
+/// Why a lease ended, from the consumer's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
-    /// The consumer settled the message or gave it back.
+    /// The consumer acked or nacked the message.
     Settled,
-    /// Nobody began to work on the message.
+    /// The consumer returned the message without starting on it.
     Unstarted,
-    /// Its deadline came.
+    /// The deadline passed.
     Expired,
-    /// An earlier message of the same order went back, and this one with it.
+    /// An earlier message of the same ordering group was requeued.
     Revoked,
     /// The consumer's stream ended.
     Released,
-    /// Somebody deleted the message.
+    /// The message was deleted by an operator.
     Deleted,
 }
 
-/// A lease of this epoch that ended: credit comes back to its holder. Leases that outlived their epoch free nobody's.
+/// A lease of the current epoch that ended, which returns credit to its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EndedLease {
     pub receipt: Receipt,
-    /// Whose lease.
     pub lease_owner: LeaseOwnerId,
-    /// How it ended.
     pub end: LeaseEnd,
     /// The message's size in bytes.
     pub size: u32,
@@ -141,46 +147,46 @@ pub struct Effects {
     pub changes: SmallList<Change>,
     /// Leases that ended, in order.
     pub ended_leases: SmallList<EndedLease>,
-    /// How many messages were dropped because no dead-letter queue takes them.
+    /// The number of messages dropped after their last attempt, for lack of a dead-letter queue.
     pub dropped: u64,
-    /// Queues that forgot deduplication ids.
+    /// The queues that pruned deduplication ids.
     pub pruned_queues: Vec<QueueId>,
 }
 
-/// The answer to a call that is not carried out.
+/// Why a publication with an idempotency key must not be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PriorResult {
-    /// It was carried out before: what it stored.
+    /// It was already applied, with this result.
     Completed(PublishResult),
-    /// Another request had that number.
+    /// A different request already used this request sequence or transaction id.
     IdReused,
-    /// Its producer has said that it is over.
+    /// The sequence is below the producer's first unconfirmed sequence.
     SequenceTooOld,
-    /// It may have been carried out: its producer's calls were forgotten before their time.
+    /// The producer's requests were evicted early, so this one may or may not have been applied.
     OutcomeUnknown,
-    /// Its owner has as many producers as it may; this would be a new one.
+    /// This is a new producer, and its token name has no memory share left. Holds the number of producers
+    /// that the name already has.
     TooManyProducers(usize),
 }
 
-/// Why nothing of a publication happened.
+/// Why a publication was not applied. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PublishError {
-    /// A queue is not, or no longer, there; or what it is to get is not.
+    /// A target queue does not exist, or a fan-out is out of bounds.
     NoQueue,
-    /// This queue has no room for its share.
+    /// This queue would exceed a size limit.
     Full(QueueId, LimitExceeded),
-    /// A receipt settles nothing.
+    /// One of the acks is invalid.
     Stale(StaleAck),
-    /// It happened before, or may have.
+    /// The idempotency key rules it out.
     Repeated(PriorResult),
 }
 
 /// The result of a topic command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicOutcome {
-    /// It is as it was to be: made, deleted, bound or unbound.
     Done,
-    /// It was so before. Nothing changed.
+    /// The topic or binding already exists.
     Unchanged,
     /// There is no such topic. Nothing changed.
     NoTopic,
@@ -188,16 +194,16 @@ pub enum TopicOutcome {
     NoQueue,
     /// There is no such binding. Nothing changed.
     NoBinding,
-    /// The topic has as many bindings as it may have. Nothing changed.
+    /// The topic already has the maximum number of bindings. Nothing changed.
     Full,
 }
 
-/// A receipt that settles nothing.
+/// An ack in a publication whose receipt is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleAck {
-    /// The place of its queue among the acks.
+    /// The index in `Publication::acks`.
     pub queue_index: usize,
-    /// Its place there.
+    /// The index among that queue's receipts.
     pub ref_index: usize,
     pub reason: ReceiptFailure,
 }

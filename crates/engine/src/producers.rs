@@ -1,10 +1,10 @@
-//! The engine remembers producers' calls, so that a repeated publish is stored once.
+//! Idempotent producers: retains the results of their requests, so that a retried publish is stored once.
 //!
-//! Always true:
-//! - a call is carried out only if it certainly was not before;
-//! - an owner that makes too many forgets the calls of its own oldest producers, never somebody else's;
-//! - one command forgets only a bounded amount;
-//! - a refused call leaves no trace.
+//! Invariants:
+//! - A request is applied only if it certainly was not applied before. A rejected one leaves no trace.
+//! - An owner (a token name) that exceeds its memory share evicts only its own requests, starting with
+//!   its least recently seen producer.
+//! - One command evicts or prunes a bounded amount.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -18,37 +18,37 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// Calls that one more forgets to make room, at most, unless it is large.
-const FORGET: usize = 64;
-/// Producers whose time is over that a new one forgets.
-const FORGET_PRODUCERS: usize = 2;
+/// How many requests a new one may evict, unless it needs more to cover its own size.
+const EVICTIONS_MAX: usize = 64;
+/// How many expired producers are pruned when a new one is added.
+const PRUNED_PER_NEW_PRODUCER: usize = 2;
 /// The bytes that each owner is guaranteed, however much others use.
-const OWNER_LEAST: u64 = 64 << 10;
-/// How exactly it is known when a producer called last. So its place in the order changes once a second, not with each call.
-const TICK: Duration = Duration::seconds(1);
+const OWNER_BYTES_MIN: u64 = 64 << 10;
+/// The resolution of `Producer::last_seen`. It saves reordering the producer on every request.
+const LAST_SEEN_RESOLUTION: Duration = Duration::seconds(1);
 
-/// All producers that are remembered.
+/// The retained producers of all owners.
 #[derive(Debug)]
 pub(super) struct Producers {
-    owners: BTreeMap<Arc<str>, Owned>,
+    owners: BTreeMap<Arc<str>, OwnerProducers>,
     /// Bytes of memory, by owner.
     shares: FairShare<Arc<str>>,
     dirty: BTreeSet<ProducerName>,
 }
 
-/// Those of one owner.
+/// The producers of one owner.
 #[derive(Debug, Default)]
-struct Owned {
+struct OwnerProducers {
     producers: HashMap<ProducerId, Producer>,
     order: BTreeSet<ProducerRank>,
-    /// How many calls all of them have.
-    calls: usize,
+    /// The total number of retained requests.
+    requests: usize,
 }
 
-/// The place of a producer among those of its owner: first those that have calls, the longest silent first.
+/// The eviction order: producers with retained requests first, then least recently seen first.
 type ProducerRank = (bool, Timestamp, ProducerId);
 
-fn place(id: ProducerId, producer: &Producer) -> ProducerRank {
+fn rank(id: ProducerId, producer: &Producer) -> ProducerRank {
     (producer.requests.is_empty(), producer.last_seen, id)
 }
 
@@ -59,119 +59,115 @@ impl Default for Producers {
 }
 
 impl Producers {
-    /// None yet, and `bytes` of memory for all of them.
+    /// Creates an empty table with a memory budget of `bytes`.
     pub(super) fn new(bytes: u64) -> Self {
-        let shares = FairShare::new(bytes).with_minimum(OWNER_LEAST.min(bytes));
+        let shares = FairShare::new(bytes).with_minimum(OWNER_BYTES_MIN.min(bytes));
         Self { owners: BTreeMap::new(), shares, dirty: BTreeSet::new() }
     }
 
-    /// Returns the answer to a call that must not be carried out.
-    pub(super) fn recall(&self, call: &ProducerRequest) -> Option<PriorResult> {
-        let ProducerRequest {
-            producer: ProducerName { owner, id },
-            request_sequence: number,
-            request_hash: request,
-            ..
-        } = call;
+    /// Returns why `request` must not be applied, or `None` if it is new.
+    pub(super) fn prior_result(&self, request: &ProducerRequest) -> Option<PriorResult> {
+        let ProducerRequest { producer: ProducerName { owner, id }, request_sequence, request_hash, .. } =
+            request;
         let owned = self.owners.get(owner)?;
         let Some(producer) = owned.producers.get(id) else {
-            // It would have to make room, and there is nothing left to forget.
-            let full = owned.calls <= FORGET && self.shares.remaining_for(owner) == 0;
+            // The owner's share is used up, and it has too few requests left to evict.
+            let full = owned.requests <= EVICTIONS_MAX && self.shares.remaining_for(owner) == 0;
             return full.then_some(PriorResult::TooManyProducers(owned.producers.len()));
         };
-        match producer.requests.binary_search_by_key(number, |known| known.request_sequence) {
-            Ok(at) if producer.requests[at].request_hash == *request => {
-                Some(PriorResult::Completed(producer.requests[at].result.clone()))
+        match producer.requests.binary_search_by_key(request_sequence, |completed| completed.request_sequence)
+        {
+            Ok(index) if producer.requests[index].request_hash == *request_hash => {
+                Some(PriorResult::Completed(producer.requests[index].result.clone()))
             }
             Ok(_) => Some(PriorResult::IdReused),
-            Err(_) if *number < producer.first_unconfirmed_sequence => Some(PriorResult::SequenceTooOld),
-            Err(_) if *number < producer.evicted_before => Some(PriorResult::OutcomeUnknown),
+            Err(_) if *request_sequence < producer.first_unconfirmed_sequence => {
+                Some(PriorResult::SequenceTooOld)
+            }
+            Err(_) if *request_sequence < producer.evicted_before => Some(PriorResult::OutcomeUnknown),
             Err(_) => None,
         }
     }
 
-    /// Remembers a call that was just carried out, and forgets those that its producer says are over.
-    pub(super) fn remember(&mut self, call: ProducerRequest, stored: PublishResult, now: Timestamp) {
-        let ProducerRequest {
-            producer: name,
-            request_sequence: number,
-            first_unconfirmed_sequence: first_open,
-            request_hash: request,
-        } = call;
+    /// Records an applied request, and discards those that the producer has confirmed.
+    pub(super) fn record(&mut self, request: ProducerRequest, result: PublishResult, now: Timestamp) {
+        let ProducerRequest { producer: name, request_sequence, first_unconfirmed_sequence, request_hash } =
+            request;
         let owned = self.owners.entry(Arc::clone(&name.owner)).or_default();
-        let known = CompletedRequest { request_sequence: number, request_hash: request, result: stored };
-        let (mut more, mut less) = (known.bytes(), 0);
+        let completed = CompletedRequest { request_sequence, request_hash, result };
+        let (mut added, mut removed) = (completed.bytes(), 0);
         let is_new = !owned.producers.contains_key(&name.id);
         let producer = owned.producers.entry(name.id).or_insert_with(|| {
-            more += PRODUCER_BYTES;
+            added += PRODUCER_BYTES;
             Producer {
                 last_seen: now,
-                first_unconfirmed_sequence: first_open,
+                first_unconfirmed_sequence,
                 evicted_before: 0,
                 requests: Default::default(),
             }
         });
-        let before = place(name.id, producer);
-        producer.first_unconfirmed_sequence = producer.first_unconfirmed_sequence.max(first_open);
-        while let Some(over) = producer
+        let before = rank(name.id, producer);
+        producer.first_unconfirmed_sequence =
+            producer.first_unconfirmed_sequence.max(first_unconfirmed_sequence);
+        while let Some(confirmed) = producer
             .requests
             .pop_front_if(|first| first.request_sequence < producer.first_unconfirmed_sequence)
         {
-            less += over.bytes();
-            owned.calls -= 1;
+            removed += confirmed.bytes();
+            owned.requests -= 1;
         }
-        insert(producer, known);
-        owned.calls += 1;
-        if now.since(producer.last_seen) >= TICK {
+        insert(producer, completed);
+        owned.requests += 1;
+        if now.since(producer.last_seen) >= LAST_SEEN_RESOLUTION {
             producer.last_seen = now;
         }
-        let after = place(name.id, producer);
+        let after = rank(name.id, producer);
         if is_new || before != after {
             owned.order.remove(&before);
             owned.order.insert(after);
         }
-        if more > less {
-            self.shares.add(Arc::clone(&name.owner), more - less);
+        if added > removed {
+            self.shares.add(Arc::clone(&name.owner), added - removed);
         } else {
-            self.shares.release(&name.owner, less - more);
+            self.shares.release(&name.owner, removed - added);
         }
-        self.make_room(&name.owner, more);
+        self.evict(&name.owner, added);
         if is_new {
-            (0..FORGET_PRODUCERS).for_each(|_| _ = self.forget_due(&name.owner, now));
+            (0..PRUNED_PER_NEW_PRODUCER).for_each(|_| _ = self.prune_one(&name.owner, now));
         }
         self.dirty.insert(name);
     }
 
-    /// An owner forgets calls, first those of the producer that has been silent for longest, until it may have what it has, or as
-    /// much has gone as came. The latest stays.
-    fn make_room(&mut self, owner: &Arc<str>, came: u64) {
+    /// Evicts the owner's oldest requests until it is within its share. Stops early once it has evicted
+    /// `EVICTIONS_MAX` requests and at least `added` bytes. Always keeps one request.
+    fn evict(&mut self, owner: &Arc<str>, added: u64) {
         let (mut count, mut freed) = (0, 0);
-        while self.shares.remaining_for(owner) == 0 && (count < FORGET || freed < came) {
-            let Some(owned) = self.owners.get_mut(owner).filter(|owned| owned.calls > 1) else { return };
+        while self.shares.remaining_for(owner) == 0 && (count < EVICTIONS_MAX || freed < added) {
+            let Some(owned) = self.owners.get_mut(owner).filter(|owned| owned.requests > 1) else { return };
             let Some(&oldest @ (_, _, id)) = owned.order.first() else { return };
             let Some(producer) = owned.producers.get_mut(&id) else { return };
-            let Some(call) = producer.requests.pop_front() else { return };
-            producer.evicted_before = producer.evicted_before.max(call.request_sequence + 1);
+            let Some(request) = producer.requests.pop_front() else { return };
+            producer.evicted_before = producer.evicted_before.max(request.request_sequence + 1);
             if producer.requests.is_empty() {
                 producer.requests.shrink_to_fit();
                 owned.order.remove(&oldest);
-                owned.order.insert(place(id, producer));
+                owned.order.insert(rank(id, producer));
             }
-            owned.calls -= 1;
+            owned.requests -= 1;
             count += 1;
-            freed += call.bytes();
-            self.shares.release(owner, call.bytes());
+            freed += request.bytes();
+            self.shares.release(owner, request.bytes());
             self.dirty.insert(ProducerName { owner: Arc::clone(owner), id });
         }
     }
 
-    /// Forgets a producer of an owner, if there is one that has been silent for long enough.
-    fn forget_due(&mut self, owner: &Arc<str>, now: Timestamp) -> bool {
+    /// Removes one expired producer of `owner`, and returns whether there was one.
+    fn prune_one(&mut self, owner: &Arc<str>, now: Timestamp) -> bool {
         let Some(owned) = self.owners.get_mut(owner) else { return false };
-        let Some(due @ (_, _, id)) = owned.due(now) else { return false };
-        owned.order.remove(&due);
+        let Some(expired @ (_, _, id)) = owned.expired(now) else { return false };
+        owned.order.remove(&expired);
         if let Some(producer) = owned.producers.remove(&id) {
-            owned.calls -= producer.requests.len();
+            owned.requests -= producer.requests.len();
             self.shares.release(owner, bytes(&producer));
         }
         if owned.producers.capacity() > 1024 && owned.producers.len() < owned.producers.capacity() / 4 {
@@ -184,77 +180,83 @@ impl Producers {
         true
     }
 
-    /// Whether a producer has been silent for long enough. Looks at each owner: these are names of tokens.
-    pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        self.owners.values().any(|owned| owned.due(now).is_some())
+    /// Whether any producer has expired. Scans all owners, which are few.
+    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+        self.owners.values().any(|owned| owned.expired(now).is_some())
     }
 
-    /// Forgets up to `limit` of those that have been silent for long enough.
-    pub(super) fn forget_old(&mut self, now: Timestamp, limit: usize) {
-        let is_due = |(_, owned): &(&Arc<str>, &Owned)| owned.due(now).is_some();
+    /// Removes up to `limit` expired producers.
+    pub(super) fn prune(&mut self, now: Timestamp, limit: usize) {
+        let has_expired = |(_, owned): &(&Arc<str>, &OwnerProducers)| owned.expired(now).is_some();
         let owners: Vec<_> =
-            self.owners.iter().filter(is_due).take(limit).map(|(owner, _)| Arc::clone(owner)).collect();
-        let mut left = limit;
+            self.owners.iter().filter(has_expired).take(limit).map(|(owner, _)| Arc::clone(owner)).collect();
+        let mut budget = limit;
         for owner in owners {
-            while left > 0 && self.forget_due(&owner, now) {
-                left -= 1;
+            while budget > 0 && self.prune_one(&owner, now) {
+                budget -= 1;
             }
         }
     }
 
-    /// Takes back what was taken from an engine.
-    fn restore(&mut self, kept: impl IntoIterator<Item = (ProducerName, Producer)>) {
-        for (ProducerName { owner, id }, producer) in kept {
+    /// Loads producers from a checkpoint.
+    fn restore(&mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) {
+        for (ProducerName { owner, id }, producer) in producers {
             self.shares.add(Arc::clone(&owner), bytes(&producer));
             let owned = self.owners.entry(owner).or_default();
-            owned.calls += producer.requests.len();
-            owned.order.insert(place(id, &producer));
+            owned.requests += producer.requests.len();
+            owned.order.insert(rank(id, &producer));
             owned.producers.insert(id, producer);
         }
     }
 
-    /// Adds what changed since the last call.
+    /// Moves the producers that changed since the last call to `into`.
     pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
-            let known = self.owners.get(&name.owner).and_then(|owned| owned.producers.get(&name.id));
-            into.producers.insert(name, known.cloned());
+            let producer = self.owners.get(&name.owner).and_then(|owned| owned.producers.get(&name.id));
+            into.producers.insert(name, producer.cloned());
         }
     }
 
-    /// How much memory all of them take.
+    /// The memory charged for all producers.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> u64 {
         self.shares.held()
     }
 
     pub(super) fn verify(&self) {
-        for (owner, Owned { producers, order, calls }) in &self.owners {
-            let places: BTreeSet<_> = producers.iter().map(|(&id, producer)| place(id, producer)).collect();
-            assert!(!producers.is_empty(), "an owner has producers");
-            assert_eq!(*order, places, "each producer has its place");
+        for (owner, OwnerProducers { producers, order, requests }) in &self.owners {
+            let ranks: BTreeSet<_> = producers.iter().map(|(&id, producer)| rank(id, producer)).collect();
+            assert!(!producers.is_empty(), "an owner without producers is retained");
+            assert_eq!(*order, ranks, "the eviction order is out of date");
             assert_eq!(
-                *calls,
-                producers.values().map(|one| one.requests.len()).sum::<usize>(),
-                "calls are counted"
+                *requests,
+                producers.values().map(|producer| producer.requests.len()).sum::<usize>(),
+                "wrong request count"
             );
             let held = producers.values().map(bytes).sum::<u64>();
-            assert_eq!(self.shares.held_by(owner), held, "bytes are counted");
-            for Producer { first_unconfirmed_sequence: first_open, requests: calls, .. } in producers.values()
-            {
-                let numbers = || calls.iter().map(|call| call.request_sequence);
-                assert!(numbers().is_sorted_by(|a, b| a < b), "calls are in order");
-                assert!(numbers().all(|number| number >= *first_open), "what is over is forgotten");
+            assert_eq!(self.shares.held_by(owner), held, "wrong memory accounting");
+            for Producer { first_unconfirmed_sequence, requests, .. } in producers.values() {
+                let sequences = || requests.iter().map(|request| request.request_sequence);
+                assert!(sequences().is_sorted_by(|a, b| a < b), "requests are out of order");
+                assert!(
+                    sequences().all(|sequence| sequence >= *first_unconfirmed_sequence),
+                    "a confirmed request is retained"
+                );
             }
         }
     }
 }
 
-impl Owned {
-    /// The producer that has been silent for longest, if that is long enough.
-    fn due(&self, now: Timestamp) -> Option<ProducerRank> {
-        let without_calls = (true, Timestamp(0), ProducerId([0; 2]));
-        let longest = [self.order.first(), self.order.range(without_calls..).next()];
-        longest.into_iter().flatten().find(|(_, at, _)| at.after(PRODUCER_RETENTION) <= now).copied()
+impl OwnerProducers {
+    /// A producer that has been idle for [`PRODUCER_RETENTION`], if any.
+    fn expired(&self, now: Timestamp) -> Option<ProducerRank> {
+        let without_requests = (true, Timestamp(0), ProducerId([0; 2]));
+        let oldest = [self.order.first(), self.order.range(without_requests..).next()];
+        oldest
+            .into_iter()
+            .flatten()
+            .find(|(_, last_seen, _)| last_seen.after(PRODUCER_RETENTION) <= now)
+            .copied()
     }
 }
 
@@ -262,22 +264,22 @@ fn bytes(producer: &Producer) -> u64 {
     PRODUCER_BYTES + producer.requests.iter().map(CompletedRequest::bytes).sum::<u64>()
 }
 
-/// Puts a call in its place. Mostly that is the last.
-fn insert(Producer { requests: calls, .. }: &mut Producer, known: CompletedRequest) {
-    if calls.capacity() > 64 && calls.len() < calls.capacity() / 4 {
-        // Give back memory after a burst.
-        calls.shrink_to(2 * calls.len());
+/// Inserts a request in sequence order, which is usually at the end.
+fn insert(Producer { requests, .. }: &mut Producer, completed: CompletedRequest) {
+    if requests.capacity() > 64 && requests.len() < requests.capacity() / 4 {
+        // Release memory after a burst.
+        requests.shrink_to(2 * requests.len());
     }
-    if calls.capacity() == 0 {
-        // Many producers make a single call.
-        calls.reserve_exact(1);
+    if requests.capacity() == 0 {
+        // Many producers make only one request.
+        requests.reserve_exact(1);
     }
-    match calls.back() {
-        Some(last) if last.request_sequence > known.request_sequence => {
-            let at = calls.partition_point(|other| other.request_sequence < known.request_sequence);
-            calls.insert(at, known);
+    match requests.back() {
+        Some(last) if last.request_sequence > completed.request_sequence => {
+            let index = requests.partition_point(|other| other.request_sequence < completed.request_sequence);
+            requests.insert(index, completed);
         }
-        Some(_) | None => calls.push_back(known),
+        Some(_) | None => requests.push_back(completed),
     }
 }
 
@@ -293,10 +295,126 @@ impl Hash for Producers {
 }
 
 impl Engine {
-    /// Takes producers back that were taken from an engine.
+    /// Restores producers from a checkpoint.
     #[must_use]
     pub fn with_producers(mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) -> Self {
         self.producers.restore(producers);
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Command, Fanout, Published, QueueId, Sequence};
+
+    use super::*;
+
+    fn request(
+        owner: &str,
+        id: u64,
+        request_sequence: u64,
+        first_unconfirmed_sequence: u64,
+    ) -> ProducerRequest {
+        let producer = ProducerName { owner: owner.into(), id: ProducerId([id, 0]) };
+        ProducerRequest { producer, request_sequence, first_unconfirmed_sequence, request_hash: 0 }
+    }
+
+    fn result() -> PublishResult {
+        let published = Published { first: Sequence(1), duplicates: Vec::new() };
+        PublishResult::new(&[Fanout { queue: QueueId(0), from: 0, count: 1 }], &[published])
+    }
+
+    /// Checks and records a request, like `Engine::publish`.
+    fn publish(producers: &mut Producers, request: ProducerRequest, now: u64) -> Option<PriorResult> {
+        let prior = producers.prior_result(&request);
+        if prior.is_none() {
+            producers.record(request, result(), Timestamp(now));
+        }
+        prior
+    }
+
+    #[test]
+    fn an_owner_over_its_share_evicts_only_its_own_oldest_requests() {
+        let mut producers = Producers::new(2 << 20);
+        assert_eq!(publish(&mut producers, request("shop", 0, 1, 1), 1), None);
+        for other in ["a", "b", "c"] {
+            (0..2000).for_each(|id| assert_eq!(publish(&mut producers, request(other, id, 1, 1), id), None));
+            producers.verify();
+        }
+        assert_eq!(producers.prior_result(&request("shop", 0, 1, 1)), Some(PriorResult::Completed(result())));
+        assert_eq!(producers.prior_result(&request("c", 1999, 1, 1)), Some(PriorResult::Completed(result())));
+        assert_eq!(producers.prior_result(&request("c", 0, 1, 1)), Some(PriorResult::OutcomeUnknown));
+        assert_eq!(producers.prior_result(&request("c", 0, 2, 2)), None, "new requests are accepted");
+    }
+
+    #[test]
+    fn new_producers_are_rejected_until_old_ones_are_pruned() {
+        let mut producers = Producers::new(1 << 20);
+        let rejected =
+            (0..).find(|&id| publish(&mut producers, request("a", id, 1, 1), id).is_some()).unwrap();
+        assert!(matches!(
+            producers.prior_result(&request("a", rejected, 1, 1)),
+            Some(PriorResult::TooManyProducers(_))
+        ));
+        producers.verify();
+        for id in 0..rejected {
+            assert!(
+                producers.prior_result(&request("a", id, 1, 1)).is_some(),
+                "request 1 of producer {id} would be stored twice"
+            );
+        }
+        assert_eq!(
+            publish(&mut producers, request("a", 0, 2, 2), rejected),
+            None,
+            "known producers can continue"
+        );
+        assert_eq!(
+            publish(&mut producers, request("b", 0, 1, 1), rejected),
+            None,
+            "other owners are not affected"
+        );
+        producers.prune(Timestamp(rejected + PRODUCER_RETENTION.0), 10);
+        assert_eq!(publish(&mut producers, request("a", rejected, 1, 1), rejected), None);
+        producers.verify();
+    }
+
+    #[test]
+    fn a_single_owner_can_have_200_000_producers() {
+        let mut producers = Producers::default();
+        producers.record(request("a-token-with-a-name", 1, 1, 1), result(), Timestamp(1));
+        assert!(PRODUCERS_BYTES_MAX / 2 / producers.bytes() >= 200_000, "{} bytes each", producers.bytes());
+    }
+
+    #[test]
+    fn a_request_confirmed_between_two_checkpoints_is_never_written() {
+        let mut producers = Producers::default();
+        (1..=1000).for_each(|request_sequence| {
+            _ = publish(&mut producers, request("a", 1, request_sequence, request_sequence), request_sequence)
+        });
+        let mut dirty = DirtyRecords::default();
+        producers.take_dirty(&mut dirty);
+        let kept: Vec<_> = dirty.producers.values().flatten().collect();
+        assert_eq!((kept.len(), kept[0].requests.len()), (1, 1));
+        let mut dirty = DirtyRecords::default();
+        producers.take_dirty(&mut dirty);
+        assert_eq!(dirty, DirtyRecords::default(), "unchanged producers are not written again");
+    }
+
+    #[test]
+    fn expired_producers_are_pruned_without_further_requests() {
+        let mut engine = Engine::default();
+        let mut producers = Producers::default();
+        (0..10).for_each(|id| _ = publish(&mut producers, request("a", id, 1, 1), 1));
+        let mut dirty = DirtyRecords::default();
+        producers.take_dirty(&mut dirty);
+        engine =
+            engine.with_producers(dirty.producers.into_iter().filter_map(|(name, kept)| Some((name, kept?))));
+        let late = Timestamp(1).after(PRODUCER_RETENTION);
+        assert!(!engine.needs_pruning(Timestamp(late.0 - 1)) && engine.needs_pruning(late));
+        engine.apply(late, Command::Prune { limit: 64 }, &mut Default::default());
+        assert_eq!(engine.take_dirty().producers.len(), 4, "one command prunes a bounded number");
+        engine.apply(late.after(Duration(1)), Command::Prune { limit: 1000 }, &mut Default::default());
+        assert!(!engine.needs_pruning(late));
+        engine.verify();
     }
 }

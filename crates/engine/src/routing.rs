@@ -1,11 +1,10 @@
-//! Routing: which bindings of a topic match a routing key and attributes.
+//! The routing trie of a topic: finds the bindings that match a routing key and attributes.
 //!
-//! Patterns share a trie, a node a word. A key walks it a word at a time, holding the set of nodes that the words so far
-//! lead to: a node a word that is there, that stands for one, or that stands for any number and so stays. A binding that
-//! wants attributes lies in its node under the first of them. So bindings that do not match cost nothing, but for those that
-//! begin as the key does.
+//! Each edge is one word of a pattern. Matching simulates an NFA: it keeps the set of nodes that the key's
+//! words so far lead to, and a `#` node loops to itself. Within a node, bindings are indexed by their first
+//! required attribute. Bindings that cannot match are therefore mostly never visited.
 //!
-//! Always true: no node but the root is without bindings and without nodes below it.
+//! Invariant: every node in use, except the root, has a binding or a child.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +12,29 @@ use bbq_types::{Attributes, PatternWord, RoutingKey, RoutingPattern};
 
 const ROOT: usize = 0;
 
-/// The bindings of one topic, by what they match.
+/// A trie of binding numbers.
 #[derive(Debug)]
 pub(super) struct Routing {
     nodes: Vec<PatternNode>,
-    /// Places in `nodes` that are free.
+    /// Unused indexes in `nodes`.
     free: Vec<usize>,
 }
 
-/// A node in the tree of patterns, reached by the words on the path from the root.
 #[derive(Debug, Default)]
 struct PatternNode {
     literals: BTreeMap<String, usize>,
     one: Option<usize>,
     any: Option<usize>,
-    /// It stands for any number of words, so the next may be one of them.
-    stays: bool,
-    /// Bindings whose pattern ends here, by their numbers: those that want no attributes,
-    plain: BTreeSet<u64>,
-    /// and the others, by the first that they want: key, value.
-    wanting: BTreeMap<String, BTreeMap<String, BTreeSet<u64>>>,
+    /// Whether this is a `#` node, which can consume further words.
+    is_any: bool,
+    /// The bindings that end here and require no attributes.
+    unfiltered: BTreeSet<u64>,
+    /// The other bindings that end here, by the key and value of their first required attribute.
+    by_attribute: BTreeMap<String, BTreeMap<String, BTreeSet<u64>>>,
 }
 
-/// The nodes that a whole key leads to.
-pub(super) struct Reached<'a> {
+/// The nodes that match a whole routing key.
+pub(super) struct MatchedNodes<'a> {
     nodes: Vec<&'a PatternNode>,
 }
 
@@ -68,14 +66,14 @@ impl PatternNode {
 
     fn is_empty(&self) -> bool {
         let leaf = self.literals.is_empty() && self.one.is_none() && self.any.is_none();
-        leaf && self.plain.is_empty() && self.wanting.is_empty()
+        leaf && self.unfiltered.is_empty() && self.by_attribute.is_empty()
     }
 
     fn add(&mut self, attributes: &Attributes, number: u64) {
         match attributes.first_key_value() {
-            None => self.plain.insert(number),
+            None => self.unfiltered.insert(number),
             Some((key, value)) => {
-                let values = self.wanting.entry(key.clone()).or_default();
+                let values = self.by_attribute.entry(key.clone()).or_default();
                 values.entry(value.clone()).or_default().insert(number)
             }
         };
@@ -83,10 +81,10 @@ impl PatternNode {
 
     fn remove(&mut self, attributes: &Attributes, number: u64) {
         let Some((key, value)) = attributes.first_key_value() else {
-            self.plain.remove(&number);
+            self.unfiltered.remove(&number);
             return;
         };
-        let Some(values) = self.wanting.get_mut(key) else { return };
+        let Some(values) = self.by_attribute.get_mut(key) else { return };
         if let Some(numbers) = values.get_mut(value) {
             numbers.remove(&number);
             if numbers.is_empty() {
@@ -94,99 +92,100 @@ impl PatternNode {
             }
         }
         if values.is_empty() {
-            self.wanting.remove(key);
+            self.by_attribute.remove(key);
         }
     }
 
-    /// Those that want nothing, or of which the first attribute that they want is there.
+    /// The bindings that require no attributes, or whose first required attribute matches.
     fn candidates(&self, attributes: &Attributes) -> impl Iterator<Item = u64> {
-        let wanting = attributes.iter().filter(|_| !self.wanting.is_empty());
-        let wanting = wanting.filter_map(|(key, value)| self.wanting.get(key)?.get(value));
-        self.plain.iter().chain(wanting.flatten()).copied()
+        let by_attribute = attributes.iter().filter(|_| !self.by_attribute.is_empty());
+        let by_attribute = by_attribute.filter_map(|(key, value)| self.by_attribute.get(key)?.get(value));
+        self.unfiltered.iter().chain(by_attribute.flatten()).copied()
     }
 }
 
 impl Routing {
-    /// Adds a binding under its number.
     pub(super) fn insert(&mut self, pattern: &RoutingPattern, attributes: &Attributes, number: u64) {
-        let mut at = ROOT;
+        let mut index = ROOT;
         for word in pattern.words() {
-            at = match self.nodes[at].child(word) {
+            index = match self.nodes[index].child(word) {
                 Some(child) => child,
                 None => {
                     let child = self.free.pop().unwrap_or_else(|| {
                         self.nodes.push(PatternNode::default());
                         self.nodes.len() - 1
                     });
-                    self.nodes[child].stays = word == PatternWord::Any;
-                    self.nodes[at].set_child(word, Some(child));
+                    self.nodes[child].is_any = word == PatternWord::Any;
+                    self.nodes[index].set_child(word, Some(child));
                     child
                 }
             };
         }
-        self.nodes[at].add(attributes, number);
+        self.nodes[index].add(attributes, number);
     }
 
-    /// Takes a binding out.
+    /// Removes a binding, and the nodes that become empty.
     pub(super) fn remove(&mut self, pattern: &RoutingPattern, attributes: &Attributes, number: u64) {
         let mut path = Vec::new();
-        let mut at = ROOT;
+        let mut index = ROOT;
         for word in pattern.words() {
-            let Some(child) = self.nodes[at].child(word) else { return };
-            path.push((at, word));
-            at = child;
+            let Some(child) = self.nodes[index].child(word) else { return };
+            path.push((index, word));
+            index = child;
         }
-        self.nodes[at].remove(attributes, number);
+        self.nodes[index].remove(attributes, number);
         while let Some((parent, word)) = path.pop()
-            && self.nodes[at].is_empty()
+            && self.nodes[index].is_empty()
         {
             self.nodes[parent].set_child(word, None);
-            self.free.push(at);
-            at = parent;
+            self.free.push(index);
+            index = parent;
         }
     }
 
-    /// The bindings with just this pattern that may want just these attributes.
+    /// The candidates for `attributes` among the bindings with exactly this pattern.
     pub(super) fn with_pattern(
         &self,
         pattern: &RoutingPattern,
         attributes: &Attributes,
     ) -> impl Iterator<Item = u64> {
-        let end = pattern.words().try_fold(ROOT, |at, word| self.nodes[at].child(word));
+        let end = pattern.words().try_fold(ROOT, |index, word| self.nodes[index].child(word));
         end.into_iter().flat_map(|end| self.nodes[end].candidates(attributes))
     }
 
-    /// Where a key leads to, if no more than `left` nodes have to be looked at for that. There are fewer left afterwards.
-    pub(super) fn reach(&self, key: &RoutingKey, left: &mut u64) -> Option<Reached<'_>> {
-        let mut here = BTreeSet::new();
-        self.enter(ROOT, &mut here, left)?;
+    /// Matches `key`, subtracting each visited node from `budget`. `None` if the budget runs out.
+    pub(super) fn match_key(&self, key: &RoutingKey, budget: &mut u64) -> Option<MatchedNodes<'_>> {
+        let mut current = BTreeSet::new();
+        self.add_state(ROOT, &mut current, budget)?;
         for word in key.words() {
             let mut next = BTreeSet::new();
-            for &at in &here {
-                let PatternNode { literals, one, stays, .. } = &self.nodes[at];
-                for child in [literals.get(word).copied(), *one, stays.then_some(at)].into_iter().flatten() {
-                    self.enter(child, &mut next, left)?;
+            for &index in &current {
+                let PatternNode { literals, one, is_any, .. } = &self.nodes[index];
+                for child in
+                    [literals.get(word).copied(), *one, is_any.then_some(index)].into_iter().flatten()
+                {
+                    self.add_state(child, &mut next, budget)?;
                 }
             }
-            here = next;
+            current = next;
         }
-        Some(Reached { nodes: here.into_iter().map(|at| &self.nodes[at]).collect() })
+        Some(MatchedNodes { nodes: current.into_iter().map(|index| &self.nodes[index]).collect() })
     }
 
-    /// Adds a node, and those below it that stand for any number of words, as that may be none. Below a node that is there already,
-    /// they are, too.
-    fn enter(&self, at: usize, nodes: &mut BTreeSet<usize>, left: &mut u64) -> Option<()> {
-        let mut next = Some(at);
-        while let Some(at) = next
-            && nodes.insert(at)
+    /// Adds a node and its chain of `#` children, which can match zero words. If a node is already in the
+    /// set, so is its chain.
+    fn add_state(&self, index: usize, nodes: &mut BTreeSet<usize>, budget: &mut u64) -> Option<()> {
+        let mut next = Some(index);
+        while let Some(index) = next
+            && nodes.insert(index)
         {
-            *left = left.checked_sub(1)?;
-            next = self.nodes[at].any;
+            *budget = budget.checked_sub(1)?;
+            next = self.nodes[index].any;
         }
         Some(())
     }
 
-    /// Checks that it holds just these bindings.
+    /// Checks that the trie holds exactly these bindings.
     pub(super) fn verify<'a>(
         &self,
         bindings: impl Iterator<Item = (u64, &'a RoutingPattern, &'a Attributes)>,
@@ -195,31 +194,27 @@ impl Routing {
         for (number, pattern, attributes) in bindings {
             assert!(
                 self.with_pattern(pattern, attributes).any(|found| found == number),
-                "binding {number} is found by its pattern"
+                "binding {number} is missing from the trie"
             );
             count += 1;
         }
-        let wanting = |node: &PatternNode| {
-            node.wanting.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum::<usize>()
+        let by_attribute = |node: &PatternNode| {
+            node.by_attribute.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum::<usize>()
         };
-        let held = |node: &PatternNode| node.plain.len() + wanting(node);
-        assert_eq!(
-            self.nodes.iter().map(held).sum::<usize>(),
-            count,
-            "a binding that is held is one of the topic"
-        );
+        let count_in = |node: &PatternNode| node.unfiltered.len() + by_attribute(node);
+        assert_eq!(self.nodes.iter().map(count_in).sum::<usize>(), count, "the trie has a stray binding");
         let empty = self.nodes.iter().skip(1).filter(|node| node.is_empty()).count();
-        assert_eq!(empty, self.free.len(), "a node leads to a binding, or is free");
+        assert_eq!(empty, self.free.len(), "an empty node is not on the free list");
     }
 }
 
-impl Reached<'_> {
-    /// Whether attributes matter here.
-    pub(super) fn wants_attributes(&self) -> bool {
-        self.nodes.iter().any(|node| !node.wanting.is_empty())
+impl MatchedNodes<'_> {
+    /// Whether any of the matching bindings requires attributes.
+    pub(super) fn filters_by_attributes(&self) -> bool {
+        self.nodes.iter().any(|node| !node.by_attribute.is_empty())
     }
 
-    /// The numbers of the bindings that may match, each once: what else they want is left to the caller.
+    /// The number of each binding that may match, once. The caller must check its remaining attributes.
     pub(super) fn candidates(&self, attributes: &Attributes) -> impl Iterator<Item = u64> {
         self.nodes.iter().flat_map(|node| node.candidates(attributes))
     }
@@ -237,11 +232,11 @@ mod tests {
         routing
     }
 
-    /// Whether a pattern matches a key, from the definition.
+    /// A reference implementation of matching.
     fn matches(pattern: &[PatternWord<'_>], key: &[&str]) -> bool {
         match (pattern, key) {
             ([], key) => key.is_empty(),
-            ([PatternWord::Any, rest @ ..], key) => (0..=key.len()).any(|at| matches(rest, &key[at..])),
+            ([PatternWord::Any, rest @ ..], key) => (0..=key.len()).any(|index| matches(rest, &key[index..])),
             ([PatternWord::One, rest @ ..], [_, key @ ..]) => matches(rest, key),
             ([PatternWord::Literal(word), rest @ ..], [first, key @ ..]) => {
                 word == first && matches(rest, key)
@@ -252,11 +247,11 @@ mod tests {
 
     /// All patterns of up to four words, each against all keys of up to five.
     #[test]
-    fn every_pattern_matches_what_its_definition_says() {
-        let texts = |words: &[&str], most: usize| {
+    fn the_trie_agrees_with_the_reference_implementation() {
+        let texts = |words: &[&str], max_words: usize| {
             let mut texts = vec![String::new()];
             let mut last = vec![String::new()];
-            for _ in 0..most {
+            for _ in 0..max_words {
                 let join = |text: &String, word: &&str| match text.as_str() {
                     "" => (*word).to_owned(),
                     text => format!("{text}.{word}"),
@@ -270,8 +265,8 @@ mod tests {
         let mut routing = routing(&patterns.iter().map(String::as_str).collect::<Vec<_>>());
         for key in texts(&["a", "b"], 5) {
             let parsed: RoutingKey = key.parse().expect("a key");
-            let reached = routing.reach(&parsed, &mut { u64::MAX }).expect("no bound");
-            let found: Vec<_> = reached.candidates(&Attributes::new()).collect();
+            let matched = routing.match_key(&parsed, &mut { u64::MAX }).expect("no bound");
+            let found: Vec<_> = matched.candidates(&Attributes::new()).collect();
             let found_once: BTreeSet<_> = found.iter().copied().collect();
             assert_eq!(found.len(), found_once.len(), "{key} finds a binding twice");
             let words: Vec<_> = parsed.words().collect();
@@ -285,31 +280,30 @@ mod tests {
             routing.remove(&pattern.parse().expect("a pattern"), &Attributes::new(), number);
         }
         routing.verify(std::iter::empty());
-        assert_eq!(routing.free.len() + 1, routing.nodes.len(), "nothing is left behind");
+        assert_eq!(routing.free.len() + 1, routing.nodes.len(), "nodes leaked");
     }
 
-    /// Ten thousand bindings that do not match are not looked at.
     #[test]
-    fn what_does_not_match_costs_nothing() {
+    fn bindings_that_cannot_match_are_not_visited() {
         let mut routing = Routing::default();
         for number in 0..10_000 {
             let pattern = format!("orders.shop{number}.*").parse().expect("a pattern");
             routing.insert(&pattern, &Attributes::new(), number);
-            let wanted = [("shop".to_owned(), number.to_string())].into();
-            routing.insert(&"".parse().expect("a pattern"), &wanted, 10_000 + number);
+            let required = [("shop".to_owned(), number.to_string())].into();
+            routing.insert(&"".parse().expect("a pattern"), &required, 10_000 + number);
         }
         let key = "orders.shop77.created".parse().expect("a key");
-        let reached = routing.reach(&key, &mut 19).expect("no more than 19 nodes are looked at");
+        let matched = routing.match_key(&key, &mut 19).expect("at most 19 nodes are visited");
         let attributes = [("shop".to_owned(), "5".to_owned()), ("x".to_owned(), "y".to_owned())].into();
-        assert_eq!(reached.candidates(&attributes).collect::<BTreeSet<_>>(), [77, 10_005].into());
+        assert_eq!(matched.candidates(&attributes).collect::<BTreeSet<_>>(), [77, 10_005].into());
     }
 
-    /// Many wildcards and a long key: work grows with their product, not as a power.
+    /// The cost is the product of pattern length and key length, not exponential.
     #[test]
-    fn no_pattern_makes_matching_explode() {
+    fn many_wildcards_do_not_make_matching_exponential() {
         let hostile = routing(&[&["#.a"; 60].join("."), &["#.*"; 60].join(".")]);
         let key = ["a"; 128].join(".").parse().expect("a key");
-        assert!(hostile.reach(&key, &mut (128 * 260 - 1)).is_some());
-        assert!(hostile.reach(&key, &mut 1000).is_none(), "it goes on without end");
+        assert!(hostile.match_key(&key, &mut (128 * 260 - 1)).is_some());
+        assert!(hostile.match_key(&key, &mut 1000).is_none(), "the budget is not enforced");
     }
 }

@@ -1,11 +1,11 @@
-//! Topics: who gets what is published to them.
+//! Topics and their bindings.
 //!
-//! Routing is a question to the state, asked before a command is made; the command names the queues, so that applying it
-//! needs neither keys nor attributes.
+//! Routing is a read-only query that runs before a publish is logged. The logged command names the target
+//! queues, so applying it needs neither routing keys nor attributes.
 //!
-//! Always true:
-//! - a binding names a queue that is there, of its topic's namespace;
-//! - no two bindings of a topic are the same.
+//! Invariants:
+//! - A binding refers to an existing queue in its topic's namespace.
+//! - A topic has no duplicate bindings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,37 +17,37 @@ use bbq_types::{
 
 use super::Engine;
 use super::outcome::{Outcome, TopicOutcome};
-use super::routing::{Reached, Routing};
+use super::routing::{MatchedNodes, Routing};
 
-/// Why messages have no way.
+/// Why messages could not be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteError {
     /// There is no such topic.
     NoTopic,
-    /// All queues together would get more messages than are allowed at once.
+    /// [`RouteBudget::copies`] ran out.
     TooManyCopies,
-    /// Too many words and attributes would have to be compared.
+    /// [`RouteBudget::comparisons`] ran out.
     TooManyComparisons,
 }
 
-/// How many words of patterns and attributes one call may have compared: some 50 ms.
+/// The number of pattern words and attributes that one call may compare. That takes about 50 ms.
 pub const COMPARISONS_MAX: u64 = 400_000;
 
 /// The remaining routing budget of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteBudget {
-    /// Messages that all queues together may get.
+    /// The number of messages that all queues together may still receive.
     pub copies: u64,
-    /// Words and attributes that may be compared.
+    /// The number of words and attributes that may still be compared.
     pub comparisons: u64,
 }
 
-/// One topic.
+/// A topic with its bindings.
 #[derive(Debug)]
 pub struct Topic {
     created_at: Timestamp,
     bindings: BTreeMap<u64, Binding>,
-    /// The same by hash, to find one that is there.
+    /// The hash and number of each binding, for finding duplicates.
     hashes: BTreeSet<(u64, u64)>,
     bytes: usize,
     routing: Routing,
@@ -57,9 +57,9 @@ pub struct Topic {
 #[derive(Debug, Default)]
 pub(super) struct Topics {
     all: BTreeMap<TopicName, Topic>,
-    /// The bindings that name a queue.
+    /// The bindings that refer to each queue.
     bound: BTreeMap<QueueId, BTreeSet<BindingKey>>,
-    /// How many bindings all of them have.
+    /// The total number of bindings.
     bindings: usize,
     dirty: BTreeSet<TopicName>,
     dirty_bindings: BTreeSet<BindingKey>,
@@ -71,7 +71,6 @@ impl Topic {
         Self { created_at, bindings, hashes, bytes: 0, routing: Routing::default() }
     }
 
-    /// When it was created.
     #[must_use]
     pub fn created_at(&self) -> Timestamp {
         self.created_at
@@ -82,13 +81,13 @@ impl Topic {
         self.bindings.values()
     }
 
-    /// How many bytes its bindings are, about.
+    /// The approximate total size of its bindings.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether it has just this binding.
+    /// Whether the topic has an identical binding.
     #[must_use]
     pub fn has(&self, binding: &Binding) -> bool {
         self.find(binding).is_some()
@@ -100,14 +99,14 @@ impl Topic {
         same.into_iter().find(|number| self.bindings.get(number) == Some(binding))
     }
 
-    fn put(&mut self, number: u64, binding: Binding) {
+    fn insert(&mut self, number: u64, binding: Binding) {
         self.routing.insert(&binding.pattern, &binding.attributes, number);
         self.hashes.insert((hash_of(&binding), number));
         self.bytes += binding.bytes();
         self.bindings.insert(number, binding);
     }
 
-    fn take(&mut self, number: u64) {
+    fn remove(&mut self, number: u64) {
         if let Some(binding) = self.bindings.remove(&number) {
             self.routing.remove(&binding.pattern, &binding.attributes, number);
             self.hashes.remove(&(hash_of(&binding), number));
@@ -115,16 +114,16 @@ impl Topic {
         }
     }
 
-    /// The queues that take a message, each once, if that does not take too many comparisons.
+    /// The queues that receive a message with these `attributes`.
     fn queues(
         &self,
-        reached: &Reached<'_>,
+        matched: &MatchedNodes<'_>,
         attributes: &Attributes,
-        left: &mut u64,
+        budget: &mut u64,
     ) -> Result<BTreeSet<QueueId>, RouteError> {
         let mut queues = BTreeSet::new();
-        for binding in reached.candidates(attributes).filter_map(|number| self.bindings.get(&number)) {
-            spend(left, binding.attributes.len() as u64).ok_or(RouteError::TooManyComparisons)?;
+        for binding in matched.candidates(attributes).filter_map(|number| self.bindings.get(&number)) {
+            spend(budget, binding.attributes.len() as u64).ok_or(RouteError::TooManyComparisons)?;
             if binding.matches_attributes(attributes) {
                 queues.insert(binding.queue);
             }
@@ -140,23 +139,23 @@ impl Topic {
         budget: &mut RouteBudget,
     ) -> Result<Vec<Fanout>, RouteError> {
         let RouteBudget { copies, comparisons } = budget;
-        let reached = self.routing.reach(key, comparisons).ok_or(RouteError::TooManyComparisons)?;
-        if !reached.wants_attributes() {
+        let matched = self.routing.match_key(key, comparisons).ok_or(RouteError::TooManyComparisons)?;
+        if !matched.filters_by_attributes() {
             let count = u32::try_from(messages.len()).map_err(|_| RouteError::TooManyCopies)?;
-            let queues = self.queues(&reached, &Attributes::new(), comparisons)?;
+            let queues = self.queues(&matched, &Attributes::new(), comparisons)?;
             let all = u64::from(count).checked_mul(queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
             spend(copies, all).ok_or(RouteError::TooManyCopies)?;
             return Ok(queues.into_iter().map(|queue| Fanout { queue, from: 0, count }).collect());
         }
         let mut runs: BTreeMap<QueueId, Vec<Fanout>> = BTreeMap::new();
-        for (place, attributes) in (0_u32..).zip(messages) {
-            let queues = self.queues(&reached, attributes, comparisons)?;
+        for (index, attributes) in (0_u32..).zip(messages) {
+            let queues = self.queues(&matched, attributes, comparisons)?;
             spend(copies, queues.len() as u64).ok_or(RouteError::TooManyCopies)?;
             for queue in queues {
-                let of_queue = runs.entry(queue).or_default();
-                match of_queue.last_mut() {
-                    Some(last) if last.from + last.count == place => last.count += 1,
-                    Some(_) | None => of_queue.push(Fanout { queue, from: place, count: 1 }),
+                let fanouts = runs.entry(queue).or_default();
+                match fanouts.last_mut() {
+                    Some(last) if last.from + last.count == index => last.count += 1,
+                    Some(_) | None => fanouts.push(Fanout { queue, from: index, count: 1 }),
                 }
             }
         }
@@ -164,8 +163,8 @@ impl Topic {
     }
 }
 
-fn spend(left: &mut u64, amount: u64) -> Option<()> {
-    *left = left.checked_sub(amount)?;
+fn spend(budget: &mut u64, amount: u64) -> Option<()> {
+    *budget = budget.checked_sub(amount)?;
     Some(())
 }
 
@@ -183,29 +182,29 @@ impl Hash for Topic {
 }
 
 impl Topics {
-    /// How many topics and bindings there are together.
+    /// The number of topics plus the number of bindings.
     pub(super) fn len(&self) -> usize {
         self.all.len() + self.bindings
     }
 
-    /// The first of the bindings that name a queue, if any does.
+    /// The first binding that refers to `queue`, if any.
     pub(super) fn binding_of(&self, queue: QueueId) -> Option<(TopicName, Binding)> {
         let (topic, number) = self.bound.get(&queue)?.first()?;
         Some((topic.clone(), self.all.get(topic)?.bindings.get(number)?.clone()))
     }
 
-    fn put(&mut self, (topic, number): BindingKey, binding: Binding) {
-        let Some(of) = self.all.get_mut(&topic) else { return };
+    fn insert(&mut self, (topic, number): BindingKey, binding: Binding) {
+        let Some(target) = self.all.get_mut(&topic) else { return };
         let queue = binding.queue;
-        of.put(number, binding);
+        target.insert(number, binding);
         self.bindings += 1;
         self.bound.entry(queue).or_default().insert((topic, number));
     }
 
-    fn forget(&mut self, key: &BindingKey) {
+    fn remove_binding(&mut self, key: &BindingKey) {
         let Some(topic) = self.all.get_mut(&key.0) else { return };
         let Some(queue) = topic.bindings.get(&key.1).map(|binding| binding.queue) else { return };
-        topic.take(key.1);
+        topic.remove(key.1);
         self.bindings -= 1;
         if let Some(bound) = self.bound.get_mut(&queue) {
             bound.remove(key);
@@ -228,7 +227,7 @@ impl Topics {
     fn delete(&mut self, name: TopicName) -> TopicOutcome {
         let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
         for number in topic.bindings.keys().copied().collect::<Vec<_>>() {
-            self.forget(&(name.clone(), number));
+            self.remove_binding(&(name.clone(), number));
         }
         self.all.remove(&name);
         self.dirty.insert(name);
@@ -245,18 +244,18 @@ impl Topics {
         }
         let number = topic.bindings.last_key_value().map_or(0, |(last, _)| last + 1);
         self.dirty_bindings.insert((name.clone(), number));
-        self.put((name, number), binding);
+        self.insert((name, number), binding);
         TopicOutcome::Done
     }
 
     fn unbind(&mut self, name: TopicName, binding: &Binding) -> TopicOutcome {
         let Some(topic) = self.all.get(&name) else { return TopicOutcome::NoTopic };
         let Some(number) = topic.find(binding) else { return TopicOutcome::NoBinding };
-        self.forget(&(name, number));
+        self.remove_binding(&(name, number));
         TopicOutcome::Done
     }
 
-    /// Adds what changed since the last call.
+    /// Moves the topics and bindings that changed since the last call to `into`.
     pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty) {
             let created_at = self.all.get(&name).map(Topic::created_at);
@@ -277,14 +276,14 @@ impl Topics {
                 assert_eq!(
                     queue,
                     Some(name.namespace()),
-                    "a binding of {name} names a queue of its namespace"
+                    "a binding of {name} refers to a missing or foreign queue"
                 );
                 assert_eq!(topic.find(binding), Some(number), "{name} has the same binding twice");
                 bound.entry(binding.queue).or_default().insert((name.clone(), number));
             }
         }
-        assert_eq!(self.bound, bound, "a queue is bound if and only if a binding names it");
-        assert_eq!(self.bindings, bound.values().map(BTreeSet::len).sum::<usize>(), "bindings are counted");
+        assert_eq!(self.bound, bound, "the index of bindings by queue is out of date");
+        assert_eq!(self.bindings, bound.values().map(BTreeSet::len).sum::<usize>(), "wrong binding count");
     }
 }
 
@@ -295,7 +294,7 @@ impl Hash for Topics {
 }
 
 impl Engine {
-    /// Takes topics back that were taken from an engine with these queues.
+    /// Restores topics and bindings from a checkpoint.
     #[must_use]
     pub fn with_topics(
         mut self,
@@ -303,17 +302,16 @@ impl Engine {
         bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
     ) -> Self {
         self.topics.all = topics.into_iter().map(|(name, at)| (name, Topic::new(at))).collect();
-        bindings.into_iter().for_each(|(key, binding)| self.topics.put(key, binding));
+        bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
         self
     }
 
-    /// A topic by its name.
     #[must_use]
     pub fn topic(&self, name: &TopicName) -> Option<&Topic> {
         self.topics.all.get(name)
     }
 
-    /// Topics by name, from `first` on, which need not be a name.
+    /// The topics whose name is `first` or sorts after it, in name order.
     pub fn topics_from(&self, first: &str) -> impl Iterator<Item = (&TopicName, &Topic)> {
         self.topics.all.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
     }

@@ -1,10 +1,10 @@
-//! The engine remembers transactions, so that a caller that got no answer may ask again.
+//! Retains the results of committed transactions, so that a caller can safely retry after a lost response.
 //!
-//! Always true:
-//! - an owner that makes too many forgets its own oldest, never somebody else's;
-//! - the latest of each owner is remembered, however much the others hold;
-//! - remembered transactions have distinct names;
-//! - one command forgets only a bounded amount.
+//! Invariants:
+//! - An owner (a token name) that exceeds its memory share evicts only its own oldest transactions.
+//! - Each owner's latest transaction is retained, however much the others hold.
+//! - Retained transactions have distinct names.
+//! - One command evicts or prunes a bounded amount.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
@@ -17,10 +17,10 @@ use bbq_types::{
 use super::Engine;
 use super::outcome::PriorResult;
 
-/// Transactions that one more forgets, at most, unless a few large ones make room for it.
-const FORGET: usize = 64;
+/// How many transactions a new one may prune, and how many it may evict unless it needs more to fit.
+const EVICTIONS_MAX: usize = 64;
 
-/// All transactions that are remembered.
+/// The retained transactions of all owners.
 #[derive(Debug)]
 pub(super) struct Transactions {
     /// Oldest first.
@@ -39,7 +39,7 @@ impl Default for Transactions {
 }
 
 impl Transactions {
-    /// None yet, and `bytes` of memory for all of them.
+    /// Creates an empty table with a memory budget of `bytes`.
     pub(super) fn new(bytes: u64) -> Self {
         Self {
             order: BTreeMap::new(),
@@ -50,31 +50,33 @@ impl Transactions {
         }
     }
 
-    /// Returns the answer for a repeated transaction, if one of that name is remembered.
-    pub(super) fn recall(&self, id: &TransactionId, now: Timestamp) -> Option<PriorResult> {
-        let known = self.order.get(self.names.get(&id.name)?).filter(|known| known.is_retained(now))?;
-        let same = known.id.request_hash == id.request_hash;
-        Some(if same { PriorResult::Completed(known.result.clone()) } else { PriorResult::IdReused })
+    /// Returns why the transaction must not be applied, or `None` if its name is new.
+    pub(super) fn prior_result(&self, id: &TransactionId, now: Timestamp) -> Option<PriorResult> {
+        let retained =
+            self.order.get(self.names.get(&id.name)?).filter(|retained| retained.is_retained(now))?;
+        let same = retained.id.request_hash == id.request_hash;
+        Some(if same { PriorResult::Completed(retained.result.clone()) } else { PriorResult::IdReused })
     }
 
-    pub(super) fn remember(&mut self, transaction: Transaction, now: Timestamp) {
+    pub(super) fn record(&mut self, transaction: Transaction, now: Timestamp) {
         if let Some(&old) = self.names.get(&transaction.id.name) {
-            self.forget(old);
+            self.remove(old);
         }
-        self.forget_old(now, FORGET);
-        self.make_room(&transaction);
+        self.prune(now, EVICTIONS_MAX);
+        self.evict(&transaction);
         let number = self.next();
-        self.put(number, transaction);
+        self.insert(number, transaction);
         self.dirty.insert(number);
     }
 
-    /// Its owner forgets its oldest until there is room, or as much has gone as comes.
-    fn make_room(&mut self, transaction: &Transaction) {
-        let (owner, wanted) = (&transaction.id.name.owner, transaction.bytes());
+    /// Evicts the owner's oldest transactions until `transaction` fits. Stops early once it has evicted
+    /// `EVICTIONS_MAX` of them and at least the size of the new one.
+    fn evict(&mut self, transaction: &Transaction) {
+        let (owner, needed) = (&transaction.id.name.owner, transaction.bytes());
         let (mut count, mut freed) = (0, 0);
-        while self.shares.remaining_for(owner) < wanted && (count < FORGET || freed < wanted) {
+        while self.shares.remaining_for(owner) < needed && (count < EVICTIONS_MAX || freed < needed) {
             let Some(&first) = self.owners.get(owner).and_then(BTreeSet::first) else { break };
-            freed += self.forget(first);
+            freed += self.remove(first);
             count += 1;
         }
     }
@@ -83,7 +85,7 @@ impl Transactions {
         self.order.last_key_value().map_or(0, |(last, _)| last + 1)
     }
 
-    fn put(&mut self, number: u64, transaction: Transaction) {
+    fn insert(&mut self, number: u64, transaction: Transaction) {
         let owner = &transaction.id.name.owner;
         self.shares.add(owner.clone(), transaction.bytes());
         self.owners.entry(owner.clone()).or_default().insert(number);
@@ -91,8 +93,8 @@ impl Transactions {
         self.order.insert(number, transaction);
     }
 
-    /// Forgets one; how many bytes it took.
-    fn forget(&mut self, number: u64) -> u64 {
+    /// Removes a transaction and returns the memory that was charged for it.
+    fn remove(&mut self, number: u64) -> u64 {
         let Some(transaction) = self.order.remove(&number) else { return 0 };
         let (name, bytes) = (&transaction.id.name, transaction.bytes());
         self.names.remove(name);
@@ -104,34 +106,34 @@ impl Transactions {
             }
         }
         self.dirty.insert(number);
-        // Give back memory after a burst.
+        // Release memory after a burst.
         if self.names.capacity() > 1024 && self.names.len() < self.names.capacity() / 4 {
             self.names.shrink_to(self.names.len() * 2);
         }
         bytes
     }
 
-    /// Whether the first has been remembered for long enough.
-    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+    /// Whether the oldest transaction has expired.
+    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         self.order.first_key_value().is_some_and(|(_, first)| !first.is_retained(now))
     }
 
-    /// Forgets up to `limit` of those whose time is over.
-    pub(super) fn forget_old(&mut self, now: Timestamp, limit: usize) {
+    /// Removes up to `limit` expired transactions.
+    pub(super) fn prune(&mut self, now: Timestamp, limit: usize) {
         for _ in 0..limit {
             match self.order.first_key_value() {
-                Some((&number, first)) if !first.is_retained(now) => _ = self.forget(number),
+                Some((&number, first)) if !first.is_retained(now) => _ = self.remove(number),
                 Some(_) | None => break,
             }
         }
     }
 
-    /// Takes back what was taken from an engine.
-    fn restore(&mut self, kept: impl IntoIterator<Item = (u64, Transaction)>) {
-        kept.into_iter().for_each(|(number, transaction)| self.put(number, transaction));
+    /// Loads transactions from a checkpoint.
+    fn restore(&mut self, transactions: impl IntoIterator<Item = (u64, Transaction)>) {
+        transactions.into_iter().for_each(|(number, transaction)| self.insert(number, transaction));
     }
 
-    /// Adds what changed since the last call.
+    /// Moves the transactions that changed since the last call to `into`.
     pub(super) fn take_dirty(&mut self, into: &mut DirtyRecords) {
         for number in std::mem::take(&mut self.dirty) {
             into.transactions.insert(number, self.order.get(&number).cloned());
@@ -140,16 +142,20 @@ impl Transactions {
 
     pub(super) fn verify(&self) {
         let Self { order, names, owners, shares, .. } = self;
-        assert_eq!(order.len(), names.len(), "no two transactions have one name");
-        assert_eq!(order.len(), owners.values().map(BTreeSet::len).sum::<usize>(), "each has one owner");
-        for (number, one) in order {
-            assert_eq!(names.get(&one.id.name), Some(number), "each is found by its name");
-            assert!(owners[&one.id.name.owner].contains(number), "its owner knows it");
+        assert_eq!(order.len(), names.len(), "two transactions share a name");
+        assert_eq!(
+            order.len(),
+            owners.values().map(BTreeSet::len).sum::<usize>(),
+            "wrong size of the owner index"
+        );
+        for (number, transaction) in order {
+            assert_eq!(names.get(&transaction.id.name), Some(number), "missing from the name index");
+            assert!(owners[&transaction.id.name.owner].contains(number), "missing from the owner index");
         }
         let bytes = order.values().map(Transaction::bytes).sum::<u64>();
-        assert_eq!(shares.held(), bytes, "bytes are counted");
+        assert_eq!(shares.held(), bytes, "wrong memory accounting");
         let latest = owners.values().filter_map(|numbers| order.get(numbers.last()?)).map(Transaction::bytes);
-        assert!(bytes <= shares.limit() + latest.sum::<u64>(), "too much is remembered");
+        assert!(bytes <= shares.limit() + latest.sum::<u64>(), "the memory budget is exceeded");
     }
 }
 
@@ -160,10 +166,117 @@ impl Hash for Transactions {
 }
 
 impl Engine {
-    /// Takes transactions back that were taken from an engine.
+    /// Restores transactions from a checkpoint.
     #[must_use]
     pub fn with_transactions(mut self, transactions: impl IntoIterator<Item = (u64, Transaction)>) -> Self {
         self.transactions.restore(transactions);
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{
+        Command, Content, Fanout, IdempotencyKey, Publication, Published, QueueId, QueueSettings, Sequence,
+        SmallList, TRANSACTION_RETENTION,
+    };
+
+    use super::*;
+    use crate::{Effects, Outcome, PublishError};
+
+    struct Fixture {
+        engine: Engine,
+        now: u64,
+        retained: BTreeMap<u64, Option<Transaction>>,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let mut fixture = Self { engine: Engine::default(), now: 1, retained: BTreeMap::new() };
+            fixture.apply(Command::CreateQueue {
+                name: "q".parse().unwrap(),
+                settings: QueueSettings::default(),
+            });
+            fixture
+        }
+
+        fn apply(&mut self, command: Command) -> Outcome {
+            self.engine.apply(Timestamp(self.now), command, &mut Effects::default())
+        }
+
+        fn transact(&mut self, owner: &str, id: u64, copies: usize) -> Outcome {
+            let (namespace, owner) = ("n".to_owned(), owner.to_owned());
+            let name = TransactionName { namespace, owner, id: id.to_string() }.into();
+            let id = TransactionId { name, request_hash: [0; 2] };
+            let copies = SmallList::from_elem(Fanout { queue: QueueId(0), from: 0, count: 1 }, copies);
+            let (id, messages) = (Some(IdempotencyKey::Transaction(id)), vec![Content("x".into())]);
+            self.apply(Command::Publish(Publication { id, acks: Vec::new(), messages, fanouts: copies }))
+        }
+
+        /// The number of retained transactions.
+        fn count(&mut self) -> usize {
+            let mut all = self.retained.clone();
+            all.extend(self.engine.take_dirty().transactions);
+            all.retain(|_, retained| retained.is_some());
+            self.retained = all;
+            self.retained.len()
+        }
+    }
+
+    fn is_repeat(outcome: &Outcome) -> bool {
+        matches!(outcome, Outcome::PublishFailed(PublishError::Repeated(PriorResult::Completed(_))))
+    }
+
+    fn transaction(owner: &str, id: u64) -> Transaction {
+        let name = TransactionName { namespace: "n".into(), owner: owner.into(), id: id.to_string() };
+        Transaction::new(TransactionId { name: name.into(), request_hash: [0; 2] }, Timestamp(1), &[], &[])
+    }
+
+    #[test]
+    fn other_owners_cannot_evict_a_transaction() {
+        let mut all = Transactions::new(100_000);
+        all.record(transaction("shop", 0), Timestamp(1));
+        for other in ["a", "b", "c"] {
+            (0..1000).for_each(|id| all.record(transaction(other, id), Timestamp(1)));
+            all.verify();
+        }
+        let is_retained = |owner, id| all.prior_result(&transaction(owner, id).id, Timestamp(1)).is_some();
+        assert!(is_retained("shop", 0), "a retry would be stored twice");
+        assert!(is_retained("c", 999) && is_retained("a", 999));
+        assert!(!is_retained("a", 0), "an owner evicts its own oldest transactions");
+    }
+
+    #[test]
+    fn a_single_owner_can_retain_50_000_transactions() {
+        let copies = [Fanout { queue: QueueId(1), from: 0, count: 1 }];
+        let Transaction { id, committed_at: at, .. } = transaction("a-token-with-a-name", u64::MAX);
+        let each =
+            Transaction::new(id, at, &copies, &[Published { first: Sequence(1), duplicates: Vec::new() }])
+                .bytes();
+        assert!(TRANSACTIONS_BYTES_MAX / 2 / each >= 50_000, "{each} bytes each");
+    }
+
+    #[test]
+    fn owners_may_use_the_same_id() {
+        let mut fixture = Fixture::new();
+        assert!(!is_repeat(&fixture.transact("a", 7, 1)));
+        assert!(!is_repeat(&fixture.transact("b", 7, 1)));
+        assert!(is_repeat(&fixture.transact("a", 7, 1)) && is_repeat(&fixture.transact("b", 7, 1)));
+    }
+
+    #[test]
+    fn expired_transactions_are_pruned_without_further_requests() {
+        let mut fixture = Fixture::new();
+        (0..10).for_each(|id| _ = fixture.transact("n", id, 1));
+        assert_eq!(fixture.count(), 10);
+        assert!(!fixture.engine.needs_pruning(Timestamp(fixture.now)));
+        fixture.now += TRANSACTION_RETENTION.0;
+        assert!(fixture.engine.needs_pruning(Timestamp(fixture.now)));
+        fixture.apply(Command::Prune { limit: 64 });
+        assert_eq!(fixture.count(), 6, "one command prunes a bounded number");
+        fixture.apply(Command::Prune { limit: 1000 });
+        assert_eq!(fixture.count(), 0);
+        assert!(!fixture.engine.needs_pruning(Timestamp(fixture.now)));
+        fixture.engine.verify();
     }
 }

@@ -1,50 +1,42 @@
-//! Changes: what applying a command did to messages. The store keeps them until the next checkpoint.
+//! The state changes that the engine reports to the store.
+//!
+//! Message changes are reported after each command, as [`Change`]s. All other records are collected when a
+//! checkpoint begins, as [`DirtyRecords`] and one [`EngineRecord`].
+
+use std::collections::BTreeMap;
 
 use super::{
-    ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, QueueId, Sequence, SubQueue, Timestamp,
+    Binding, BindingKey, ClockOffset, Content, DeduplicationId, DeliveryState, Epoch, Producer, ProducerName,
+    QueueId, QueueRecord, Sequence, SubQueue, Timestamp, TopicName, Transaction,
 };
 
-/// One thing that applying a command did to the messages of a queue. Queue records are not changes: the engine hands
-/// over those that changed when a checkpoint begins.
+/// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Messages were stored, numbered from `first`.
+    /// Messages were stored with consecutive sequences, starting at `first`.
     Stored {
         queue: QueueId,
-        /// The number of the first.
         first: Sequence,
         published_at: Timestamp,
         messages: Vec<Content>,
-        /// The places of those that are in another lane than that of priority 0, ascending.
+        /// The index and sub-queue of each message that is not in the default sub-queue, by ascending index.
         sub_queues: Vec<(u32, SubQueue)>,
     },
-    /// A message was leased, its lease changed, it was given back, or it waits for something else.
-    Tracked {
-        queue: QueueId,
-        sequence: Sequence,
-        /// Its delivery state from now on.
-        delivery_state: DeliveryState,
-    },
-    /// A message is gone.
+    /// A message has a new delivery state.
+    Tracked { queue: QueueId, sequence: Sequence, delivery_state: DeliveryState },
+    /// A message was removed, by an ack or for any other reason.
     Settled { queue: QueueId, sub_queue: SubQueue, sequence: Sequence },
-    /// The untracked messages of a lane from `from` up to, but not including, `until` are gone.
-    Purged {
-        queue: QueueId,
-        sub_queue: SubQueue,
-        /// The first that is gone.
-        from: Sequence,
-        /// The first that is not.
-        until: Sequence,
-    },
-    /// A queue remembers the id of a message that was stored.
+    /// The untracked messages of a sub-queue in `from..until` were removed.
+    Purged { queue: QueueId, sub_queue: SubQueue, from: Sequence, until: Sequence },
+    /// The deduplication id of a newly stored message was recorded.
     DeduplicationIdAdded {
         queue: QueueId,
         sequence: Sequence,
         id: DeduplicationId,
-        /// When it was stored.
+        /// When the message was stored.
         at: Timestamp,
     },
-    /// A queue and all that was in it is gone.
+    /// A queue was deleted with all its messages.
     Deleted { queue: QueueId },
 }
 
@@ -63,17 +55,47 @@ impl Change {
     }
 }
 
-/// The engine's stored state, apart from its queues.
+/// The engine's persistent state that belongs to no queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EngineRecord {
-    /// The id that the next queue gets.
+    /// The id of the next queue to be created.
     pub next_queue: QueueId,
-    /// How many times the engine was started on this data.
     pub epoch: Epoch,
-    /// The time of the latest entry that was applied.
+    /// The timestamp of the last applied log entry.
     pub now: Timestamp,
-    /// How far the wall clock was ahead of it.
     pub clock_offset: ClockOffset,
-    /// Leases of sessions that are older than this epoch don't run out before this time.
+    /// The end of the grace period. Until then, session leases from earlier epochs do not expire.
     pub sessions_until: Timestamp,
+}
+
+/// The records that changed since the last checkpoint began. `None` marks a removal.
+/// Deleted queues are reported by [`Change::Deleted`] instead.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DirtyRecords {
+    pub queues: BTreeMap<QueueId, QueueRecord>,
+    /// The creation time of each topic.
+    pub topics: BTreeMap<TopicName, Option<Timestamp>>,
+    pub bindings: BTreeMap<BindingKey, Option<Binding>>,
+    /// Keyed by commit order.
+    pub transactions: BTreeMap<u64, Option<Transaction>>,
+    pub producers: BTreeMap<ProducerName, Option<Producer>>,
+}
+
+impl DirtyRecords {
+    /// Adds `later`, whose records replace those with the same key.
+    pub fn merge(&mut self, later: Self) {
+        let Self { queues, topics, bindings, transactions, producers } = later;
+        self.queues.extend(queues);
+        self.topics.extend(topics);
+        self.bindings.extend(bindings);
+        self.transactions.extend(transactions);
+        self.producers.extend(producers);
+    }
+}
+
+impl FromIterator<QueueRecord> for DirtyRecords {
+    fn from_iter<I: IntoIterator<Item = QueueRecord>>(records: I) -> Self {
+        let queues = records.into_iter().map(|record| (record.id, record)).collect();
+        Self { queues, ..Self::default() }
+    }
 }

@@ -1,7 +1,8 @@
-//! Commands: everything that can happen to the state. The journal is a list of them.
+//! The commands that change the engine's state. Each log entry holds one.
 //!
-//! A command is a proposal. It carries every fact about messages that `apply` needs, because bodies may be cold, and
-//! `apply` skips what no longer holds.
+//! The engine never reads message bodies, so a command carries every fact about its messages that
+//! `Engine::apply` needs, such as size and priority. `apply` validates each command against the current
+//! state and skips the parts that are out of date.
 
 use std::sync::Arc;
 
@@ -10,75 +11,73 @@ use super::{
     Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, TopicName,
 };
 
-/// A consumer's offer to take messages, with the terms of its leases.
+/// The owner and duration of the leases that a command grants to one consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseTerms {
     pub lease_owner: LeaseOwner,
-    /// How long they last.
     pub duration: Duration,
     pub consumer: Arc<Consumer>,
 }
 
-/// A message chosen for delivery, or to be stepped over, with the facts about it that the engine does not keep.
+/// A message that the dispatcher selected to be leased or blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCandidate {
     pub sequence: Sequence,
-    /// Its size in bytes.
+    /// In bytes.
     pub size: u32,
-    /// The receiver, as an index into the grant's offers. None if the message is blocked, because its key has to wait.
+    /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` blocks the message behind
+    /// earlier messages with the same ordering key.
     pub terms_index: Option<u32>,
-    /// Its priority, which the engine does not keep either.
     pub priority: Priority,
-    /// Its ordering key, in a BY_KEY queue.
+    /// Only used in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
 }
 
-/// A message chosen to go, with the facts about it that the engine does not keep.
+/// Identifies a message to remove. The engine does not know the size and priority of an untracked message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageRef {
     pub sequence: Sequence,
-    /// Its size in bytes.
+    /// In bytes.
     pub size: u32,
     pub priority: Priority,
 }
 
-/// Whose attempts count when a consumer is gone.
+/// Which attempts count towards `max_attempts` when the leases of a closed stream are released.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountedAttempts {
-    /// Those of all messages that it held.
     All,
-    /// None: it was the server that ended its stream.
+    /// The server closed the stream, so the consumer is not at fault.
     None,
-    /// Those of these messages, in their order: it had not begun to work on the others.
+    /// Only these messages, sorted by sequence. The consumer had not started on the others.
     Only(Arc<[Sequence]>),
 }
 
-/// Selects the messages that a move takes.
+/// Which messages a [`Command::Move`] may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveKind {
-    /// Those that wait to be dead-lettered.
+    /// Messages that are waiting to be dead-lettered.
     Dead,
-    /// Those that are ready, in the order of the queue. Earlier versions wrote this.
+    /// Ready messages in queue order. Untracked messages that are skipped become tracked.
     Ready,
-    /// Those that are ready, wherever they are.
+    /// Ready messages at any position.
     Selected,
 }
 
-/// A message that is moved to another queue, or stepped over because the ones behind it are.
+/// One message of a [`Command::Move`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveEntry {
     pub sequence: Sequence,
-    /// Its size in bytes.
+    /// In bytes.
     pub size: u32,
-    /// Its priority, which counts if it is untracked.
+    /// Only used if the message is untracked.
     pub priority: Priority,
-    /// Its ordering key, which counts if it is untracked and stays.
+    /// Only used if the message is untracked and has no `target`.
     pub key: Option<OrderingKey>,
-    /// Where it arrives; none if it stays.
+    /// `None` leaves the message in the source queue.
     pub target: Option<MoveTarget>,
 }
 
-/// A message that a move stores, with its target queue.
+/// The destination of a moved message, and the content to store there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveTarget {
     pub queue: QueueId,
@@ -87,160 +86,162 @@ pub struct MoveTarget {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopicCommand {
-    /// It is made.
     Create(TopicName),
-    /// It goes, with its bindings.
+    /// Deletes the topic and its bindings.
     Delete(TopicName),
-    /// A queue takes what it gets.
     Bind(TopicName, Binding),
-    /// A binding goes.
     Unbind(TopicName, Binding),
 }
 
-/// One thing that happens.
+/// An input of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The engine starts on existing data: streams are dead, so their leases end, the first `limit` of them at once. Those of
-    /// Receive stay, and those of sessions wait for their consumers.
+    /// Begins a new epoch after a restart or a leader change, and releases the leases of the old epoch's
+    /// streams. Leases from `Receive` calls and sessions are kept.
     StartEpoch {
-        /// The most leases to end.
+        /// The maximum number of leases to release. [`Command::ReleaseOldStreams`] releases the rest.
         limit: u32,
-        /// For how long leases of sessions don't run out.
+        /// How long session leases are kept from expiring, so that their consumers can resume.
         grace: Duration,
     },
-    /// More leases end whose streams died with an earlier epoch.
+    /// Releases leases that streams of earlier epochs still hold.
     ReleaseOldStreams {
-        /// The most leases to end.
+        /// The maximum number of leases to release.
         limit: u32,
-        /// Whether those of sessions end, too: nobody waits for them any more.
+        /// Selects streams with a session, whose grace period is over, instead of streams without one.
         sessions: bool,
     },
-    /// A consumer has come back: it takes over the messages of its session that it still has.
+    /// Transfers the listed leases of a session to its new stream, and requeues the session's others.
     Resume {
         queue: QueueId,
-        /// Its new stream, and how long it wants to keep them from now.
         terms: LeaseTerms,
         lease_refs: Vec<LeaseRef>,
     },
-    /// A queue is made.
     CreateQueue {
         name: QueueName,
-        /// How it behaves.
         settings: QueueSettings,
     },
-    /// A queue and all that is in it goes.
-    DeleteQueue { queue: QueueId },
-    /// Every message that nobody holds goes.
-    PurgeQueue { queue: QueueId },
-    /// A large purge begins: every message goes that was never delivered and is not known one by one.
-    PurgeUntracked { queue: QueueId },
-    /// A large purge goes on: of the messages that are known one by one, those go that nobody holds.
+    /// Deletes a queue with all its messages.
+    DeleteQueue {
+        queue: QueueId,
+    },
+    /// Removes every message that is not leased.
+    PurgeQueue {
+        queue: QueueId,
+    },
+    /// The first step of an incremental purge: removes all untracked messages.
+    PurgeUntracked {
+        queue: QueueId,
+    },
+    /// A further step of an incremental purge: removes the tracked and blocked messages in `from..until`
+    /// that are not leased.
     PurgeTracked {
         queue: QueueId,
-        /// The first message to look at.
         from: Sequence,
-        /// The first that stays, whatever it is.
         until: Sequence,
-        /// The most messages to look at.
+        /// The maximum number of messages to scan.
         limit: u32,
     },
-    /// Messages are done, and others stored, all of it or nothing.
+    /// Acks and stores messages atomically.
     Publish(Publication),
-    /// Messages that are ready go, to make room for others.
+    /// Drops ready messages to make space under [`Overflow::DropOldest`](crate::Overflow::DropOldest).
     Drop {
         queue: QueueId,
-        /// Which, oldest first.
+        /// Oldest first.
         candidates: Vec<MessageRef>,
     },
-    /// Messages go, whatever their state is.
+    /// Deletes messages in any state.
     DeleteMessages {
         queue: QueueId,
-        /// Which. Size and priority count if nobody ever got the message.
         candidates: Vec<MessageRef>,
     },
-    /// Delayed messages are ready now.
-    Promote { queue: QueueId, sequences: Vec<Sequence> },
-    /// Messages that are ready and whose time to live is over go, to the dead-letter queue if one is named.
+    /// Makes delayed messages ready now.
+    Promote {
+        queue: QueueId,
+        sequences: Vec<Sequence>,
+    },
+    /// Removes ready messages whose time to live has passed, or marks them dead if the queue has a
+    /// dead-letter queue.
     Expire {
         queue: QueueId,
-        /// Which, in the order of the queue.
+        /// In queue order.
         candidates: Vec<MessageRef>,
     },
-    /// Deduplication ids whose time is over are forgotten, at most `limit` of them.
+    /// Removes expired deduplication ids, transactions and producers.
     Prune {
-        /// The most to forget.
+        /// The maximum number of deduplication ids to remove. The other two get a fraction of it.
         limit: u32,
     },
-    /// Messages are leased to consumers, or, in an at-most-once queue, handed out and gone; others are blocked, because
-    /// their key has to wait. One command for all that is dealt at once, because messages that were never leased are to be had in their order only.
+    /// Leases messages to consumers. In an at-most-once queue, the messages are removed instead.
+    ///
+    /// One command covers all consumers of a dispatch pass, because untracked messages can only be taken in
+    /// sequence order.
     Lease {
         queue: QueueId,
-        /// To whom.
         terms: Vec<LeaseTerms>,
-        /// The messages, in delivery order.
+        /// In delivery order.
         candidates: Vec<LeaseCandidate>,
     },
-    /// Messages are done.
-    Ack { queue: QueueId, lease_refs: Vec<LeaseRef> },
-    /// Messages are to be tried again, or never again.
+    /// Removes messages that were processed.
+    Ack {
+        queue: QueueId,
+        lease_refs: Vec<LeaseRef>,
+    },
+    /// Ends leases without an ack. `retry` decides what happens to the messages.
     Nack {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
-        /// When, or never.
         retry: Retry,
-        /// Why, for those that are dead-lettered; may be empty.
+        /// Recorded if a message is dead-lettered. May be empty.
         reason: Arc<str>,
     },
-    /// Leases are to last `duration` from now.
+    /// Sets the deadline of leases to `duration` from now.
     Extend {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
-        /// How long, from now.
         duration: Duration,
     },
-    /// A holder is gone: what it holds is ready again, the first `limit` messages of it.
+    /// Requeues the messages of a lease owner that has gone.
     Release {
         queue: QueueId,
         lease_owner: LeaseOwnerId,
         counted: CountedAttempts,
-        /// The most messages.
+        /// The maximum number of leases to release.
         limit: u32,
     },
-    /// Something is done to a topic.
     Topic(TopicCommand),
-    /// Somebody corrected the wall clock.
+    /// Records that the wall clock was adjusted.
     SetClock {
-        /// How far it is ahead of the engine's from now on.
         offset: ClockOffset,
     },
-    /// Leases whose deadline has come end, and delays whose time has come, earliest first, until `limit` messages went back.
+    /// Ends the leases and delays that are due, earliest first.
     FireTimers {
-        /// The most messages, but for what goes back with the last one because of its order.
+        /// The maximum number of messages. An ordered queue can exceed it, because requeueing a message
+        /// revokes the leases after it.
         limit: u32,
     },
-    /// A queue gets other settings.
+    /// Replaces all settings of a queue.
     UpdateQueue {
         queue: QueueId,
-        /// All of its settings from now on.
         settings: QueueSettings,
     },
-    /// Messages go from one queue to others, each settled there and stored here at once.
+    /// Moves messages to other queues. Each is removed here and stored there atomically.
     Move {
         queue: QueueId,
         kind: MoveKind,
-        /// Which, in the order of the queue, and where to.
+        /// In queue order.
         messages: Vec<MoveEntry>,
     },
 }
 
 impl CountedAttempts {
-    /// Whether the attempt at a message counts.
+    /// Whether the attempt on this message counts towards `max_attempts`.
     #[must_use]
     pub fn counts(&self, sequence: Sequence) -> bool {
         match self {
             Self::All => true,
             Self::None => false,
-            Self::Only(these) => these.binary_search(&sequence).is_ok(),
+            Self::Only(sequences) => sequences.binary_search(&sequence).is_ok(),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Names, patterns, keys and receipts: what parses prints as it was.
+//! Fuzz targets for the parsers of names, routing keys, patterns and receipts.
+//!
+//! Each checks that an accepted string is printed back unchanged.
 
 use super::{QueueName, Receipt, RoutingKey, RoutingPattern, TopicName};
 
-/// A text that is any of the names.
+/// Parses the input as a queue name, topic name, routing pattern and routing key.
 pub fn names(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(name) = text.parse::<QueueName>() {
@@ -21,7 +23,7 @@ pub fn names(bytes: &[u8]) {
     }
 }
 
-/// A text that is a receipt in one way only.
+/// Checks that a receipt has exactly one string form.
 pub fn receipts(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(receipt) = text.parse::<Receipt>() {

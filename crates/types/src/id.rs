@@ -1,43 +1,46 @@
-//! Ids. Each is a newtype, so that none can stand in for another.
+//! Identifiers and counters.
+//!
+//! Each is a newtype, so that the compiler rejects one in place of another.
 
 use std::fmt;
 
-/// A queue, for ever: never reused, not even by a queue of the same name.
+/// Identifies a queue. Never reused, even if a queue is recreated with the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueId(pub u32);
 
-/// A message's number in its queue: from 1, without gaps, in the order of publishing.
+/// A message's position in its queue. Assigned in publish order, from 1, without gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);
 
-/// The number of a message's lease: 1 for the first, 0 if it was never leased.
+/// The number of a message's latest lease: 1 for the first, 0 if it was never leased.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt(pub u32);
 
-/// How many times the engine has been started on this data. It tells the leases of streams that died with an
-/// earlier process from those of this one.
+/// Increases with every restart or leader change. It distinguishes the leases of streams that ended with an
+/// earlier leader from current ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u32);
 
-/// A Subscribe stream or a Receive call. Unique within an epoch.
+/// Identifies a `Subscribe` stream or a `Receive` call. Unique only within an epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseOwnerId(pub u64);
 
-/// A consumer that may come back: a hash of its token's name and of the id that it drew. Its messages wait for it.
+/// Identifies a consumer across reconnects, so that it can resume its leases. A hash of its token name and
+/// a random id that the client chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub [u64; 2]);
 
-/// A place in the journal. A single node stays in term 1; a cluster counts its elections.
+/// The position of an entry in the journal, which is also the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
-    /// The election that made the entry.
+    /// The Raft term. Always 1 on a standalone node.
     pub term: u64,
-    /// The entry's number, from 1, without gaps.
+    /// From 1, without gaps.
     pub index: u64,
 }
 
 impl LogId {
-    /// The place behind it, in the same term.
+    /// The next position in the same term.
     #[must_use]
     pub fn next(self) -> Self {
         Self { term: self.term.max(1), index: self.index + 1 }
@@ -45,16 +48,15 @@ impl LogId {
 }
 
 impl Sequence {
-    /// The number after this one.
     #[must_use]
     pub fn next(self) -> Self {
         self.plus(1)
     }
 
-    /// The number `count` after this one.
+    /// The sequence `count` after this one.
     ///
     /// # Panics
-    /// At 2^64 messages in one queue: 500,000 years at a million a second.
+    /// On overflow, which takes 500,000 years at a million messages per second.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self(self.0.checked_add(count).expect("fewer than 2^64 messages"))

@@ -1,39 +1,45 @@
-//! The state of a message that was leased at least once and is not settled.
+//! Leases, receipts and the delivery state of tracked messages.
+//!
+//! A message is *tracked* once it has a [`DeliveryState`] of its own, usually from its first lease until it
+//! is removed. A [`Receipt`] is a fencing token: it names one attempt, and a later attempt invalidates it.
 
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 
-use super::{Attempt, Duration, Epoch, LeaseOwnerId, OrderingKey, SessionId, SubQueue, Timestamp};
+use super::{
+    Attempt, Duration, Epoch, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue, Timestamp,
+};
 
-/// Messages and bytes that a consumer may hold, or holds.
+/// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Credit {
     pub messages: u32,
     pub bytes: u64,
 }
 
-/// The consumer that took a message. All messages that one call took share it.
+/// Describes the consumer of a lease. Shared by all leases of one call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Consumer {
-    /// The name it gave itself; may be empty.
+    /// Chosen by the client. May be empty.
     pub name: String,
     pub peer: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: String,
-    /// Set if it may come back for its messages.
+    /// Set if the consumer can resume its leases after a reconnect.
     pub session: Option<SessionId>,
 }
 
 /// The stream or call that a lease is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LeaseOwner {
-    /// A Subscribe stream: the lease ends with the stream, or at its deadline.
+    /// A `Subscribe` stream. The lease ends at its deadline or when the stream closes.
     Stream(LeaseOwnerId),
-    /// A Receive call: the lease ends at its deadline alone.
+    /// A `Receive` call. The lease outlives the call and lasts until its deadline.
     Receive(LeaseOwnerId),
 }
 
 impl LeaseOwner {
-    /// Its number.
     #[must_use]
     pub fn id(self) -> LeaseOwnerId {
         match self {
@@ -42,79 +48,77 @@ impl LeaseOwner {
     }
 }
 
-/// One message in one consumer's hands.
+/// A consumer's exclusive, time-limited hold on one message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
     pub lease_owner: LeaseOwner,
-    /// The epoch that granted it.
+    /// The epoch of `lease_owner`. After a session resumes, it can be later than the receipt's epoch.
     pub epoch: Epoch,
-    /// When it was granted.
     pub granted_at: Timestamp,
-    /// When it ends.
     pub deadline: Timestamp,
-    /// How long it was granted for; shown, and the default of an extension.
+    /// The duration that was originally granted. Extending the lease does not change it.
     pub duration: Duration,
     pub consumer: Arc<Consumer>,
 }
 
-/// The delivery state of a message that is not settled and no longer as it was published: it was leased at least once, it
-/// was stepped over, or it waits for its time.
+/// The state of a tracked message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DeliveryState {
     /// The latest attempt; 0 if it was never leased.
     pub attempt: Attempt,
-    /// How many of the attempts do not count towards `max_attempts`, because no consumer began to work on the message.
+    /// How many attempts do not count towards `max_attempts`, because no consumer started work on them.
     pub uncounted: u32,
-    /// A consumer vanished while it worked on the message: its stream broke, or the lease ran out. The message may be the cause.
+    /// A stream broke or a lease expired while a consumer was processing this message, so the message may
+    /// be what crashes consumers.
     pub suspect: bool,
-    /// The epoch of the latest attempt; part of its receipt.
+    /// The epoch of the latest attempt. Part of the receipt.
     pub epoch: Epoch,
-    /// The message's size in bytes.
+    /// In bytes.
     pub size: u32,
-    /// The lane that it was published into.
     pub sub_queue: SubQueue,
-    /// Its ordering key, in a BY_KEY queue.
+    /// Only set in a `BY_KEY` queue.
     pub key: Option<OrderingKey>,
-    /// Where it stands.
     pub status: DeliveryStatus,
 }
 
-/// Where a tracked message stands.
+/// Where a tracked message is in its life cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DeliveryStatus {
-    /// The next consumer gets it.
+    /// Available for delivery.
     Ready,
-    /// It is not ready before its time.
-    Delayed { until: Timestamp },
-    /// A consumer holds it.
+    /// Waiting for a publish delay or a retry backoff.
+    Delayed {
+        until: Timestamp,
+    },
     Leased(Lease),
-    /// It was stepped over before it was ever leased, because its key has to wait. Only stores keep this state for each
-    /// message: the engine keeps the number.
+    /// Never leased, and waiting behind earlier messages with the same ordering key. Only the store keeps
+    /// a full [`DeliveryState`] for it; the engine has a smaller index.
     Blocked,
-    /// It was deleted before it was ever leased, and its queue has not passed it yet. Only stores keep this state for each message, too.
+    /// A tombstone: deleted while untracked, and not yet passed by the cursor. As with `Blocked`, only the
+    /// store keeps a full [`DeliveryState`].
     Deleted,
-    /// Nobody gets it any more: it waits to be moved to the dead-letter queue.
+    /// Waiting to be moved to the dead-letter queue.
     Dead {
-        /// Why; at most 1 KiB.
+        /// At most 1 KiB.
         reason: Arc<str>,
     },
 }
 
 impl DeliveryState {
-    /// That of a message that was never leased.
+    /// The state of a message that was never leased.
     #[must_use]
     pub fn unleased(size: u32, sub_queue: SubQueue, state: DeliveryStatus) -> Self {
         let (attempt, epoch) = (Attempt(0), Epoch(0));
         Self { attempt, uncounted: 0, suspect: false, epoch, size, sub_queue, key: None, status: state }
     }
 
-    /// How many attempts count, the latest among them.
+    /// The number of attempts that count towards `max_attempts`, including the latest.
     #[must_use]
     pub fn counted_attempts(&self) -> u32 {
         self.attempt.0.saturating_sub(self.uncounted)
     }
 
-    /// Its lease, if a consumer holds it.
+    /// The current lease, if any.
     #[must_use]
     pub fn lease(&self) -> Option<&Lease> {
         match &self.status {
@@ -127,7 +131,6 @@ impl DeliveryState {
         }
     }
 
-    /// Whether the next consumer gets it.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         match &self.status {
@@ -140,7 +143,7 @@ impl DeliveryState {
         }
     }
 
-    /// Whether it waits to be moved to the dead-letter queue.
+    /// Whether the message is waiting to be moved to the dead-letter queue.
     #[must_use]
     pub fn is_dead(&self) -> bool {
         match &self.status {
@@ -150,6 +153,116 @@ impl DeliveryState {
             | DeliveryStatus::Leased(_)
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted => false,
+        }
+    }
+}
+
+/// Identifies one delivery attempt of one message.
+///
+/// The string form is `queue.sequence.attempt.epoch` in lower-case hexadecimal without leading zeros, for
+/// example `1.2a.1.3`. Parsing rejects every other spelling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Receipt {
+    pub queue: QueueId,
+    pub sequence: Sequence,
+    pub attempt: Attempt,
+    /// The epoch in which the attempt was made.
+    pub epoch: Epoch,
+}
+
+/// Why an ack, nack or extension was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ReceiptFailure {
+    /// A later attempt has replaced this one.
+    Superseded,
+    /// The lease has ended, and the message is waiting for redelivery.
+    Expired,
+    /// The message has been settled or removed.
+    Gone,
+    /// The queue never issued this receipt.
+    Invalid,
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { queue, sequence, attempt, epoch } = self;
+        write!(f, "{:x}.{:x}.{:x}.{:x}", queue.0, sequence.0, attempt.0, epoch.0)
+    }
+}
+
+impl FromStr for Receipt {
+    type Err = ReceiptFailure;
+
+    fn from_str(text: &str) -> Result<Self, ReceiptFailure> {
+        let mut parts = text.split('.').map(hexadecimal);
+        let mut next = || parts.next().flatten().ok_or(ReceiptFailure::Invalid);
+        let queue = next()?;
+        let sequence = next()?;
+        let attempt = next()?;
+        let epoch = next()?;
+        if parts.next().is_some() {
+            return Err(ReceiptFailure::Invalid);
+        }
+        let narrow = |n: u64| u32::try_from(n).map_err(|_| ReceiptFailure::Invalid);
+        Ok(Self {
+            queue: QueueId(narrow(queue)?),
+            sequence: Sequence(sequence),
+            attempt: Attempt(narrow(attempt)?),
+            epoch: Epoch(narrow(epoch)?),
+        })
+    }
+}
+
+fn hexadecimal(text: &str) -> Option<u64> {
+    let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
+    let canonical = text == "0" || !text.starts_with('0');
+    (digits && canonical).then(|| u64::from_str_radix(text, 16).ok()).flatten()
+}
+
+/// A [`Receipt`] without the queue id, for commands that already name the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRef {
+    pub sequence: Sequence,
+    pub attempt: Attempt,
+    pub epoch: Epoch,
+}
+
+impl From<Receipt> for LeaseRef {
+    fn from(receipt: Receipt) -> Self {
+        Self { sequence: receipt.sequence, attempt: receipt.attempt, epoch: receipt.epoch }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receipt_round_trips() {
+        let receipt = Receipt {
+            queue: QueueId(1),
+            sequence: Sequence(u64::MAX),
+            attempt: Attempt(10),
+            epoch: Epoch(0),
+        };
+        assert_eq!(receipt.to_string(), "1.ffffffffffffffff.a.0");
+        assert_eq!("1.ffffffffffffffff.a.0".parse(), Ok(receipt));
+    }
+
+    #[test]
+    fn a_receipt_has_one_spelling() {
+        for bad in [
+            "",
+            "1.2.3",
+            "1.2.3.4.5",
+            "01.2.3.4",
+            "+1.2.3.4",
+            "1.2.3.A",
+            "1..3.4",
+            "1ffffffff.1.1.1",
+            "é.1.1.1",
+        ] {
+            assert_eq!(bad.parse::<Receipt>(), Err(ReceiptFailure::Invalid), "{bad:?}");
         }
     }
 }

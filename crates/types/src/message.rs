@@ -1,25 +1,140 @@
-//! Messages. What a producer sent stays as it was encoded: below the service it is opaque bytes behind an [`Envelope`].
+//! Stored messages. Below the service layer a message is opaque protobuf bytes, optionally prefixed with an
+//! [`Envelope`] that holds the fields the server acts on:
+//!
+//! `0x01 | flags: u8 | deduplication id: u128 | priority: u8 | delay: u64 | time to live: u64 | key: u128`
+//!
+//! Bits 0 to 4 of `flags` say which fields are present. Integers are big-endian, times in milliseconds.
+//! An empty envelope is omitted. That is unambiguous, because no protobuf message starts with `0x01`.
 
 use bytes::Bytes;
 
-use super::{Envelope, Sequence, Timestamp};
+use super::{Duration, Priority, Sequence, Timestamp};
 
-/// A message as it is stored: its envelope, if it has one, and what came over the wire, checked once by the service.
+/// The longest delay that a publish may ask for.
+pub const DELAY_MAX: Duration = Duration::seconds(30 * 24 * 60 * 60);
+
+const MAGIC: u8 = 1;
+
+/// A 128-bit hash of a message's deduplication id. Among a million ids, the chance of a collision is below
+/// 1 in 10^26.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeduplicationId(pub [u64; 2]);
+
+/// A 128-bit hash of a message's ordering key. A collision only makes two keys share one order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OrderingKey(pub [u64; 2]);
+
+/// The producer's instructions to the server for one message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Envelope {
+    /// A queue stores only one message with this id per deduplication window.
+    pub deduplication: Option<DeduplicationId>,
+    pub priority: Priority,
+    /// The time before the message becomes ready, up to [`DELAY_MAX`]. Zero means no delay.
+    pub delay: Duration,
+    /// Applies if it is shorter than the queue's time to live, or the queue has none.
+    pub time_to_live: Option<Duration>,
+    /// A `BY_KEY` queue delivers messages with the same key in order.
+    pub key: Option<OrderingKey>,
+}
+
+impl Envelope {
+    /// Appends the envelope, unless it is empty.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        if *self == Self::default() {
+            return;
+        }
+        let Self { deduplication, priority, delay, time_to_live, key } = *self;
+        let start = out.len();
+        out.extend_from_slice(&[MAGIC, 0]);
+        let mut field = |bit: u8, bytes: &[u8]| {
+            out[start + 1] |= bit;
+            out.extend_from_slice(bytes);
+        };
+        deduplication.iter().for_each(|id| field(1, &join_u128(id.0)));
+        if priority != Priority::default() {
+            field(2, &[priority.number()]);
+        }
+        if delay != Duration::default() {
+            field(4, &delay.0.to_be_bytes());
+        }
+        time_to_live.iter().for_each(|time| field(8, &time.0.to_be_bytes()));
+        key.iter().for_each(|key| field(16, &join_u128(key.0)));
+    }
+
+    /// Decodes the envelope at the start of `content` and returns it with its encoded length.
+    /// `None` if there is no envelope or it is malformed.
+    #[must_use]
+    pub fn decode(content: &[u8]) -> Option<(Self, usize)> {
+        let [MAGIC, flags, rest @ ..] = content else { return None };
+        let mut rest = rest;
+        let mut envelope = Self::default();
+        if flags & 1 != 0 {
+            envelope.deduplication = Some(DeduplicationId([read_u64(&mut rest)?, read_u64(&mut rest)?]));
+        }
+        if flags & 2 != 0 {
+            let (&priority, after) = rest.split_first()?;
+            envelope.priority = Priority::new(priority.into())?;
+            rest = after;
+        }
+        if flags & 4 != 0 {
+            envelope.delay = Duration(read_u64(&mut rest)?);
+        }
+        if flags & 8 != 0 {
+            envelope.time_to_live = Some(Duration(read_u64(&mut rest)?));
+        }
+        if flags & 16 != 0 {
+            envelope.key = Some(OrderingKey([read_u64(&mut rest)?, read_u64(&mut rest)?]));
+        }
+        Some((envelope, content.len() - rest.len()))
+    }
+}
+
+/// The inverse of [`split_u128`], as big-endian bytes.
+fn join_u128([high, low]: [u64; 2]) -> [u8; 16] {
+    (u128::from(high) << 64 | u128::from(low)).to_be_bytes()
+}
+
+fn read_u64(from: &mut &[u8]) -> Option<u64> {
+    let (number, rest) = from.split_first_chunk()?;
+    *from = rest;
+    Some(u64::from_be_bytes(*number))
+}
+
+/// Returns the high and the low 64 bits.
+pub(super) fn split_u128(hash: u128) -> [u64; 2] {
+    let low = u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
+    let high = u64::try_from(hash >> 64).unwrap_or_default();
+    [high, low]
+}
+
+impl From<u128> for DeduplicationId {
+    fn from(hash: u128) -> Self {
+        Self(split_u128(hash))
+    }
+}
+
+impl From<u128> for OrderingKey {
+    fn from(hash: u128) -> Self {
+        Self(split_u128(hash))
+    }
+}
+
+/// A message as stored: an optional [`Envelope`], then the protobuf bytes that the service validated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Content(pub Bytes);
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredMessage {
-    /// Its number in its queue.
     pub sequence: Sequence,
-    /// The time of the entry that stored it.
+    /// The timestamp of the log entry that stored the message.
     pub published_at: Timestamp,
     pub content: Content,
 }
 
 impl Content {
-    /// Puts an encoded message behind its envelope.
+    /// Prefixes an encoded message with `envelope`.
     #[must_use]
     pub fn new(envelope: &Envelope, message: &[u8]) -> Self {
         let mut bytes = Vec::new();
@@ -34,18 +149,65 @@ impl Content {
         Envelope::decode(&self.0).map(|(envelope, _)| envelope)
     }
 
-    /// The encoded message, as it came over the wire.
+    /// The protobuf bytes without the envelope.
     #[must_use]
     pub fn message(&self) -> Bytes {
-        Envelope::decode(&self.0).map_or_else(|| self.0.clone(), |(_, begin)| self.0.slice(begin..))
+        Envelope::decode(&self.0).map_or_else(|| self.0.clone(), |(_, start)| self.0.slice(start..))
     }
 
-    /// Its length in bytes, which is also what it counts towards limits and credit.
+    /// The length in bytes, including the envelope. This is what counts towards limits and credit.
     ///
     /// # Panics
-    /// Never: requests are limited far below 4 GiB.
+    /// If the length is 4 GiB or more, which the request size limit rules out.
     #[must_use]
     pub fn size(&self) -> u32 {
         u32::try_from(self.0.len()).expect("requests are limited far below 4 GiB")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn full() -> Envelope {
+        Envelope {
+            deduplication: Some(DeduplicationId([1, 2])),
+            priority: Priority::new(3).expect("3 is a valid priority"),
+            delay: Duration(4),
+            time_to_live: Some(Duration(5)),
+            key: Some(OrderingKey([6, 7])),
+        }
+    }
+
+    #[test]
+    fn envelope_matches_golden_bytes_and_round_trips() {
+        let mut bytes = Vec::new();
+        full().encode(&mut bytes);
+        let number = |number| [0, 0, 0, 0, 0, 0, 0, number];
+        let numbers = [number(4), number(5), number(6), number(7)].concat();
+        assert_eq!(bytes, [&[1, 31][..], &number(1), &number(2), &[3], &numbers].concat());
+        assert_eq!(Envelope::decode(&[&bytes[..], b"message"].concat()), Some((full(), bytes.len())));
+        (0..bytes.len()).for_each(|length| assert_eq!(Envelope::decode(&bytes[..length]), None));
+    }
+
+    #[test]
+    fn each_field_round_trips_alone_and_an_empty_envelope_is_omitted() {
+        let Envelope { deduplication, priority, delay, time_to_live, key } = full();
+        let none = Envelope::default();
+        for one in [
+            Envelope { deduplication, ..none },
+            Envelope { priority, ..none },
+            Envelope { delay, ..none },
+            Envelope { time_to_live, ..none },
+            Envelope { key, ..none },
+        ] {
+            let mut bytes = Vec::new();
+            one.encode(&mut bytes);
+            assert_eq!(Envelope::decode(&bytes), Some((one, bytes.len())));
+        }
+        let mut bytes = Vec::new();
+        none.encode(&mut bytes);
+        assert!(bytes.is_empty());
+        assert_eq!(Envelope::decode(b"\x0a\x01a"), None);
     }
 }

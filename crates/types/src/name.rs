@@ -1,4 +1,6 @@
-//! Names of queues and topics: parsed once, at the edge.
+//! Queue names. Topic names have the same syntax.
+//!
+//! A name is validated once, when it is parsed from a request or from the store.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -9,21 +11,19 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueName(Arc<str>);
 
-/// Why a text is not a name.
+/// Why a string is not a valid queue or topic name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("a name must not be empty")]
     Empty,
-    #[error(
-        "the name {name:?}: nothing stands before or after the '/'; leave the '/' out, or give NAMESPACE/NAME"
-    )]
+    #[error("the name {name:?} has an empty part next to the '/'; use NAME or NAMESPACE/NAME")]
     EmptyPart {
-        /// The name, cut to 128 characters.
+        /// Truncated to 128 characters.
         name: String,
     },
     #[error("the name is {length} bytes, the limit is {} for each part", QueueName::PART_BYTES_MAX)]
     TooLong {
-        /// Its length in bytes.
+        /// In bytes.
         length: usize,
     },
     #[error(
@@ -31,18 +31,17 @@ pub enum NameError {
          and one '/' between namespace and name"
     )]
     InvalidCharacter {
-        /// The name, cut to 128 characters.
+        /// Truncated to 128 characters.
         name: String,
-        /// The first character that is wrong.
+        /// The first invalid character.
         character: char,
     },
 }
 
 impl QueueName {
-    /// The most bytes of a namespace, and of the name after it.
+    /// The maximum length of the namespace, and of the part after it.
     pub const PART_BYTES_MAX: usize = 128;
 
-    /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -102,16 +101,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_letters_digits_and_a_few_marks() {
+    fn only_letters_digits_and_some_punctuation_are_allowed() {
         for good in ["a", "jobs.v2_x-1", "team/jobs", &"x".repeat(128)] {
             assert_eq!(good.parse::<QueueName>().expect(good).as_str(), good);
         }
         for bad in ["", "/", "a/", "/a", "a/b/c", "a b", "ä", "a\0", &"x".repeat(129)] {
-            assert!(bad.parse::<QueueName>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<QueueName>().is_err(), "{bad:?} was accepted");
         }
-        for half in ["/a", "a/", "/"] {
-            let why = half.parse::<QueueName>().expect_err(half).to_string();
-            assert!(why.contains(&format!("{half:?}")), "{why}");
+        for incomplete in ["/a", "a/", "/"] {
+            let error = incomplete.parse::<QueueName>().expect_err(incomplete).to_string();
+            assert!(error.contains(&format!("{incomplete:?}")), "{error}");
         }
     }
 }

@@ -1,77 +1,222 @@
-//! Publications: messages that go to queues, and what is settled with them. All of it happens, or nothing.
+//! Publications, and the records that make them idempotent.
+//!
+//! A [`Publication`] acks and stores messages in any number of queues, atomically. If it has an
+//! [`IdempotencyKey`], the engine retains its result in a [`Producer`] or a [`Transaction`]. A retry then
+//! gets the original result and stores nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use super::{Content, Fanout, LeaseRef, ProducerRequest, QueueId, SmallList, TransactionId};
+use super::message::split_u128;
+use super::{Content, Duration, Fanout, LeaseRef, PublishResult, Published, QueueId, SmallList, Timestamp};
 
-/// Identifies a repeated publication. The caller may repeat it, and gets the first outcome again.
+/// Identifies a publication across retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdempotencyKey {
-    /// Its producer has numbered it.
+    /// A numbered request of an idempotent producer.
     Producer(ProducerRequest),
-    /// It is a transaction with a name.
+    /// A transaction with a caller-chosen id.
     Transaction(TransactionId),
 }
 
-/// The only way by which messages come in.
+/// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publication {
-    /// Set if the caller may repeat the publication. The engine remembers it under this id.
+    /// Set if the caller may retry the publication.
     pub id: Option<IdempotencyKey>,
     /// The messages to ack, by queue.
     pub acks: Vec<(QueueId, Vec<LeaseRef>)>,
     pub messages: Vec<Content>,
-    /// The messages that each queue gets. The queues were chosen when the command was made, because `apply` knows no attributes.
+    /// The messages that each queue receives. Routing happens before the command is logged, because the
+    /// engine cannot read message attributes.
     pub fanouts: SmallList<Fanout>,
 }
 
 impl Publication {
-    /// All of some messages go to one queue.
+    /// Publishes all `messages` to one queue.
     ///
     /// # Panics
-    /// Never: a call has far fewer than 2^32 messages.
+    /// If there are 2^32 messages or more, which the request size limit rules out.
     #[must_use]
     pub fn to(queue: QueueId, messages: Vec<Content>) -> Self {
         let count = u32::try_from(messages.len()).expect("a call has fewer than 2^32 messages");
-        let copies = [Fanout { queue, from: 0, count }].into();
-        Self { messages, fanouts: copies, ..Self::default() }
+        let fanouts = [Fanout { queue, from: 0, count }].into();
+        Self { messages, fanouts, ..Self::default() }
     }
 
-    /// Each queue's copies with their size in bytes. The size is `None` if the publication lacks those messages.
+    /// Each fan-out with its size in bytes. The size is `None` if the range is empty or out of bounds.
     pub fn fanout_sizes(&self) -> impl Iterator<Item = (Fanout, Option<u64>)> {
         let mut last = None;
-        self.fanouts.iter().map(move |&copies| {
-            let run = (copies.from, copies.count);
-            // Mostly all queues get the same.
+        self.fanouts.iter().map(move |&fanout| {
+            let range = (fanout.from, fanout.count);
+            // Usually every queue gets the same range, so reuse the previous sum.
             let bytes = match last {
-                Some((same, bytes)) if same == run => bytes,
+                Some((previous, bytes)) if previous == range => bytes,
                 Some(_) | None => {
-                    let own = copies.slice(&self.messages).filter(|own| !own.is_empty());
-                    own.map(|own| own.iter().map(|content| u64::from(content.size())).sum())
+                    let selected = fanout.slice(&self.messages).filter(|selected| !selected.is_empty());
+                    selected.map(|selected| selected.iter().map(|content| u64::from(content.size())).sum())
                 }
             };
-            last = Some((run, bytes));
-            (copies, bytes)
+            last = Some((range, bytes));
+            (fanout, bytes)
         })
     }
 
-    /// Whether nothing in it may be a duplicate or wait for its time, and each queue gets a single run of messages.
+    /// Whether no message has a deduplication id or a delay, and there is one fan-out per queue, sorted by
+    /// queue id. The engine checks the limits of such a publication without copying it.
     #[must_use]
     pub fn is_simple(&self) -> bool {
-        let is_plain = |content: &Content| {
-            content.envelope().is_none_or(|it| it.deduplication.is_none() && it.delay.0 == 0)
+        let is_simple = |content: &Content| {
+            content
+                .envelope()
+                .is_none_or(|envelope| envelope.deduplication.is_none() && envelope.delay.0 == 0)
         };
-        self.fanouts.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_plain)
+        self.fanouts.is_sorted_by(|a, b| a.queue < b.queue) && self.messages.iter().all(is_simple)
     }
 
-    /// The messages for each queue, as if they were published to it alone.
+    /// The messages that each queue receives. `None` if a range is empty or out of bounds.
     #[must_use]
     pub fn messages_by_queue(&self) -> Option<BTreeMap<QueueId, Vec<Content>>> {
-        let mut shares: BTreeMap<QueueId, Vec<Content>> = BTreeMap::new();
-        for copies in &self.fanouts {
-            let own = copies.slice(&self.messages).filter(|own| !own.is_empty())?;
-            shares.entry(copies.queue).or_default().extend_from_slice(own);
+        let mut by_queue: BTreeMap<QueueId, Vec<Content>> = BTreeMap::new();
+        for fanout in &self.fanouts {
+            let selected = fanout.slice(&self.messages).filter(|selected| !selected.is_empty())?;
+            by_queue.entry(fanout.queue).or_default().extend_from_slice(selected);
         }
-        Some(shares)
+        Some(by_queue)
+    }
+}
+
+/// How long an idle producer is retained: 10 minutes, plus the one-second resolution of
+/// [`Producer::last_seen`].
+pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
+/// The maximum number of requests that a producer may have unconfirmed.
+pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;
+/// The memory budget for all producers and their requests, shared fairly between token names. A single
+/// name can use half of it, which is enough for 200,000 producers with one request each.
+pub const PRODUCERS_BYTES_MAX: u64 = 128 << 20;
+/// The memory charged for a producer's index entries, excluding its requests.
+pub const PRODUCER_BYTES: u64 = 180;
+const REQUEST_BYTES: u64 = 72;
+
+/// A 128-bit hash of the random id that a producer chose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ProducerId(pub [u64; 2]);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ProducerName {
+    /// The token name, which stays the same when the token is rotated.
+    pub owner: Arc<str>,
+    /// Unique per `owner`.
+    pub id: ProducerId,
+}
+
+/// Identifies one publish request of an idempotent producer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProducerRequest {
+    pub producer: ProducerName,
+    /// Starts at 1. A retry reuses the sequence of the original request.
+    pub request_sequence: u64,
+    /// The producer will not retry any request before this one.
+    pub first_unconfirmed_sequence: u64,
+    /// Detects a different request that reuses the sequence.
+    pub request_hash: u64,
+}
+
+/// A request that was applied, retained to answer retries.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CompletedRequest {
+    pub request_sequence: u64,
+    pub request_hash: u64,
+    pub result: PublishResult,
+}
+
+/// The retained state of an idempotent producer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Producer {
+    /// The time of its last request. May be up to a second early.
+    pub last_seen: Timestamp,
+    /// The highest [`ProducerRequest::first_unconfirmed_sequence`] seen so far.
+    pub first_unconfirmed_sequence: u64,
+    /// Requests before this sequence may have been evicted. If one is missing, its outcome is unknown.
+    pub evicted_before: u64,
+    /// Sorted by request sequence.
+    pub requests: VecDeque<CompletedRequest>,
+}
+
+impl CompletedRequest {
+    /// The memory charged for retaining this request.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        REQUEST_BYTES + self.result.bytes()
+    }
+}
+
+impl From<u128> for ProducerId {
+    fn from(hash: u128) -> Self {
+        Self(split_u128(hash))
+    }
+}
+
+/// How long a transaction with an id is retained, unless its owner runs out of memory share first.
+pub const TRANSACTION_RETENTION: Duration = Duration::seconds(60 * 60);
+/// The memory budget for all retained transactions, shared fairly between token names. A single name can
+/// use half of it, which is enough for about 70,000.
+pub const TRANSACTIONS_BYTES_MAX: u64 = 64 << 20;
+/// The maximum number of fan-outs and duplicates in a retained transaction, so that it fits in one row of
+/// the store.
+pub const TRANSACTION_ENTRIES_MAX: usize = 1_000;
+/// The memory charged for a transaction's index entries, excluding its name and result.
+const TRANSACTION_BYTES: u64 = 360;
+
+/// The identity of a transaction. Ids are scoped to a namespace and a token name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TransactionName {
+    pub namespace: String,
+    /// The token name, which stays the same when the token is rotated.
+    pub owner: String,
+    /// The id that the caller chose.
+    pub id: String,
+}
+
+/// Identifies a transaction across retries.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TransactionId {
+    pub name: Arc<TransactionName>,
+    /// Detects a different request that reuses the id.
+    pub request_hash: [u64; 2],
+}
+
+/// A committed transaction, retained to answer retries.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Transaction {
+    pub id: TransactionId,
+    pub committed_at: Timestamp,
+    pub result: PublishResult,
+}
+
+impl Transaction {
+    /// `published` holds the result of each of the `fanouts`.
+    #[must_use]
+    pub fn new(
+        id: TransactionId,
+        committed_at: Timestamp,
+        fanouts: &[Fanout],
+        published: &[Published],
+    ) -> Self {
+        Self { id, committed_at, result: PublishResult::new(fanouts, published) }
+    }
+
+    /// The memory charged for retaining this transaction.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let TransactionName { namespace, owner, id } = &*self.id.name;
+        let names = namespace.len() + owner.len() + id.len();
+        TRANSACTION_BYTES + names as u64 + self.result.bytes()
+    }
+
+    /// Whether [`TRANSACTION_RETENTION`] has not yet passed.
+    #[must_use]
+    pub fn is_retained(&self, now: Timestamp) -> bool {
+        self.committed_at.after(TRANSACTION_RETENTION) > now
     }
 }

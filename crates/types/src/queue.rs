@@ -1,26 +1,236 @@
-//! The stored state of a queue, apart from its messages.
+//! The persistent record of a queue and of its sub-queues.
+//!
+//! A sub-queue holds a queue's messages of one priority, in sequence order. Sequences are assigned per
+//! queue, so those of one sub-queue can have gaps. A message is *untracked* until something happens to it
+//! individually, such as its first lease. Untracked messages are represented only by a cursor and two
+//! counters per sub-queue, so a backlog costs no memory.
 
-use super::{QueueId, QueueName, QueueSettings, Sequence, SubQueues, Timestamp};
+use super::{QueueId, QueueName, QueueSettings, Sequence, Timestamp};
 
-/// All that is kept of a queue besides its messages.
+/// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Priority(u8);
+
+/// Selects a sub-queue. Each priority has two: one for messages published with a delay, one for the rest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubQueue(u8);
+
+/// Identifies a sub-queue across all queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubQueueId {
+    pub queue: QueueId,
+    pub sub_queue: SubQueue,
+}
+
+/// Added to the priority to form the number of a delayed sub-queue.
+const DELAYED: u8 = 16;
+
+impl Priority {
+    pub const MAX: Self = Self(9);
+    /// The number of priorities.
+    pub const COUNT: usize = 10;
+
+    /// `None` if `number` exceeds [`Self::MAX`].
+    #[must_use]
+    pub fn new(number: u32) -> Option<Self> {
+        u8::try_from(number).ok().map(Self).filter(|&priority| priority <= Self::MAX)
+    }
+
+    #[must_use]
+    pub fn number(self) -> u8 {
+        self.0
+    }
+
+    /// All priorities, highest first.
+    pub fn descending() -> impl DoubleEndedIterator<Item = Self> {
+        (0..=Self::MAX.0).rev().map(Self)
+    }
+}
+
+impl SubQueue {
+    /// The sub-queue for messages published without a delay.
+    #[must_use]
+    pub fn of(priority: Priority) -> Self {
+        Self(priority.0)
+    }
+
+    /// The sub-queue for messages published with a delay.
+    #[must_use]
+    pub fn delayed(priority: Priority) -> Self {
+        Self(DELAYED + priority.0)
+    }
+
+    /// The inverse of [`Self::number`]. `None` if no sub-queue has this number.
+    #[must_use]
+    pub fn new(number: u8) -> Option<Self> {
+        (number % DELAYED <= Priority::MAX.0 && number < 2 * DELAYED).then_some(Self(number))
+    }
+
+    /// The number that identifies this sub-queue on disk.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        self.0
+    }
+
+    #[must_use]
+    pub fn priority(self) -> Priority {
+        Priority(self.0 % DELAYED)
+    }
+
+    /// Whether its messages were published with a delay. Such messages are always tracked.
+    #[must_use]
+    pub fn is_delayed(self) -> bool {
+        self.0 >= DELAYED
+    }
+
+    /// Every valid sub-queue.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..2 * DELAYED).filter_map(Self::new)
+    }
+}
+
+impl SubQueueId {
+    #[must_use]
+    pub fn new(queue: QueueId, sub_queue: SubQueue) -> Self {
+        Self { queue, sub_queue }
+    }
+}
+
+/// The queue's default sub-queue: priority 0, no delay.
+impl From<QueueId> for SubQueueId {
+    fn from(queue: QueueId) -> Self {
+        Self { queue, sub_queue: SubQueue::default() }
+    }
+}
+
+/// The position, number and total size of a sub-queue's untracked messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SubQueueRecord {
+    /// Messages at or after the cursor are untracked. Those before it are either tracked or removed.
+    /// Because of gaps, the first untracked message can have a higher sequence than the cursor.
+    pub cursor: Sequence,
+    pub messages: u64,
+    pub bytes: u64,
+}
+
+/// The record of each priority. Delayed sub-queues need none, because they have no untracked messages.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct SubQueues {
+    /// Boxed to keep [`QueueRecord`] small.
+    sub_queues: Box<[SubQueueRecord; Priority::COUNT]>,
+    /// No message at or after this sequence was ever tracked or removed.
+    pub high_water_mark: Sequence,
+}
+
+impl Default for SubQueues {
+    fn default() -> Self {
+        Self { sub_queues: Default::default(), high_water_mark: Sequence(1) }
+    }
+}
+
+impl Default for SubQueueRecord {
+    fn default() -> Self {
+        Self { cursor: Sequence(1), messages: 0, bytes: 0 }
+    }
+}
+
+impl SubQueueRecord {
+    /// Whether `sequence` can be the first untracked message after `skipped` others, given the queue's
+    /// `next` sequence. The remaining messages must fit in `sequence..next`. The check is exact if the
+    /// sub-queue has no gaps.
+    #[must_use]
+    pub fn may_start_at(&self, sequence: Sequence, skipped: u64, next: Sequence) -> bool {
+        self.messages > skipped
+            && sequence >= self.cursor
+            && sequence < next
+            && self.messages - skipped <= next.0 - sequence.0
+    }
+
+    /// Appends messages, starting at `first`.
+    pub fn add(&mut self, first: Sequence, messages: u64, bytes: u64) {
+        if self.messages == 0 {
+            self.cursor = first;
+        }
+        self.messages += messages;
+        self.bytes += bytes;
+    }
+
+    /// Removes the first untracked message, which must be `sequence`.
+    pub fn advance(&mut self, sequence: Sequence, size: u32) {
+        self.cursor = sequence.next();
+        self.messages = self.messages.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(u64::from(size));
+    }
+}
+
+impl SubQueues {
+    /// Creates empty sub-queues with the given high-water mark.
+    #[must_use]
+    pub fn new(high_water_mark: Sequence) -> Self {
+        Self { high_water_mark, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn get(&self, priority: Priority) -> SubQueueRecord {
+        self.sub_queues[usize::from(priority.number())]
+    }
+
+    pub fn get_mut(&mut self, priority: Priority) -> &mut SubQueueRecord {
+        &mut self.sub_queues[usize::from(priority.number())]
+    }
+
+    /// All records, highest priority first.
+    pub fn descending(&self) -> impl DoubleEndedIterator<Item = (Priority, SubQueueRecord)> {
+        Priority::descending().map(|priority| (priority, self.get(priority)))
+    }
+
+    /// The records with untracked messages, highest priority first.
+    pub fn non_empty(&self) -> impl DoubleEndedIterator<Item = (Priority, SubQueueRecord)> {
+        self.descending().filter(|(_, sub_queue)| sub_queue.messages > 0)
+    }
+
+    /// The total number of untracked messages.
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        self.sub_queues.iter().map(|sub_queue| sub_queue.messages).sum()
+    }
+
+    /// The total size of the untracked messages.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.sub_queues.iter().map(|sub_queue| sub_queue.bytes).sum()
+    }
+
+    /// The lowest cursor of any non-empty sub-queue.
+    #[must_use]
+    pub fn min_cursor(&self) -> Option<Sequence> {
+        self.non_empty().map(|(_, sub_queue)| sub_queue.cursor).min()
+    }
+
+    /// Raises the high-water mark past a message that was tracked or removed.
+    pub fn mark_tracked(&mut self, sequence: Sequence) {
+        self.high_water_mark = self.high_water_mark.max(sequence.next());
+    }
+}
+
+/// The persistent state of a queue, excluding its messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueRecord {
     pub id: QueueId,
     pub name: QueueName,
-    /// How it behaves.
     pub settings: QueueSettings,
     pub created_at: Timestamp,
-    /// The untracked messages, counted by lane.
+    /// The untracked messages.
     pub sub_queues: SubQueues,
     pub next_sequence: Sequence,
-    /// Deduplication ids of messages before this one are forgotten.
+    /// The deduplication ids of messages before this sequence have been pruned.
     pub deduplication_start: Sequence,
-    /// No message at or past this has a time to live of its own.
+    /// No message at or after this sequence has its own time to live.
     pub message_ttl_end: Sequence,
 }
 
 impl QueueRecord {
-    /// A queue that nothing was published to.
+    /// The record of a new, empty queue.
     #[must_use]
     pub fn new(id: QueueId, name: QueueName, settings: QueueSettings, created_at: Timestamp) -> Self {
         Self {

@@ -1,30 +1,33 @@
-//! A queue's settings.
+//! Queue settings, including size limits and retry policy.
 //!
-//! [`each_setting`] has the table of them. All that is the same for each follows from it: here, in the store, and where they come over the
-//! wire. A new one takes a line here, one in `queue.proto` and a flag in `cli/settings.rs`.
+//! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`], the store's encoding
+//! and the protobuf conversion from it. A new setting needs a row there, a field in `queue.proto` and a
+//! command-line flag.
 
-use super::{Duration, Limits, Overflow, QueueName, RetryBackoff, Timestamp};
+use std::fmt;
+
+use super::{Duration, QueueName, Timestamp};
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Ordering {
-    /// No promise; in practice close to the order of publishing.
+    /// No guarantee, though usually close to publish order.
     #[default]
     Unordered,
-    /// One order for all messages: the next only after the one before is settled or dead-lettered, or to the consumer
-    /// that holds the one before.
+    /// Publish order. A message is delivered only when the previous one is settled or dead-lettered, or to
+    /// the consumer that holds the previous one.
     Fifo,
-    /// The same for the messages of each ordering key by themselves. Those without a key are in no order.
+    /// Like `Fifo`, but separately for each ordering key. Messages without a key are unordered.
     ByKey,
 }
 
 /// How often a message may be delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum DeliveryMode {
-    /// Until it is acked.
+    /// Redelivered until it is acked.
     #[default]
     AtLeastOnce,
-    /// Once or never: gone when it is leased.
+    /// Removed when it is delivered.
     AtMostOnce,
 }
 
@@ -42,13 +45,14 @@ pub enum Durability {
 pub const LEASE_MIN: Duration = Duration::seconds(1);
 /// The longest lease.
 pub const LEASE_MAX: Duration = Duration::seconds(12 * 60 * 60);
-/// The longest that a queue remembers deduplication ids.
+/// The longest deduplication window.
 pub const DEDUPLICATION_MAX: Duration = Duration::seconds(24 * 60 * 60);
 /// The longest description, in bytes.
 pub const DESCRIPTION_MAX: usize = 256;
 
-/// Hands the table of settings to a macro: number, name, name as a field, type, default, and `fixed` if it may change only while the
-/// queue is empty. Numbers and names are those of `bbq.v1.QueueSettings`.
+/// Invokes the macro `$then` with the table of settings. Each row has the field number and name from
+/// `bbq.v1.QueueSettings`, the [`SettingsField`] variant, the type and the default. `fixed` marks a setting
+/// that can change only while the queue is empty.
 #[macro_export]
 macro_rules! each_setting {
     ($then:ident) => {
@@ -59,29 +63,29 @@ macro_rules! each_setting {
             2 delivery Delivery: DeliveryMode = DeliveryMode::AtLeastOnce, fixed;
             /// The failures that a confirmed publish survives.
             3 durability Durability: Durability = Durability::Synced;
-            /// How long a lease lasts unless the consumer says otherwise: `LEASE_MIN` to `LEASE_MAX`.
+            /// The default lease duration: `LEASE_MIN` to `LEASE_MAX`.
             4 lease_duration LeaseDuration: Duration = Duration::seconds(30);
-            /// After so many attempts that count a message is dead-lettered or dropped; 0 for no limit.
+            /// Counted attempts after which a message is dead-lettered or dropped. Zero means no limit.
             5 max_attempts MaxAttempts: u32 = 0;
-            /// The delay before the next attempt.
+            /// The delay before a retry. `None` retries immediately.
             6 retry_backoff RetryBackoff: Option<RetryBackoff> = None;
-            /// The queue that takes what could not be handled, in the same namespace. It need not be there yet.
+            /// Receives failed and expired messages. In the same namespace; it need not exist yet.
             7 dead_letter_queue DeadLetterQueue: Option<QueueName> = None;
-            /// How long a message may wait from its publishing on; zero for no limit.
+            /// How long after its publish a message expires. Zero means never.
             8 time_to_live TimeToLive: Duration = Duration(0);
-            /// The most messages that the queue may hold, leased and delayed ones included; 0 for no limit.
+            /// The maximum number of messages in any state. Zero means no limit.
             9 max_messages MaxMessages: u64 = 0;
-            /// The most bytes, likewise.
+            /// The maximum total size of the messages. Zero means no limit.
             10 max_bytes MaxBytes: u64 = 0;
             /// The policy for a publish that would exceed `max_messages` or `max_bytes`.
             11 overflow Overflow: Overflow = Overflow::Reject;
-            /// How long the queue remembers deduplication ids, up to `DEDUPLICATION_MAX`; zero for not at all.
+            /// How long deduplication ids are kept, up to `DEDUPLICATION_MAX`. Zero disables deduplication.
             12 deduplication_window DeduplicationWindow: Duration = Duration(0);
-            /// One consumer at a time gets messages.
+            /// Delivers to only one consumer at a time.
             13 single_active_consumer SingleActiveConsumer: bool = false;
-            /// Publishes go in, nothing goes out.
+            /// Stops delivery. Publishes are still accepted.
             14 paused Paused: bool = false;
-            /// The queue's purpose, in its owner's words. Up to `DESCRIPTION_MAX` bytes.
+            /// Free text, up to `DESCRIPTION_MAX` bytes.
             15 description Description: String = String::new();
         }
     };
@@ -89,7 +93,7 @@ macro_rules! each_setting {
 
 macro_rules! settings {
     ($($(#[$about:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
-        /// How a queue behaves.
+        /// The settings of a queue.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub struct QueueSettings {
             $($(#[$about])* pub $name: $type,)+
@@ -108,10 +112,10 @@ macro_rules! settings {
         }
 
         impl SettingsField {
-            /// All of them.
+            /// Every setting, in table order.
             pub const ALL: &[Self] = &[$(Self::$field,)+];
 
-            /// Its name on the wire.
+            /// The protobuf field name.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -119,7 +123,7 @@ macro_rules! settings {
                 }
             }
 
-            /// Whether it may change only while the queue is empty.
+            /// Whether the setting can change only while the queue is empty.
             #[must_use]
             pub fn needs_empty(self) -> bool {
                 match self {
@@ -129,7 +133,7 @@ macro_rules! settings {
         }
 
         impl QueueSettings {
-            /// These settings with the new values of some.
+            /// Copies the listed `fields` from `new`.
             #[must_use]
             pub fn with(mut self, new: &Self, fields: &[SettingsField]) -> Self {
                 for field in fields {
@@ -144,11 +148,11 @@ macro_rules! settings {
 }
 each_setting!(settings);
 
-/// Why settings can't be had.
+/// An invalid combination of settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// A setting is about attempts, and there is one only.
-    #[error("an AT_MOST_ONCE queue hands each message out once; leave {} unset", .0.name())]
+    /// A retry setting is set on an at-most-once queue.
+    #[error("an AT_MOST_ONCE queue never retries a message; leave {} unset", .0.name())]
     AtMostOnce(SettingsField),
     /// `overflow` is set, but no limit is.
     #[error("DROP_OLDEST needs a limit: set max_messages or max_bytes, or leave it unset")]
@@ -156,21 +160,21 @@ pub enum SettingsError {
 }
 
 impl QueueSettings {
-    /// How much the queue may hold.
     #[must_use]
     pub fn limits(&self) -> Limits {
         Limits { messages: self.max_messages, bytes: self.max_bytes, overflow: self.overflow }
     }
 
-    /// When the time of a message is over that may have a time to live of its own; never, if there is none.
+    /// When a message expires: after the shorter of the queue's time to live and its own `message_ttl`.
+    /// `None` if neither is set.
     #[must_use]
-    pub fn expires_at(&self, published_at: Timestamp, own: Option<Duration>) -> Option<Timestamp> {
-        let all = Some(self.time_to_live).filter(|&time| time > Duration::default());
-        let least = own.into_iter().chain(all).min();
-        least.map(|time| published_at.after(time))
+    pub fn expires_at(&self, published_at: Timestamp, message_ttl: Option<Duration>) -> Option<Timestamp> {
+        let queue_ttl = Some(self.time_to_live).filter(|&time| time > Duration::default());
+        let shortest = message_ttl.into_iter().chain(queue_ttl).min();
+        shortest.map(|time| published_at.after(time))
     }
 
-    /// The first setting that may not change into that of `new` while there are messages, if one would.
+    /// The first setting that differs in `new` and can change only while the queue is empty.
     #[must_use]
     pub fn change_requiring_empty(&self, new: &Self) -> Option<SettingsField> {
         let differs =
@@ -178,16 +182,16 @@ impl QueueSettings {
         SettingsField::ALL.iter().copied().find(differs)
     }
 
-    /// Whether the settings go together.
+    /// Checks that the settings are consistent.
     ///
     /// # Errors
-    /// If one is set that another makes meaningless.
+    /// If one setting makes another meaningless.
     pub fn check(&self) -> Result<(), SettingsError> {
-        let once = self.delivery == DeliveryMode::AtMostOnce;
-        if once && self.max_attempts != 0 {
+        let at_most_once = self.delivery == DeliveryMode::AtMostOnce;
+        if at_most_once && self.max_attempts != 0 {
             return Err(SettingsError::AtMostOnce(SettingsField::MaxAttempts));
         }
-        if once && self.retry_backoff.is_some() {
+        if at_most_once && self.retry_backoff.is_some() {
             return Err(SettingsError::AtMostOnce(SettingsField::RetryBackoff));
         }
         let Limits { messages, bytes, overflow } = self.limits();
@@ -195,5 +199,196 @@ impl QueueSettings {
             return Err(SettingsError::NoLimit);
         }
         Ok(())
+    }
+}
+
+/// The policy for a publish that would exceed a limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Overflow {
+    /// Reject the publish.
+    #[default]
+    Reject,
+    /// Drop the oldest ready messages. If that does not free enough, reject the publish.
+    DropOldest,
+}
+
+/// A queue's size limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Limits {
+    /// The maximum number of messages in any state. Zero means no limit.
+    pub messages: u64,
+    /// The maximum total size. Zero means no limit.
+    pub bytes: u64,
+    pub overflow: Overflow,
+}
+
+/// The unit that a limit counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LimitUnit {
+    /// `max_messages`.
+    Messages,
+    /// `max_bytes`.
+    Bytes,
+}
+
+/// A publish would exceed a queue's size limit. All amounts are in `unit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LimitExceeded {
+    pub unit: LimitUnit,
+    /// The amount in the queue.
+    pub current: u64,
+    /// The amount in the publish.
+    pub incoming: u64,
+    pub limit: u64,
+    pub overflow: Overflow,
+}
+
+/// Names the limit and the remedy.
+impl fmt::Display for LimitExceeded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { unit, current, incoming, limit, overflow } = *self;
+        let (name, amount): (_, fn(u64) -> String) = match unit {
+            LimitUnit::Messages => ("max_messages", |count| pluralize(count, "message")),
+            LimitUnit::Bytes => ("max_bytes", |count| pluralize(count, "byte")),
+        };
+        if incoming > limit {
+            let (incoming, limit) = (amount(incoming), amount(limit));
+            return write!(
+                f,
+                "the publish has {incoming}, more than the queue's limit of {limit} ({name}); \
+                 publish less per call, or raise the limit"
+            );
+        }
+        let (current, incoming, limit) = (amount(current), amount(incoming), amount(limit));
+        write!(f, "it holds {current}, the publish adds {incoming}, and the limit is {limit} ({name}); ")?;
+        match overflow {
+            Overflow::Reject => {
+                f.write_str("consume or purge messages, raise the limit, or set overflow to DROP_OLDEST")
+            }
+            Overflow::DropOldest => f.write_str(
+                "DROP_OLDEST does not drop leased, delayed, blocked or dead messages; \
+                 settle or purge them, or raise the limit",
+            ),
+        }
+    }
+}
+
+fn pluralize(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The amount by which a queue would exceed its limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Excess {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
+impl Limits {
+    /// The excess of a queue that holds `messages` and `bytes`.
+    #[must_use]
+    pub fn excess(&self, messages: u64, bytes: u64) -> Excess {
+        let over = |current: u64, limit: u64| if limit == 0 { 0 } else { current.saturating_sub(limit) };
+        Excess { messages: over(messages, self.messages), bytes: over(bytes, self.bytes) }
+    }
+}
+
+impl Excess {
+    /// Whether the queue is within both limits.
+    #[must_use]
+    pub fn is_zero(self) -> bool {
+        self == Self::default()
+    }
+
+    /// The excess that remains after a message of `size` bytes is removed.
+    #[must_use]
+    pub fn without_message(self, size: u32) -> Self {
+        Self { messages: self.messages.saturating_sub(1), bytes: self.bytes.saturating_sub(u64::from(size)) }
+    }
+}
+
+/// The longest delay before another attempt.
+pub const RETRY_DELAY_MAX: Duration = Duration::seconds(12 * 60 * 60);
+
+/// The dead-letter reason when `max_attempts` is reached and the consumer gave no reason.
+pub const REASON_MAX_ATTEMPTS: &str = "max_attempts";
+
+/// The dead-letter reason for [`Retry::Never`] when the consumer gave no reason.
+pub const REASON_NACK: &str = "nack";
+
+/// The dead-letter reason when the time to live passes.
+pub const REASON_TIME_TO_LIVE: &str = "time_to_live";
+
+/// A consumer's choice for a message that it nacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Retry {
+    /// Retry after the queue's backoff.
+    #[default]
+    Backoff,
+    /// Retry after this delay.
+    After(Duration),
+    /// Dead-letter the message, or drop it if the queue has no dead-letter queue.
+    Never,
+    /// Retry immediately. The consumer never started this attempt, so it does not count.
+    Unstarted,
+}
+
+/// The delay before the next attempt after a nack or an expired lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RetryBackoff {
+    /// The delay after the first attempt: 1 ms to `RETRY_DELAY_MAX`.
+    pub initial: Duration,
+    /// The growth factor per attempt, in thousandths: 1,000 to `MULTIPLIER_MAX`. An integer, so that every
+    /// replica computes the same delays.
+    pub multiplier_thousandths: u32,
+    /// The upper bound of the delay: `initial` to `RETRY_DELAY_MAX`.
+    pub max: Duration,
+}
+
+impl RetryBackoff {
+    /// A factor of 1,000.
+    pub const MULTIPLIER_MAX: u32 = 1_000_000;
+
+    /// The delay after `attempts` counted attempts.
+    #[must_use]
+    pub fn delay(&self, attempts: u32) -> Duration {
+        let growth = u128::from(self.multiplier_thousandths.max(1000));
+        let max = u128::from(self.max.0) * 1_000_000;
+        // Work in nanoseconds, so that rounding does not stop a short delay from growing.
+        let mut delay = u128::from(self.initial.0) * 1_000_000;
+        if growth > 1000 {
+            for _ in 1..attempts {
+                if delay >= max {
+                    break;
+                }
+                delay = delay * growth / 1000;
+            }
+        }
+        Duration(u64::try_from(delay.min(max) / 1_000_000).unwrap_or(self.max.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delays(initial: u64, multiplier_thousandths: u32, max: u64) -> Vec<u64> {
+        let backoff = RetryBackoff { initial: Duration(initial), multiplier_thousandths, max: Duration(max) };
+        [1, 2, 3, 4, 5, u32::MAX].map(|attempts| backoff.delay(attempts).0).to_vec()
+    }
+
+    #[test]
+    fn delays_grow_up_to_the_maximum() {
+        assert_eq!(delays(1000, 2000, 10_000), [1000, 2000, 4000, 8000, 10_000, 10_000]);
+        assert_eq!(delays(100, 1500, 1_000_000), [100, 150, 225, 337, 506, 1_000_000]);
+        assert_eq!(delays(500, 1000, 10_000), [500; 6]);
+    }
+
+    /// A multiplier of 1.001 is the worst case for the loop in `delay`: about 17,600 iterations.
+    #[test]
+    fn the_smallest_multiplier_reaches_the_maximum() {
+        let max = RETRY_DELAY_MAX.0;
+        assert_eq!(delays(1, 1001, max)[5], max);
+        assert_eq!(delays(max, RetryBackoff::MULTIPLIER_MAX, max), [max; 6]);
     }
 }

@@ -1,18 +1,18 @@
-//! Times, in whole milliseconds. Nothing here reads a clock.
+//! Timestamps and durations, in whole milliseconds.
+//!
+//! The engine runs on a monotonic clock, so adjusting the wall clock does not affect leases or delays.
 
 use std::fmt;
 
-/// A time of the engine's clock, in milliseconds. It never goes back or jumps, so it is not what people see: see
-/// [`ClockOffset`].
+/// A time on the engine's monotonic clock, in milliseconds. [`ClockOffset`] converts it for display.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
-/// A time as people see it: milliseconds since the Unix epoch, UTC.
+/// Wall-clock time: milliseconds since the Unix epoch, UTC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallTime(pub u64);
 
-/// How far the wall clock is ahead of the engine's, in milliseconds. When somebody corrects the wall clock this changes, and
-/// the engine's time goes on.
+/// Wall-clock time minus engine time, in milliseconds. Changes when the wall clock is adjusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClockOffset(pub i64);
 
@@ -20,7 +20,7 @@ pub struct ClockOffset(pub i64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Duration(pub u64);
 
-/// As people write it: `1h 30m`.
+/// Formats as, for example, `1h 30m`.
 impl fmt::Display for Duration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_duration(std::time::Duration::from_millis(self.0)).fmt(f)
@@ -28,13 +28,13 @@ impl fmt::Display for Duration {
 }
 
 impl Timestamp {
-    /// `duration` after this time; the end of time if that is beyond it.
+    /// Saturating addition.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration.0))
     }
 
-    /// How long after `earlier` this is; zero if it is not.
+    /// The time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration(self.0.saturating_sub(earlier.0))
@@ -50,7 +50,6 @@ impl ClockOffset {
 }
 
 impl Duration {
-    /// So many seconds.
     #[must_use]
     pub const fn seconds(seconds: u64) -> Self {
         Self(seconds * 1000)

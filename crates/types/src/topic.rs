@@ -1,7 +1,7 @@
-//! Topics: their names, routing keys, and what a binding matches.
+//! Topic names, routing keys and bindings.
 //!
-//! A routing key is words joined by dots. In a pattern `*` stands for one word and `#` for any number of them, none
-//! among it. The empty key has no words, and the empty pattern matches every key.
+//! A routing key is a list of words separated by dots. As in AMQP topic exchanges, `*` in a pattern matches
+//! one word and `#` matches zero or more. The empty key has no words; the empty pattern matches every key.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use super::{NameError, QueueId, QueueName};
 
-/// A message's attributes, or those that a binding wants.
+/// The attributes of a message, or those that a binding requires.
 pub type Attributes = BTreeMap<String, String>;
 
-/// The most bindings of one topic. They lie in memory and are listed together.
+/// The maximum number of bindings per topic. They are kept in memory.
 pub const BINDINGS_MAX: usize = 10_000;
-/// The most bytes of all bindings of one topic: they are shown in one answer.
+/// The maximum total size of a topic's bindings, which must fit in one response.
 pub const BINDINGS_BYTES_MAX: usize = 4 << 20;
 
-/// A topic's name, formed like a queue's.
+/// A topic name. It has the syntax of a [`QueueName`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName(QueueName);
 
@@ -34,44 +34,42 @@ pub struct RoutingPattern(Arc<str>);
 /// A word of a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatternWord<'a> {
-    /// This word.
+    /// Matches exactly this word.
     Literal(&'a str),
-    /// Any one word.
+    /// `*`: matches one word.
     One,
-    /// Any number of words.
+    /// `#`: matches zero or more words.
     Any,
 }
 
-/// Why a text is no routing key, or no pattern.
+/// Why a string is not a valid routing key or pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutingError {
     #[error("it is {length} bytes, the limit is {}", RoutingKey::BYTES_MAX)]
     TooLong {
-        /// Its length in bytes.
+        /// In bytes.
         length: usize,
     },
-    /// Two dots stand together, or one stands at an end.
-    #[error("a word of it is empty; join words with single dots, as in orders.eu.created")]
+    /// Two dots are adjacent, or a dot is at the start or the end.
+    #[error("it contains an empty word; join words with single dots, as in orders.eu.created")]
     EmptyWord,
-    /// A wildcard is only a part of a word.
-    #[error("{word:?}: * and # stand for whole words, as in orders.*.created or orders.#")]
+    /// A wildcard is combined with other characters in one word.
+    #[error("{word:?}: * and # must be whole words, as in orders.*.created or orders.#")]
     PartialWildcard { word: String },
 }
 
-/// Selects the topic's messages that a queue gets. Their key must match the pattern, and they must have all the attributes.
+/// Routes a topic's messages to a queue if their key matches `pattern` and they have all `attributes`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Binding {
     pub queue: QueueId,
     pub pattern: RoutingPattern,
-    /// Attributes that must be equal.
     pub attributes: Attributes,
 }
 
-/// Names a binding among all: its topic, and its number there.
+/// Identifies a binding: its topic and its number within the topic.
 pub type BindingKey = (TopicName, u64);
 
 impl TopicName {
-    /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.0.as_str()
@@ -105,10 +103,9 @@ impl fmt::Display for TopicName {
 }
 
 impl RoutingKey {
-    /// The most bytes of a key, and of a pattern.
+    /// The maximum length of a key or pattern.
     pub const BYTES_MAX: usize = 255;
 
-    /// Its words.
     pub fn words(&self) -> impl Iterator<Item = &str> {
         words(&self.0)
     }
@@ -118,19 +115,18 @@ impl FromStr for RoutingKey {
     type Err = RoutingError;
 
     fn from_str(text: &str) -> Result<Self, RoutingError> {
-        well_formed(text)?;
+        validate(text)?;
         Ok(Self(text.to_owned()))
     }
 }
 
 impl RoutingPattern {
-    /// The pattern as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Its words. The empty pattern is `#`.
+    /// The words of the pattern. The empty pattern is treated as `#`.
     pub fn words(&self) -> impl Iterator<Item = PatternWord<'_>> {
         let text = if self.0.is_empty() { "#" } else { &*self.0 };
         words(text).map(|word| match word {
@@ -145,7 +141,7 @@ impl FromStr for RoutingPattern {
     type Err = RoutingError;
 
     fn from_str(text: &str) -> Result<Self, RoutingError> {
-        well_formed(text)?;
+        validate(text)?;
         match words(text).find(|word| word.len() > 1 && word.contains(['*', '#'])) {
             Some(word) => Err(RoutingError::PartialWildcard { word: word.to_owned() }),
             None => Ok(Self(text.into())),
@@ -160,13 +156,13 @@ impl fmt::Display for RoutingPattern {
 }
 
 impl Binding {
-    /// Whether a message has the attributes that it wants.
+    /// Whether `attributes` contains every key and value that the binding requires.
     #[must_use]
     pub fn matches_attributes(&self, attributes: &Attributes) -> bool {
         self.attributes.iter().all(|(key, value)| attributes.get(key) == Some(value))
     }
 
-    /// How many bytes it is, about.
+    /// The approximate size, as counted towards [`BINDINGS_BYTES_MAX`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         let attributes =
@@ -179,7 +175,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split('.').filter(|word| !word.is_empty())
 }
 
-fn well_formed(text: &str) -> Result<(), RoutingError> {
+fn validate(text: &str) -> Result<(), RoutingError> {
     if text.len() > RoutingKey::BYTES_MAX {
         return Err(RoutingError::TooLong { length: text.len() });
     }
@@ -194,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_is_words_of_which_some_stand_for_others() {
+    fn patterns_parse_into_literals_and_wildcards() {
         use PatternWord::{Any, Literal, One};
         let pattern: RoutingPattern = "orders.*.#.x-y".parse().unwrap();
         let words: Vec<_> = pattern.words().collect();
@@ -205,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_and_no_pattern_says_why() {
+    fn invalid_keys_and_patterns_report_the_cause() {
         for bad in [".", "a.", ".a", "a..b"] {
             assert_eq!(bad.parse::<RoutingKey>(), Err(RoutingError::EmptyWord), "{bad}");
             assert_eq!(bad.parse::<RoutingPattern>(), Err(RoutingError::EmptyWord), "{bad}");

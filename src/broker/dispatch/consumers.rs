@@ -36,10 +36,11 @@ pub(crate) enum DeliveryChannel {
 }
 
 /// A queue that has consumers.
-pub(crate) struct QueueConsumers {
+#[derive(Default)]
+pub struct QueueConsumers {
     /// Whose consumer was there first. What is out counts for this name, if it counts for nobody yet.
     pub(crate) caller: CallerName,
-    pub(crate) dispatch: ConsumerRing,
+    pub dispatch: ConsumerRing,
     pub(crate) ahead: ReadAhead,
     /// How many of its consumers are streams.
     pub(crate) streams: usize,

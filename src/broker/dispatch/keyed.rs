@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use bbq_engine::{Eligibility, Queue};
-use bbq_store::{Lookup, Store};
+use bbq_store::Lookup;
 use bbq_types::{
     Epoch, LeaseOwnerId, MessageRef, OrderingKey, Priority, Sequence, StoredMessage, SubQueue, SubQueueId,
     Timestamp,
@@ -14,7 +14,7 @@ use bbq_types::{
 
 use super::consumers::QueueConsumers;
 use super::ring::{ConsumerRing, Selector};
-use super::{DispatchPass, Flow, PICKS_MAX, Step, walk_untracked};
+use super::{DispatchPass, Flow, MessageSource, PICKS_MAX, Step, walk_untracked};
 use crate::broker::maintenance::expiry::is_over;
 
 /// The most messages of one key that follow its first within a pass.
@@ -23,8 +23,8 @@ pub(crate) const RUN_MAX: usize = 64;
 pub(crate) const COLD_MAX: usize = 256;
 
 /// A pass under way.
-struct Pass<'a> {
-    store: &'a Store,
+struct Pass<'a, S> {
+    store: &'a S,
     queue: &'a Queue,
     epoch: Epoch,
     now: Timestamp,
@@ -40,7 +40,7 @@ struct Pass<'a> {
 
 /// One pass over a queue, in which at most `room` messages are blocked, and after which at most `most` more are known one by one.
 pub(crate) fn deal(
-    store: &Store,
+    store: &impl MessageSource,
     queue: &Queue,
     (epoch, now): (Epoch, Timestamp),
     (room, most): (u64, usize),
@@ -63,7 +63,7 @@ pub(crate) fn deal(
     pass.deal
 }
 
-impl Pass<'_> {
+impl<S: MessageSource> Pass<'_, S> {
     fn is_over(&self, dispatch: &ConsumerRing) -> bool {
         self.deal.len() >= PICKS_MAX || !self.dealer.hungry(dispatch)
     }

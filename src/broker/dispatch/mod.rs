@@ -137,18 +137,14 @@ pub(crate) fn has_to_dispatch(core: &State) -> bool {
 fn deal_round(core: &mut State, batch: &mut Batch, id: QueueId) -> Option<Round> {
     let (epoch, now) = (core.replica.engine.record().epoch, batch.now);
     let QueueRoom { known, blocked } = room_for(core, id);
-    let most = usize::try_from(known).unwrap_or(usize::MAX);
+    let limits = PassLimits { tracked: usize::try_from(known).unwrap_or(usize::MAX), blocked };
     let queue = core.replica.engine.queue(id)?;
     let group = core.consumers.of_queue_mut(id)?;
     group.dispatch.pass_time(now);
     if queue.settings().single_active_consumer {
         group.dispatch.keep_active(core.replica.engine.any_session_owner(id), epoch);
     }
-    let mut deal = if queue.is_by_key() {
-        keyed::deal(&core.replica.store, queue, (epoch, now), (blocked, most), group)
-    } else {
-        plan_pass(&core.replica.store, queue, (epoch, now), most, group)
-    };
+    let mut deal = plan_pass(&core.replica.store, queue, (epoch, now), limits, group);
     let (no_room_to_track, no_room_to_block) = (deal.no_room_to_track, deal.no_room_to_block);
     if deal.candidates.len() >= PICKS_MAX {
         core.to_dispatch.insert(id);
@@ -297,17 +293,17 @@ pub(crate) const PICKS_MAX: usize = 2048;
 
 /// The result of one pass over a queue.
 #[derive(Default)]
-pub(crate) struct DispatchPass {
+pub struct DispatchPass {
     /// The consumers that get messages.
-    pub(crate) takers: Vec<LeaseOwnerId>,
+    pub takers: Vec<LeaseOwnerId>,
     places: HashMap<LeaseOwnerId, u32>,
     /// The messages in order, each with the index of its consumer in `takers`.
-    pub(crate) candidates: Vec<LeaseCandidate>,
+    pub candidates: Vec<LeaseCandidate>,
     pub(crate) messages: Vec<StoredMessage>,
     /// Expired messages that were found before the first pick.
-    pub(crate) over: Vec<MessageRef>,
+    pub over: Vec<MessageRef>,
     /// An expired message was found behind others, which have to go first.
-    pub(crate) again: bool,
+    pub again: bool,
     /// How many deleted messages were met behind others.
     deleted: usize,
     /// Something ready was met that is on disk.
@@ -372,9 +368,56 @@ impl DispatchPass {
     }
 }
 
+/// The in-memory messages that a dispatch pass can read. The engine's scripts implement it without a store.
+pub trait MessageSource {
+    /// See [`Store::lookup`].
+    fn lookup(&self, sub_queue: SubQueueId, sequence: Sequence) -> Lookup;
+    /// See [`Store::cold_until`].
+    fn cold_until(&self, sub_queue: SubQueueId) -> Sequence;
+    /// See [`Store::hot_from`].
+    fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage>;
+}
+
+impl MessageSource for Store {
+    fn lookup(&self, sub_queue: SubQueueId, sequence: Sequence) -> Lookup {
+        Self::lookup(self, sub_queue, sequence)
+    }
+
+    fn cold_until(&self, sub_queue: SubQueueId) -> Sequence {
+        Self::cold_until(self, sub_queue)
+    }
+
+    fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+        Self::hot_from(self, sub_queue, from)
+    }
+}
+
+/// How many more messages a pass may make the engine keep in memory.
+#[derive(Clone, Copy, Debug)]
+pub struct PassLimits {
+    pub tracked: usize,
+    pub blocked: u64,
+}
+
+/// Decides which messages of `queue` to expire, lease and block next, and charges the consumers' credit.
+/// The caller applies the result as an `Expire` command followed by a `Lease` command.
+pub fn plan_pass(
+    store: &impl MessageSource,
+    queue: &Queue,
+    (epoch, now): (Epoch, Timestamp),
+    limits: PassLimits,
+    group: &mut QueueConsumers,
+) -> DispatchPass {
+    if queue.is_by_key() {
+        keyed::deal(store, queue, (epoch, now), (limits.blocked, limits.tracked), group)
+    } else {
+        plan_unkeyed_pass(store, queue, (epoch, now), limits.tracked, group)
+    }
+}
+
 /// One pass over a queue, after which at most `most` more messages are known one by one.
-pub(crate) fn plan_pass(
-    store: &Store,
+fn plan_unkeyed_pass(
+    store: &impl MessageSource,
     queue: &Queue,
     (epoch, now): (Epoch, Timestamp),
     most: usize,
@@ -452,7 +495,7 @@ pub(crate) enum Flow {
 
 /// Walks through what is ready of one priority, in the order of delivery, until it is told to stop, or told so by what it met.
 pub(crate) fn walk_ready(
-    (store, queue, priority): (&Store, &Queue, Priority),
+    (store, queue, priority): (&impl MessageSource, &Queue, Priority),
     ahead: &mut ReadAhead,
     mut step: impl FnMut(Step) -> Flow,
 ) -> Flow {
@@ -485,7 +528,7 @@ pub(crate) fn walk_ready(
 
 /// Walks through what is untracked of one priority.
 pub(crate) fn walk_untracked(
-    (store, queue, priority): (&Store, &Queue, Priority),
+    (store, queue, priority): (&impl MessageSource, &Queue, Priority),
     ahead: &mut ReadAhead,
     mut step: impl FnMut(Step) -> Flow,
 ) -> Flow {

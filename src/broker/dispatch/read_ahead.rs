@@ -22,6 +22,7 @@ use crate::broker::events::{ReadKind, ReadRequest};
 pub(crate) type Total = Arc<AtomicUsize>;
 
 /// The messages that were read ahead for one queue.
+#[derive(Default)]
 pub(crate) struct ReadAhead {
     fetched: BTreeMap<(SubQueue, Sequence), StoredMessage>,
     /// From where to where everything untracked of a lane was fetched.

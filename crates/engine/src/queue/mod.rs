@@ -1,33 +1,32 @@
-//! One queue: its ready, leased, delayed and dead messages.
+//! The in-memory state of one queue.
 //!
-//! Untracked messages are a few numbers for each lane, the frontier among them. Only messages that were leased and are not
-//! settled, or that wait for their time, have an entry.
+//! Untracked messages are only a cursor and counters per sub-queue. A message gets an entry when it is
+//! leased, delayed, blocked, or deleted ahead of the cursor.
+//!
+//! Invariants:
+//! - A message is never both tracked and untracked.
+//! - The `requeued`, `delayed`, `dead` and `leased` indexes are derived from `tracked`.
 
-mod deleted;
-mod depth;
-mod keys;
-mod order;
-mod remembered;
-mod verify;
+mod deduplication;
+mod ordering;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
+use std::ops::Range;
 
 use bbq_types::{
     Change, Content, DeliveryMode, DeliveryState, DeliveryStatus, Priority, QueueRecord, QueueSettings,
     Sequence, SubQueue, SubQueueRecord,
 };
-use deleted::Deleted;
-pub use depth::Depth;
-use keys::OrderingKeys;
-pub use order::Eligibility;
-use remembered::Remembered;
+use deduplication::DeduplicationIds;
+pub use ordering::Eligibility;
+use ordering::OrderingKeys;
 
 use super::outcome::Effects;
 
-/// Where a tracked message stands in the order of delivery. Between its priority and its number stand the attempts that count, if
-/// a consumer vanished with it: so the messages that go alone are the last of their priority.
+/// The sort key of the indexes. The middle field is the number of counted attempts of a ready, suspect
+/// message and otherwise 0, so messages that need isolation come last within their priority.
 type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
 
 /// One queue's state.
@@ -35,21 +34,21 @@ type DeliveryOrder = (Reverse<Priority>, u8, Sequence);
 pub struct Queue {
     record: QueueRecord,
     tracked: BTreeMap<Sequence, DeliveryState>,
-    /// The tracked messages that are ready, the most urgent first; so are the other sets. Of an ordering key only the first.
+    /// The tracked messages that are ready. In a `BY_KEY` queue, only the head of each key.
     pub(super) requeued: BTreeSet<DeliveryOrder>,
     delayed: BTreeSet<DeliveryOrder>,
     dead: BTreeSet<DeliveryOrder>,
-    /// Those that are leased, where there is an order; elsewhere nobody asks.
+    /// Only maintained in ordered queues.
     leased: BTreeSet<DeliveryOrder>,
     tracked_bytes: u64,
-    /// How many of the tracked messages were published with a delay.
+    /// See [`Self::scheduled_count`].
     scheduled: usize,
-    pub(super) deduplication: Remembered,
+    pub(super) deduplication: DeduplicationIds,
     keys: OrderingKeys,
-    tombstones: Deleted,
+    tombstones: Tombstones,
 }
 
-/// The sets in which a queue keeps its tracked messages.
+/// Selects one of the indexes over a queue's tracked messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrackedSet {
     Requeued,
@@ -59,27 +58,22 @@ pub(super) enum TrackedSet {
 }
 
 impl TrackedSet {
-    fn of(delivery_state: &DeliveryState) -> Self {
-        match delivery_state.status {
+    fn of(state: &DeliveryState) -> Self {
+        match state.status {
             DeliveryStatus::Ready => Self::Requeued,
             DeliveryStatus::Delayed { .. } => Self::Delayed,
             DeliveryStatus::Leased(_) => Self::Leased,
             DeliveryStatus::Dead { .. } => Self::Dead,
             DeliveryStatus::Blocked | DeliveryStatus::Deleted => {
-                unreachable!("the queue knows their numbers only")
+                unreachable!("blocked and deleted messages are not in `tracked`")
             }
         }
     }
 }
 
-/// Where a message stands in the set of its place.
-fn key(sequence: Sequence, delivery_state: &DeliveryState) -> DeliveryOrder {
-    let vanished = if delivery_state.suspect && delivery_state.is_ready() {
-        delivery_state.counted_attempts()
-    } else {
-        0
-    };
-    (Reverse(delivery_state.sub_queue.priority()), u8::try_from(vanished).unwrap_or(u8::MAX), sequence)
+fn delivery_order(sequence: Sequence, state: &DeliveryState) -> DeliveryOrder {
+    let suspect_attempts = if state.suspect && state.is_ready() { state.counted_attempts() } else { 0 };
+    (Reverse(state.sub_queue.priority()), u8::try_from(suspect_attempts).unwrap_or(u8::MAX), sequence)
 }
 
 impl Queue {
@@ -93,9 +87,9 @@ impl Queue {
             leased: BTreeSet::new(),
             tracked_bytes: 0,
             scheduled: 0,
-            deduplication: Remembered::default(),
+            deduplication: DeduplicationIds::default(),
             keys: OrderingKeys::default(),
-            tombstones: Deleted::default(),
+            tombstones: Tombstones::default(),
         }
     }
 
@@ -109,12 +103,12 @@ impl Queue {
         &self.record.settings
     }
 
-    /// Messages that are neither untracked nor settled, by sequence.
+    /// The tracked messages, in sequence order.
     pub fn tracked(&self) -> impl Iterator<Item = (&Sequence, &DeliveryState)> {
         self.tracked.iter()
     }
 
-    /// The same, from `first` on.
+    /// The tracked messages, starting at `first`.
     pub fn tracked_from(&self, first: Sequence) -> impl Iterator<Item = (&Sequence, &DeliveryState)> {
         self.tracked.range(first..)
     }
@@ -124,61 +118,62 @@ impl Queue {
         self.tracked.get(&sequence)
     }
 
-    /// Ready messages that were leased before, in the order of delivery. They go before the untracked ones of their priority.
+    /// The tracked messages that are ready, in delivery order. They precede untracked ones of equal priority.
     pub fn requeued(&self) -> impl DoubleEndedIterator<Item = (Priority, Sequence)> {
         self.requeued.iter().map(|&(Reverse(priority), _, sequence)| (priority, sequence))
     }
 
-    /// The same for one priority.
+    /// Like [`Self::requeued`], for one priority.
     pub fn requeued_of(&self, priority: Priority) -> impl Iterator<Item = Sequence> {
-        let of = Reverse(priority);
-        let all = (of, 0, Sequence(0))..=(of, u8::MAX, Sequence(u64::MAX));
+        let priority = Reverse(priority);
+        let all = (priority, 0, Sequence(0))..=(priority, u8::MAX, Sequence(u64::MAX));
         self.requeued.range(all).map(|&(.., sequence)| sequence)
     }
 
-    /// Whether the next attempt at a message has to be made alone. It is the last one, and a consumer vanished with the message before.
-    /// If the message is the cause, no other one dies with it.
+    /// Whether the message must be its consumer's only lease: it is suspect, and the next attempt is its
+    /// last. If it crashes the consumer again, no other message loses an attempt.
     #[must_use]
     pub fn needs_isolation(&self, sequence: Sequence) -> bool {
-        let most = self.record.settings.max_attempts;
-        most > 0
-            && self.tracked.get(&sequence).is_some_and(|delivery_state| {
-                delivery_state.suspect && delivery_state.counted_attempts() + 1 >= most
-            })
+        let max_attempts = self.record.settings.max_attempts;
+        max_attempts > 0
+            && self
+                .tracked
+                .get(&sequence)
+                .is_some_and(|state| state.suspect && state.counted_attempts() + 1 >= max_attempts)
     }
 
-    /// Delayed messages, by sequence within a priority.
+    /// The delayed messages, by priority and then sequence.
     pub fn delayed(&self) -> impl Iterator<Item = Sequence> {
         self.delayed.iter().map(|&(.., sequence)| sequence)
     }
 
-    /// Messages that wait to be moved to the dead-letter queue, by sequence within a priority.
+    /// The messages waiting to be dead-lettered, by priority and then sequence.
     pub fn dead(&self) -> impl Iterator<Item = Sequence> {
         self.dead.iter().map(|&(.., sequence)| sequence)
     }
 
-    /// The leased messages of a FIFO queue, by sequence from `first` on. Other queues have none here.
+    /// The leased messages starting at `first`. Always empty in an unordered queue.
     pub(super) fn leased_from(&self, first: Sequence) -> impl Iterator<Item = Sequence> {
         self.leased.range((Reverse(Priority::default()), 0, first)..).map(|&(.., sequence)| sequence)
     }
 
-    /// The priorities of what is ready, the most urgent first.
+    /// The priorities that have ready messages, highest first.
     pub fn ready_priorities(&self) -> impl DoubleEndedIterator<Item = Priority> {
-        let none_returned = self.requeued.is_empty();
+        let none_requeued = self.requeued.is_empty();
         self.record.sub_queues.descending().filter_map(move |(priority, sub_queue)| {
-            let returned = !none_returned && self.requeued_of(priority).next().is_some();
+            let requeued = !none_requeued && self.requeued_of(priority).next().is_some();
             let blocked = priority == Priority::default() && self.keys.head_count() > 0;
-            (sub_queue.messages > 0 || returned || blocked).then_some(priority)
+            (sub_queue.messages > 0 || requeued || blocked).then_some(priority)
         })
     }
 
-    /// The lane of messages of a priority. Where there is an order, it is one for all.
+    /// The sub-queue for an undelayed message of `priority`. Ordered queues ignore priorities.
     #[must_use]
     pub fn sub_queue_for(&self, priority: Priority) -> SubQueue {
         if self.is_ordered() { SubQueue::default() } else { SubQueue::of(priority) }
     }
 
-    /// Counts the untracked messages of a priority.
+    /// The record of the untracked messages of `priority`.
     #[must_use]
     pub fn sub_queue(&self, priority: Priority) -> SubQueueRecord {
         self.record.sub_queues.get(priority)
@@ -189,22 +184,22 @@ impl Queue {
         self.record.next_sequence
     }
 
-    /// Whether a message that is, or was, in that lane is untracked.
+    /// Whether a message that was published to `sub_queue` is still untracked.
     #[must_use]
     pub fn is_untracked(&self, sub_queue: SubQueue, sequence: Sequence) -> bool {
         let SubQueueRecord { cursor, messages, .. } = self.sub_queue(sub_queue.priority());
-        let is_within = messages > 0 && sequence >= cursor && sequence < self.record.next_sequence;
-        !sub_queue.is_delayed() && is_within && !self.is_deleted(sub_queue.priority(), sequence)
+        let in_range = messages > 0 && sequence >= cursor && sequence < self.record.next_sequence;
+        !sub_queue.is_delayed() && in_range && !self.is_deleted(sub_queue.priority(), sequence)
     }
 
-    /// Whether a message that is, or was, in that lane waits for the next consumer.
+    /// Whether a message that was published to `sub_queue` is untracked or requeued.
     #[must_use]
     pub fn is_ready(&self, sub_queue: SubQueue, sequence: Sequence) -> bool {
-        let is_returned = |delivery_state| self.requeued.contains(&key(sequence, delivery_state));
-        self.is_untracked(sub_queue, sequence) || self.tracked.get(&sequence).is_some_and(is_returned)
+        let is_requeued = |state| self.requeued.contains(&delivery_order(sequence, state));
+        self.is_untracked(sub_queue, sequence) || self.tracked.get(&sequence).is_some_and(is_requeued)
     }
 
-    /// Whether a message is gone when it is leased.
+    /// Whether messages are removed on delivery.
     #[must_use]
     pub fn at_most_once(&self) -> bool {
         match self.record.settings.delivery {
@@ -213,8 +208,8 @@ impl Queue {
         }
     }
 
-    /// Numbers messages. Those in another lane than that of priority 0 are named by their place; those that wait get a `DeliveryState`
-    /// from the caller.
+    /// Assigns sequences to `messages` and returns the first. `sub_queues` lists the indexes of those outside
+    /// the default sub-queue. The caller must give delayed messages a [`DeliveryState`].
     pub(super) fn publish(&mut self, messages: &[Content], sub_queues: &[(u32, SubQueue)]) -> Sequence {
         let first = self.record.next_sequence;
         self.record.next_sequence = first.plus(messages.len() as u64);
@@ -227,13 +222,13 @@ impl Queue {
             return first;
         }
         let mut others = sub_queues.iter().copied().peekable();
-        for (place, content) in (0_u32..).zip(messages) {
+        for (index, content) in (0_u32..).zip(messages) {
             let sub_queue = others
-                .next_if(|&(at, _)| at == place)
+                .next_if(|&(other, _)| other == index)
                 .map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
-            let sequence = first.plus(u64::from(place));
+            let sequence = first.plus(u64::from(index));
             if sub_queue.is_delayed() {
-                // It is never untracked.
+                // Delayed messages are tracked from the start.
                 self.record.sub_queues.mark_tracked(sequence);
             } else {
                 self.record.sub_queues.get_mut(sub_queue.priority()).add(sequence, 1, size(content));
@@ -242,48 +237,48 @@ impl Queue {
         first
     }
 
-    /// A message was published with a time to live of its own.
+    /// Records that a message has its own time to live.
     pub(super) fn note_message_ttl(&mut self, sequence: Sequence) {
         self.record.message_ttl_end = self.record.message_ttl_end.max(sequence.next());
     }
 
-    /// Looks at up to `most` tracked or blocked messages in `from..until`.
-    /// Returns those that nobody holds, in order, and the next one to look at.
+    /// Scans up to `limit` tracked or blocked messages in `range`. Returns the unleased ones in sequence
+    /// order, and where to continue.
     pub(super) fn scan_unleased(
         &self,
-        from: Sequence,
-        until: Sequence,
-        most: usize,
+        range: Range<Sequence>,
+        limit: usize,
     ) -> (Vec<Sequence>, Option<Sequence>) {
-        let range = from..until.max(from);
+        let range = range.start..range.end.max(range.start);
         let mut tracked = self.tracked.range(range.clone()).peekable();
-        let mut blocked = self.blocked_from(from).map(|(sequence, ..)| sequence);
+        let mut blocked = self.blocked_from(range.start).map(|(sequence, ..)| sequence);
         let mut blocked = blocked.by_ref().take_while(|sequence| range.contains(sequence)).peekable();
-        let mut waiting = Vec::new();
-        for _ in 0..most {
+        let mut unleased = Vec::new();
+        for _ in 0..limit {
             let first = tracked.peek().map(|&(&sequence, _)| sequence);
             if let Some(sequence) = blocked.next_if(|&blocked| first.is_none_or(|first| blocked < first)) {
-                waiting.push(sequence);
-            } else if let Some((&sequence, delivery_state)) = tracked.next() {
-                waiting.extend(delivery_state.lease().is_none().then_some(sequence));
+                unleased.push(sequence);
+            } else if let Some((&sequence, state)) = tracked.next() {
+                unleased.extend(state.lease().is_none().then_some(sequence));
             } else {
-                return (waiting, None);
+                return (unleased, None);
             }
         }
         let next = tracked.peek().map(|&(&sequence, _)| sequence).into_iter().chain(blocked.peek().copied());
-        (waiting, next.min())
+        (unleased, next.min())
     }
 
-    /// How many of its messages were published with a delay, waiting or not.
+    /// The number of messages that were published with a delay, whether or not it has passed. They stay
+    /// tracked until they are removed.
     #[must_use]
     pub fn scheduled_count(&self) -> usize {
         self.scheduled
     }
 
-    /// Takes everything that is untracked.
+    /// Removes all untracked messages.
     pub(super) fn purge_untracked(&mut self, effects: &mut Effects) {
         let (queue, until) = (self.record.id, self.record.next_sequence);
-        self.purge_deleted();
+        self.clear_tombstones();
         for priority in Priority::descending() {
             let sub_queue = self.record.sub_queues.get_mut(priority);
             let SubQueueRecord { cursor: from, messages, .. } = *sub_queue;
@@ -300,97 +295,96 @@ impl Queue {
         }
     }
 
-    /// Whether a message of that priority may be the first that is untracked, but for those that were deleted.
+    /// Whether `sequence` can be the first untracked message of `priority`, ignoring tombstones.
     pub(super) fn is_next(&self, priority: Priority, sequence: Sequence) -> bool {
         let (sub_queue, next) = (self.sub_queue(priority), self.record.next_sequence);
-        // Without gaps in the lane, what is there is untracked.
-        sub_queue.may_start_at(sequence, self.tombstones.before(priority, sequence), next)
+        // If the sub-queue has no gaps, every sequence in its range is untracked, so skip the lookup.
+        sub_queue.may_start_at(sequence, self.tombstones.count_before(priority, sequence), next)
             && (sub_queue.messages == next.0 - sub_queue.cursor.0 || !self.tracked.contains_key(&sequence))
     }
 
-    /// Deduplication ids of messages before `first` are forgotten.
-    pub(super) fn forgotten_before(&mut self, first: Sequence) {
+    /// Records that the deduplication ids of messages before `first` have been pruned.
+    pub(super) fn set_deduplication_start(&mut self, first: Sequence) {
         self.record.deduplication_start = first;
     }
 
-    /// Takes the first untracked message of a priority. The caller knows which it is, and its size. The deleted ones before it are gone.
-    #[must_use = "the store has to know what is gone"]
+    /// Advances the cursor past `sequence`, the first untracked message, and any tombstones before it.
+    #[must_use = "the store must be told about the removed tombstones"]
     pub(super) fn advance(&mut self, priority: Priority, sequence: Sequence, size: u32) -> Vec<Change> {
-        let gone = self.skip_tombstones(priority, sequence);
+        let changes = self.skip_tombstones(priority, sequence);
         self.record.sub_queues.get_mut(priority).advance(sequence, size);
         self.record.sub_queues.mark_tracked(sequence);
-        gone
+        changes
     }
 
-    /// Behaves otherwise from now on.
     pub(super) fn set_settings(&mut self, settings: QueueSettings) {
         self.record.settings = settings;
     }
 
-    /// Sets the delivery state of a message as a store kept it. They come in the order of their sequences.
-    pub(super) fn restore(&mut self, sequence: Sequence, delivery_state: DeliveryState) {
-        match (&delivery_state.status, delivery_state.key) {
-            (DeliveryStatus::Blocked, Some(key)) => self.block(sequence, delivery_state.size, key),
+    /// Restores a message's delivery state from the store. Must be called in sequence order.
+    pub(super) fn restore(&mut self, sequence: Sequence, state: DeliveryState) {
+        match (&state.status, state.key) {
+            (DeliveryStatus::Blocked, Some(key)) => self.block(sequence, state.size, key),
             (DeliveryStatus::Deleted, _) => {
-                self.restore_deleted(delivery_state.sub_queue.priority(), sequence, delivery_state.size)
+                self.insert_tombstone(state.sub_queue.priority(), sequence, state.size)
             }
-            _ => self.put(sequence, delivery_state),
+            _ => self.put(sequence, state),
         }
     }
 
-    /// How many messages are known one by one, but for those that are blocked.
+    /// The number of tracked messages and tombstones. Blocked messages are counted separately.
     #[must_use]
     pub fn tracked_count(&self) -> usize {
         self.tracked.len() + self.tombstones.len()
     }
 
     /// Sets the delivery state of a message.
-    pub(super) fn put(&mut self, sequence: Sequence, delivery_state: DeliveryState) {
-        let (place, at) = (TrackedSet::of(&delivery_state), key(sequence, &delivery_state));
-        let of = delivery_state.key;
-        self.tracked_bytes += u64::from(delivery_state.size);
-        self.scheduled += usize::from(delivery_state.sub_queue.is_delayed());
-        let old = self.tracked.insert(sequence, delivery_state);
+    pub(super) fn put(&mut self, sequence: Sequence, state: DeliveryState) {
+        let (set, position) = (TrackedSet::of(&state), delivery_order(sequence, &state));
+        let key = state.key;
+        self.tracked_bytes += u64::from(state.size);
+        self.scheduled += usize::from(state.sub_queue.is_delayed());
+        let old = self.tracked.insert(sequence, state);
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
             self.scheduled -= usize::from(old.sub_queue.is_delayed());
         }
-        let was = old.as_ref().map(|old| (TrackedSet::of(old), key(sequence, old)));
-        if was == Some((place, at)) {
+        let previous = old.as_ref().map(|old| (TrackedSet::of(old), delivery_order(sequence, old)));
+        if previous == Some((set, position)) {
             return;
         }
-        if let Some((was, at)) = was
-            && let Some(set) = self.index_mut(was)
+        if let Some((previous, position)) = previous
+            && let Some(index) = self.index_mut(previous)
         {
-            set.remove(&at);
+            index.remove(&position);
         }
-        // Only the first message of an ordering key is ready.
-        let set = self.index_mut(place).filter(|_| of.is_none() || place != TrackedSet::Requeued);
-        if let Some(set) = set {
-            set.insert(at);
+        // A ready message with a key enters `requeued` only as its key's head; see `update_head`.
+        let index = self.index_mut(set).filter(|_| key.is_none() || set != TrackedSet::Requeued);
+        if let Some(index) = index {
+            index.insert(position);
         }
-        if let Some(of) = of {
-            self.update_key_group(of, sequence, Some(place));
+        if let Some(key) = key {
+            self.update_key_group(key, sequence, Some(set));
         }
     }
 
-    /// Forgets a tracked message: it is settled.
+    /// Removes a tracked message.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<DeliveryState> {
-        let delivery_state = self.tracked.remove(&sequence)?;
-        if let Some(set) = self.index_mut(TrackedSet::of(&delivery_state)) {
-            set.remove(&key(sequence, &delivery_state));
+        let state = self.tracked.remove(&sequence)?;
+        if let Some(index) = self.index_mut(TrackedSet::of(&state)) {
+            index.remove(&delivery_order(sequence, &state));
         }
-        self.tracked_bytes -= u64::from(delivery_state.size);
-        self.scheduled -= usize::from(delivery_state.sub_queue.is_delayed());
-        if let Some(of) = delivery_state.key {
-            self.update_key_group(of, sequence, None);
+        self.tracked_bytes -= u64::from(state.size);
+        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        if let Some(key) = state.key {
+            self.update_key_group(key, sequence, None);
         }
-        Some(delivery_state)
+        Some(state)
     }
 
-    /// The set of a place, if it is kept.
-    fn index_mut(&mut self, place: TrackedSet) -> Option<&mut BTreeSet<DeliveryOrder>> {
-        match place {
+    /// The index that `set` selects, if this queue maintains it.
+    fn index_mut(&mut self, set: TrackedSet) -> Option<&mut BTreeSet<DeliveryOrder>> {
+        match set {
             TrackedSet::Requeued => Some(&mut self.requeued),
             TrackedSet::Delayed => Some(&mut self.delayed),
             TrackedSet::Dead => Some(&mut self.dead),
@@ -406,5 +400,254 @@ impl Hash for Queue {
         self.deduplication.hash(state);
         self.keys.hash(state);
         self.tombstones.hash(state);
+    }
+}
+
+/// The number of messages in each state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Depth {
+    /// Available for delivery.
+    pub ready: u64,
+    /// Waiting for a publish delay or a retry backoff.
+    pub delayed: u64,
+    pub leased: u64,
+    /// Waiting behind earlier messages with the same ordering key.
+    pub blocked: u64,
+    /// Waiting to be moved to the dead-letter queue.
+    pub dead: u64,
+    /// The total size of the messages in all states.
+    pub bytes: u64,
+}
+
+impl Depth {
+    /// All messages in the queue.
+    #[must_use]
+    pub fn messages(self) -> u64 {
+        self.ready + self.delayed + self.leased + self.blocked + self.dead
+    }
+
+    /// Adds `other`, saturating.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        self.zip_with(other, u64::saturating_add)
+    }
+
+    /// Subtracts `other`, stopping at zero.
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
+        self.zip_with(other, u64::saturating_sub)
+    }
+
+    fn zip_with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self {
+            ready: combine(self.ready, other.ready),
+            delayed: combine(self.delayed, other.delayed),
+            leased: combine(self.leased, other.leased),
+            blocked: combine(self.blocked, other.blocked),
+            dead: combine(self.dead, other.dead),
+            bytes: combine(self.bytes, other.bytes),
+        }
+    }
+}
+
+impl Queue {
+    #[must_use]
+    pub fn depth(&self) -> Depth {
+        let [tracked, requeued, delayed, dead] =
+            [self.tracked.len(), self.requeued.len(), self.delayed.len(), self.dead.len()].map(|n| n as u64);
+        let mut leased = tracked - requeued - delayed - dead;
+        let (blocked_heads, mut blocked) =
+            (self.keys.head_count(), self.keys.count() - self.keys.head_count());
+        if self.is_by_key() {
+            blocked += leased - self.leased.len() as u64;
+            leased = self.leased.len() as u64;
+        }
+        Depth {
+            ready: self.record.sub_queues.messages() - self.tombstones.len() as u64
+                + requeued
+                + blocked_heads,
+            delayed,
+            leased,
+            blocked,
+            dead,
+            bytes: self.record.sub_queues.bytes() - self.tombstones.bytes
+                + self.tracked_bytes
+                + self.keys.bytes(),
+        }
+    }
+}
+
+/// The messages that were deleted while untracked. Each takes about 30 bytes.
+///
+/// A sub-queue is only a cursor and counters, so a message cannot be removed from its middle. It stays in
+/// the sub-queue's counters until the cursor passes it, but is never delivered or shown in the depth.
+#[derive(Debug, Default, Hash)]
+pub(super) struct Tombstones {
+    sizes: BTreeMap<(Priority, Sequence), u32>,
+    pub(super) bytes: u64,
+}
+
+impl Tombstones {
+    pub(super) fn len(&self) -> usize {
+        self.sizes.len()
+    }
+
+    pub(super) fn contains(&self, priority: Priority, sequence: Sequence) -> bool {
+        !self.sizes.is_empty() && self.sizes.contains_key(&(priority, sequence))
+    }
+
+    /// The number of tombstones of `priority` before `sequence`.
+    pub(super) fn count_before(&self, priority: Priority, sequence: Sequence) -> u64 {
+        if self.sizes.is_empty() {
+            return 0;
+        }
+        self.sizes.range((priority, Sequence(0))..(priority, sequence)).count() as u64
+    }
+
+    fn iter_from(&self, priority: Priority, first: Sequence) -> impl Iterator<Item = (Sequence, u32)> {
+        let range = (priority, first)..=(priority, Sequence(u64::MAX));
+        self.sizes.range(range).map(|(&(_, sequence), &size)| (sequence, size))
+    }
+}
+
+impl Queue {
+    /// Whether the message has a tombstone.
+    #[must_use]
+    pub fn is_deleted(&self, priority: Priority, sequence: Sequence) -> bool {
+        self.tombstones.contains(priority, sequence)
+    }
+
+    /// The tombstones of `priority`, starting at `first`.
+    pub fn deleted_from(&self, priority: Priority, first: Sequence) -> impl Iterator<Item = Sequence> {
+        self.tombstones.iter_from(priority, first).map(|(sequence, _)| sequence)
+    }
+
+    /// The number of tombstones.
+    #[must_use]
+    pub fn deleted_count(&self) -> usize {
+        self.tombstones.len()
+    }
+
+    /// The total size of the messages with a tombstone.
+    #[must_use]
+    pub fn deleted_bytes(&self) -> u64 {
+        self.tombstones.bytes
+    }
+
+    /// Deletes an untracked message and returns its tombstone for the store.
+    pub(crate) fn delete(&mut self, priority: Priority, sequence: Sequence, size: u32) -> DeliveryState {
+        self.insert_tombstone(priority, sequence, size);
+        self.record.sub_queues.mark_tracked(sequence);
+        DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Deleted)
+    }
+
+    /// Adds a tombstone, unless a purge has already moved the cursor past it.
+    pub(super) fn insert_tombstone(&mut self, priority: Priority, sequence: Sequence, size: u32) {
+        if sequence >= self.sub_queue(priority).cursor {
+            self.tombstones.sizes.insert((priority, sequence), size);
+            self.tombstones.bytes += u64::from(size);
+        }
+    }
+
+    /// Advances the cursor past the tombstones of `priority` up to and including `last`.
+    pub(crate) fn skip_tombstones(&mut self, priority: Priority, last: Sequence) -> Vec<Change> {
+        if self.tombstones.sizes.is_empty() {
+            return Vec::new();
+        }
+        let skipped =
+            self.tombstones.iter_from(priority, Sequence(0)).take_while(|&(sequence, _)| sequence <= last);
+        let skipped: Vec<_> = skipped.collect();
+        let mut changes = Vec::with_capacity(skipped.len());
+        for (sequence, size) in skipped {
+            self.tombstones.sizes.remove(&(priority, sequence));
+            self.tombstones.bytes -= u64::from(size);
+            self.record.sub_queues.get_mut(priority).advance(sequence, size);
+            changes.push(Change::Settled {
+                queue: self.record.id,
+                sub_queue: SubQueue::of(priority),
+                sequence,
+            });
+        }
+        changes
+    }
+
+    /// The first message at or after `from` without a tombstone. Only valid in a FIFO queue.
+    pub(super) fn first_not_deleted(&self, from: Sequence) -> Sequence {
+        let deleted = self.deleted_from(Priority::default(), from);
+        let run = deleted.zip(from.0..).take_while(|(sequence, expected)| sequence.0 == *expected);
+        from.plus(run.count() as u64)
+    }
+
+    /// Discards all tombstones. The store does the same when it sees [`Change::Purged`].
+    pub(super) fn clear_tombstones(&mut self) {
+        self.tombstones = Tombstones::default();
+    }
+
+    pub(super) fn verify_tombstones(&self) {
+        let Tombstones { sizes, bytes } = &self.tombstones;
+        assert_eq!(
+            *bytes,
+            sizes.values().map(|&size| u64::from(size)).sum::<u64>(),
+            "wrong tombstone size total"
+        );
+        for &(priority, sequence) in sizes.keys() {
+            let sub_queue = self.sub_queue(priority);
+            assert!(
+                (sub_queue.cursor..self.record.next_sequence).contains(&sequence),
+                "tombstone {sequence} is outside its sub-queue"
+            );
+            assert!(self.delivery_state(sequence).is_none(), "{sequence} is deleted and tracked");
+        }
+        for priority in Priority::descending() {
+            let count = self.deleted_from(priority, Sequence(0)).count() as u64;
+            assert!(count <= self.sub_queue(priority).messages, "more tombstones than untracked messages");
+        }
+    }
+
+    /// Rebuilds the indexes and compares them with the maintained ones. Panics if an invariant is broken.
+    pub(crate) fn verify(&self) {
+        let next = self.record.next_sequence;
+        for (priority, sub_queue) in self.record.sub_queues.descending() {
+            let SubQueueRecord { cursor, messages, bytes } = sub_queue;
+            assert!(cursor.0 >= 1 && cursor <= next, "cursor {cursor} is not in 1..={next}");
+            assert!(messages <= next.0 - cursor.0, "{messages} messages from {cursor} to {next}");
+            assert!(messages > 0 || bytes == 0, "the empty sub-queue of {priority:?} has a size");
+        }
+        let indexes = [
+            (&self.requeued, TrackedSet::Requeued),
+            (&self.delayed, TrackedSet::Delayed),
+            (&self.dead, TrackedSet::Dead),
+            (&self.leased, TrackedSet::Leased),
+        ];
+        for (index, set) in indexes {
+            let tracked = self.tracked.iter().filter(|(_, state)| TrackedSet::of(state) == set);
+            let expected: BTreeSet<_> = tracked
+                .filter(|_| set != TrackedSet::Leased || self.is_ordered())
+                .filter(|&(&sequence, state)| {
+                    set != TrackedSet::Requeued || self.is_head(sequence, state.key)
+                })
+                .map(|(&sequence, state)| delivery_order(sequence, state))
+                .collect();
+            assert!(*index == expected, "the {set:?} index is out of date");
+        }
+        self.deduplication.verify(self.record.deduplication_start, next);
+        let bytes = self.tracked.values().map(|state| u64::from(state.size)).sum::<u64>();
+        assert_eq!(self.tracked_bytes, bytes, "wrong size total of tracked messages");
+        for (&sequence, state) in &self.tracked {
+            assert!(
+                sequence.0 >= 1 && !self.is_untracked(state.sub_queue, sequence),
+                "{sequence} is tracked and untracked"
+            );
+            assert!(
+                state.attempt.0 >= 1 || state.lease().is_none(),
+                "{sequence} is leased but has no attempt"
+            );
+            assert!(state.uncounted <= state.attempt.0, "{sequence} has too many uncounted attempts");
+            let may_remain = !self.at_most_once() || state.attempt.0 == 0;
+            assert!(may_remain, "{sequence} was leased but not removed from an at-most-once queue");
+        }
+        self.verify_tombstones();
+        self.verify_order();
+        self.verify_keys();
     }
 }

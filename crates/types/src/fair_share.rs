@@ -1,13 +1,15 @@
-//! Shares of something bounded that several owners use.
+//! Sharing a limited resource between owners: the fair-share rule, and the quotas that operators configure.
 //!
-//! An owner may hold at most as much as is left free. So some is always left for the next owner, and a single one can use
-//! half of it.
+//! The rule is that an owner may hold at most as much as remains free. A single owner can therefore use
+//! half of the limit, the next one a quarter, and so on. It needs no configuration per owner.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// How much each owner holds of something bounded.
+use serde::{Deserialize, Serialize};
+
+/// Accounts for a limited resource per owner `K` and enforces the fair-share rule.
 #[derive(Clone, Debug)]
 pub struct FairShare<K> {
     limit: u64,
@@ -18,7 +20,7 @@ pub struct FairShare<K> {
     owners: HashMap<K, u64>,
 }
 
-/// Nobody holds anything, and there is no limit.
+/// No limit, for plain accounting.
 impl<K> Default for FairShare<K> {
     fn default() -> Self {
         Self { limit: u64::MAX, minimum: 0, held: 0, owners: HashMap::new() }
@@ -26,16 +28,16 @@ impl<K> Default for FairShare<K> {
 }
 
 impl<K: Eq + Hash> FairShare<K> {
-    /// Nobody holds anything of `limit` yet.
+    /// Shares `limit` units, all initially free.
     #[must_use]
     pub fn new(limit: u64) -> Self {
         Self { limit, minimum: 0, held: 0, owners: HashMap::new() }
     }
 
-    /// Each owner may hold `least` whatever others do, also beyond the limit: for owners that are few and known.
+    /// Guarantees each owner `minimum`, even beyond the limit. Only safe if the set of owners is bounded.
     #[must_use]
-    pub fn with_minimum(self, least: u64) -> Self {
-        Self { minimum: least, ..self }
+    pub fn with_minimum(self, minimum: u64) -> Self {
+        Self { minimum, ..self }
     }
 
     /// How much all owners may hold together.
@@ -74,7 +76,7 @@ impl<K: Eq + Hash> FairShare<K> {
         remaining_share(self.limit, self.held, own).max(self.minimum.saturating_sub(own))
     }
 
-    /// Gives an owner `amount` more if it may have so much; says whether it did.
+    /// Charges `amount` to `owner` if it fits in the owner's share, and returns whether it did.
     pub fn try_acquire(&mut self, owner: K, amount: u64) -> bool {
         let fits = amount <= self.remaining_for(&owner);
         if fits {
@@ -83,7 +85,7 @@ impl<K: Eq + Hash> FairShare<K> {
         fits
     }
 
-    /// Counts `amount` more for an owner that has it already, whether it may or not.
+    /// Charges `amount` to `owner` without checking the limit.
     pub fn add(&mut self, owner: K, amount: u64) {
         if amount > 0 {
             self.held += amount;
@@ -91,7 +93,7 @@ impl<K: Eq + Hash> FairShare<K> {
         }
     }
 
-    /// An owner gives `amount` back.
+    /// Releases `amount`, or all that `owner` holds if that is less.
     pub fn release<Q: Eq + Hash + ?Sized>(&mut self, owner: &Q, amount: u64)
     where
         K: Borrow<Q>,
@@ -106,18 +108,44 @@ impl<K: Eq + Hash> FairShare<K> {
     }
 }
 
-/// How much more an owner that holds `own` may take, if all owners together hold `held` of `limit`.
+/// How much more an owner that holds `own` may take, when all owners together hold `held` of `limit`.
 #[must_use]
 pub fn remaining_share(limit: u64, held: u64, own: u64) -> u64 {
     let free = limit.saturating_sub(held);
-    // Each unit that it takes makes one less free.
+    // Each unit taken adds one to `own` and removes one from `free`, hence the division by two.
     free.saturating_sub(own).div_ceil(2)
 }
 
-/// How much of the `room` of an owner one of its queues may take that holds `own` already: it leaves a sixteenth to the others.
+/// How much of an owner's `remaining` share one queue may take if it already holds `own`. A sixteenth is
+/// reserved for the owner's other queues.
 #[must_use]
-pub fn remaining_queue_share(room: u64, own: u64) -> u64 {
-    room.saturating_mul(15).saturating_sub(own).div_ceil(16)
+pub fn remaining_queue_share(remaining: u64, own: u64) -> u64 {
+    remaining.saturating_mul(15).saturating_sub(own).div_ceil(16)
+}
+
+/// The key of the quota that applies to every namespace or token name without its own.
+pub const DEFAULT_QUOTA_KEY: &str = "*";
+
+/// An operator's limits on all queues of a namespace together. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NamespaceQuota {
+    /// Includes dead-letter queues.
+    pub queues: Option<u64>,
+    /// In any state.
+    pub messages: Option<u64>,
+    /// Counted like a queue's `max_bytes`.
+    pub bytes: Option<u64>,
+}
+
+/// An operator's limits on the concurrent calls of one token name. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TokenQuota {
+    /// Calls other than streams.
+    pub calls: Option<u64>,
+    /// Subscriptions, long polls and other long-lived calls.
+    pub streams: Option<u64>,
 }
 
 #[cfg(test)]
@@ -125,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_owner_takes_half_and_the_next_finds_room() {
+    fn one_owner_gets_half_and_the_next_a_quarter() {
         let mut shares = FairShare::new(100);
         while shares.try_acquire("greedy", 1) {}
         assert_eq!(shares.held_by("greedy"), 50);
@@ -136,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn one_queue_takes_nearly_all_that_its_owner_may_and_leaves_room_to_the_next() {
+    fn one_queue_leaves_a_sixteenth_of_its_owners_share() {
         let (limit, mut queues) = (3200, [0_u64; 3]);
         for queue in 0..3 {
             while remaining_queue_share(
@@ -148,7 +176,7 @@ mod tests {
             }
         }
         assert_eq!(queues, [1500, 94, 6]);
-        assert_eq!(remaining_queue_share(1, 0), 1, "the last can be had");
+        assert_eq!(remaining_queue_share(1, 0), 1, "the last unit is available");
     }
 
     #[test]
@@ -159,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn many_owners_together_keep_nobody_out() {
+    fn the_minimum_is_available_when_the_limit_is_exhausted() {
         let mut shares = FairShare::new(100).with_minimum(2);
         for owner in 0..50 {
             while shares.try_acquire(owner, 1) {}
@@ -168,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn a_single_place_can_be_had() {
+    fn a_limit_of_one_can_be_acquired() {
         assert!(FairShare::new(1).try_acquire("one", 1));
     }
 
     #[test]
-    fn what_is_given_back_is_free_and_leaves_nothing_behind() {
+    fn releasing_everything_removes_the_owner() {
         let mut shares = FairShare::new(10);
         assert!(shares.try_acquire("a", 5));
         shares.release("a", 9);

@@ -1,0 +1,455 @@
+//! Publishing: idempotency checks, deduplication, size limits, and storing the messages.
+//!
+//! Invariants:
+//! - A publication is validated completely before anything changes, so it is atomic across queues.
+//! - Only applied publications are retained for retries. A rejected one is evaluated again when retried.
+//! - An expired deduplication id has no effect, whether or not it has been pruned.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bbq_types::{
+    Change, Content, DeduplicationId, DeliveryState, DeliveryStatus, Duration, Excess, Fanout,
+    IdempotencyKey, LeaseRef, LimitExceeded, LimitUnit, Limits, Publication, PublishResult, Published,
+    QueueId, QueueRecord, Sequence, SmallList, SubQueue, Timestamp, Transaction,
+};
+
+use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
+use super::{Engine, Queue};
+
+type RemovalsByQueue = BTreeMap<QueueId, Removals>;
+
+impl Engine {
+    /// Returns why a publication with this key must not be applied, or `None` if it is new.
+    #[must_use]
+    pub fn prior_result(&self, id: &IdempotencyKey, now: Timestamp) -> Option<PriorResult> {
+        match id {
+            IdempotencyKey::Producer(request) => self.producers.prior_result(request),
+            IdempotencyKey::Transaction(id) => self.transactions.prior_result(id, now),
+        }
+    }
+
+    /// The first invalid receipt in `acks`. Unlike in a plain ack, a message that is gone is an error:
+    /// the consumer that settled it may already have published the same results.
+    #[must_use]
+    pub fn find_stale_ack(&self, acks: &[(QueueId, Vec<LeaseRef>)]) -> Option<StaleAck> {
+        for (queue_index, (queue, lease_refs)) in acks.iter().enumerate() {
+            for (ref_index, &lease_ref) in lease_refs.iter().enumerate() {
+                if let Err(reason) = self.check_lease_ref(*queue, lease_ref) {
+                    return Some(StaleAck { queue_index, ref_index, reason });
+                }
+            }
+        }
+        None
+    }
+
+    /// The messages that these acks remove from each queue.
+    #[must_use]
+    pub fn removed_by_acks(&self, acks: &[(QueueId, Vec<LeaseRef>)]) -> BTreeMap<QueueId, Removals> {
+        let mut removed = RemovalsByQueue::new();
+        for (id, lease_refs) in acks {
+            let state = |lease_ref: &LeaseRef| {
+                self.queues.get(id).and_then(|queue: &Queue| queue.delivery_state(lease_ref.sequence))
+            };
+            for lease_ref in lease_refs {
+                let removals = removed.entry(*id).or_default();
+                if let Some(state) = state(lease_ref)
+                    && removals.sequences.insert(lease_ref.sequence)
+                {
+                    removals.messages += 1;
+                    removals.bytes += u64::from(state.size);
+                }
+            }
+        }
+        removed
+    }
+
+    /// Deduplicates a publication against each of its queues. Changes nothing.
+    ///
+    /// # Errors
+    /// If a queue does not exist, or a fan-out is out of bounds.
+    pub fn deduplicate_all(
+        &self,
+        publication: &Publication,
+        now: Timestamp,
+    ) -> Result<Vec<(&Queue, Deduplicated)>, PublishError> {
+        let by_queue = publication.messages_by_queue().ok_or(PublishError::NoQueue)?;
+        let deduplicate = |(id, messages): (QueueId, Vec<Content>)| {
+            let queue = self.queues.get(&id).ok_or(PublishError::NoQueue)?;
+            Ok((queue, queue.deduplicate(&messages, now)))
+        };
+        by_queue.into_iter().map(deduplicate).collect()
+    }
+
+    /// Checks that every queue exists and stays within its limits after the `removed` messages leave.
+    fn check_capacity(
+        &self,
+        publication: &Publication,
+        removed: &RemovalsByQueue,
+    ) -> Result<(), PublishError> {
+        let none = Removals::default();
+        let check_limits = |queue: &Queue, messages: u64, bytes: u64| {
+            let id = queue.record().id;
+            let exceeded = queue.exceeded_limit(removed.get(&id).unwrap_or(&none), messages, bytes);
+            exceeded.map_or(Ok(()), |exceeded| Err(PublishError::Full(id, exceeded)))
+        };
+        if !publication.is_simple() {
+            let by_queue = self.deduplicate_all(publication, self.record.now)?;
+            let mut new = by_queue.iter().filter(|(_, deduplicated)| deduplicated.messages > 0);
+            return new.try_for_each(|(queue, deduplicated)| {
+                check_limits(queue, deduplicated.messages, deduplicated.bytes)
+            });
+        }
+        // The fast path copies nothing, because a topic can fan out to thousands of queues.
+        let result = publication.fanout_sizes().try_for_each(|(fanout, bytes)| {
+            let queue = self.queues.get(&fanout.queue).ok_or(PublishError::NoQueue)?;
+            check_limits(queue, fanout.count.into(), bytes.ok_or(PublishError::NoQueue)?)
+        });
+        // A missing queue takes precedence over a full one, whatever their order.
+        let exists = |fanout: &Fanout| self.queues.contains_key(&fanout.queue);
+        if result.is_err() && !publication.fanouts.iter().all(exists) {
+            Err(PublishError::NoQueue)
+        } else {
+            result
+        }
+    }
+
+    fn check_publication(&self, publication: &Publication) -> Result<(), PublishError> {
+        let Publication { id, acks, .. } = publication;
+        if let Some(prior) = id.as_ref().and_then(|id| self.prior_result(id, self.record.now)) {
+            return Err(PublishError::Repeated(prior));
+        }
+        if let Some(stale) = self.find_stale_ack(acks) {
+            return Err(PublishError::Stale(stale));
+        }
+        self.check_capacity(publication, &self.removed_by_acks(acks))
+    }
+
+    /// Applies all of `publication`, or none of it.
+    pub(super) fn publish(&mut self, publication: Publication, effects: &mut Effects) -> Outcome {
+        if let Err(reason) = self.check_publication(&publication) {
+            return Outcome::PublishFailed(reason);
+        }
+        let Publication { id, acks, messages, fanouts } = publication;
+        for (queue, lease_refs) in acks {
+            for LeaseRef { sequence, .. } in lease_refs {
+                self.settle(queue, sequence, effects);
+            }
+        }
+        let published = self.fan_out(messages, &fanouts, effects);
+        match id {
+            Some(IdempotencyKey::Producer(request)) => {
+                self.producers.record(request, PublishResult::new(&fanouts, &published), self.record.now);
+            }
+            Some(IdempotencyKey::Transaction(id)) => {
+                let transaction = Transaction::new(id, self.record.now, &fanouts, &published);
+                self.transactions.record(transaction, self.record.now);
+            }
+            None => {}
+        }
+        Outcome::Published(published)
+    }
+
+    /// Stores each fan-out in its queue.
+    fn fan_out(
+        &mut self,
+        mut messages: Vec<Content>,
+        fanouts: &[Fanout],
+        effects: &mut Effects,
+    ) -> SmallList<Published> {
+        let mut published = SmallList::with_capacity(fanouts.len());
+        for (index, fanout) in fanouts.iter().enumerate() {
+            let selected = fanout.slice(&messages).expect("the fan-out was validated");
+            // Usually a single queue gets all messages, so they can be moved instead of cloned.
+            let selected = match index + 1 == fanouts.len() && selected.len() == messages.len() {
+                true => std::mem::take(&mut messages),
+                false => selected.to_vec(),
+            };
+            published.extend(self.store(fanout.queue, selected, effects));
+        }
+        published
+    }
+}
+
+/// The messages that leave a queue, by ack or overflow, before a publish is checked against its limits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Removals {
+    pub messages: u64,
+    pub bytes: u64,
+    pub sequences: BTreeSet<Sequence>,
+}
+
+/// A publish prunes this many expired ids beyond the number it adds, so that memory shrinks under load.
+const EXTRA_IDS_PRUNED: usize = 16;
+
+impl Queue {
+    /// Whether the queue may have expired messages or tombstones to remove. Cheap, with false positives.
+    #[must_use]
+    pub fn may_expire(&self) -> bool {
+        let QueueRecord { settings, sub_queues, message_ttl_end, .. } = self.record();
+        let before = |sequence: Sequence| sequence < *message_ttl_end;
+        settings.time_to_live > Duration::default()
+            || self.deleted_count() > 0
+            || (*message_ttl_end > Sequence(0)
+                && (sub_queues.min_cursor().is_some_and(before)
+                    || self.tracked().next().is_some_and(|(&first, _)| before(first))))
+    }
+
+    /// How far the queue would exceed its limits after removing `removed` and adding `messages` and `bytes`.
+    #[must_use]
+    pub fn excess(&self, removed: &Removals, messages: u64, bytes: u64) -> Excess {
+        let limits = self.record().settings.limits();
+        if limits.messages == 0 && limits.bytes == 0 {
+            return Excess::default();
+        }
+        let (current, current_bytes) = self.depth_after(removed);
+        limits.excess(current + messages, current_bytes + bytes)
+    }
+
+    /// The number and size of the messages that remain after `removed`.
+    fn depth_after(&self, removed: &Removals) -> (u64, u64) {
+        let depth = self.depth();
+        (depth.messages().saturating_sub(removed.messages), depth.bytes.saturating_sub(removed.bytes))
+    }
+
+    /// The limit that the queue would exceed after removing `removed` and adding `messages` and `bytes`.
+    #[must_use]
+    pub fn exceeded_limit(&self, removed: &Removals, messages: u64, bytes: u64) -> Option<LimitExceeded> {
+        let limits = self.record().settings.limits();
+        if limits.messages == 0 && limits.bytes == 0 {
+            return None;
+        }
+        let (current, current_bytes) = self.depth_after(removed);
+        let Excess { messages: excess_messages, bytes: excess_bytes } = self.excess(removed, messages, bytes);
+        let Limits { overflow, .. } = limits;
+        if excess_messages > 0 {
+            let (unit, limit) = (LimitUnit::Messages, limits.messages);
+            Some(LimitExceeded { unit, current, incoming: messages, limit, overflow })
+        } else if excess_bytes > 0 {
+            let (unit, limit) = (LimitUnit::Bytes, limits.bytes);
+            Some(LimitExceeded { unit, current: current_bytes, incoming: bytes, limit, overflow })
+        } else {
+            None
+        }
+    }
+}
+
+impl Engine {
+    /// Stores messages, skipping duplicates. The caller has checked the queue's limits.
+    pub(super) fn store(
+        &mut self,
+        id: QueueId,
+        mut messages: Vec<Content>,
+        effects: &mut Effects,
+    ) -> Option<Published> {
+        let now = self.record.now;
+        let queue = self.queues.get_mut(&id)?;
+        let Deduplicated { duplicates, new_ids, sub_queues, delays, last_with_ttl, .. } =
+            queue.deduplicate(&messages, now);
+        if !duplicates.is_empty() {
+            let mut index = 0;
+            messages.retain(|_| {
+                index += 1;
+                duplicates.binary_search_by_key(&(index - 1), |&(index, _)| index).is_err()
+            });
+        }
+        if queue.deduplication_ids() + new_ids.len() > 0 {
+            let pruned = queue.prune_ids(now, new_ids.len() + EXTRA_IDS_PRUNED);
+            self.deduplication_ids -= pruned;
+            effects.pruned_queues.extend((pruned > 0).then_some(id));
+        }
+        let first = queue.publish(&messages, &sub_queues);
+        if let Some(index) = last_with_ttl {
+            queue.note_message_ttl(first.plus(u64::from(index)));
+        }
+        self.dirty.insert(id);
+        self.deduplication_ids += new_ids.len();
+        for (sequence, deduplication) in new_ids {
+            queue.deduplication.insert(sequence, now, deduplication);
+            effects.changes.push(Change::DeduplicationIdAdded {
+                queue: id,
+                sequence,
+                id: deduplication,
+                at: now,
+            });
+        }
+        self.schedule_pruning(id);
+        let delayed_states = delayed_states(&messages, &sub_queues, &delays, now);
+        if !messages.is_empty() {
+            effects.changes.push(Change::Stored {
+                queue: id,
+                first,
+                published_at: now,
+                messages,
+                sub_queues,
+            });
+        }
+        self.scheduled += delayed_states.len();
+        for (index, state) in delayed_states {
+            self.put(id, first.plus(u64::from(index)), state, effects);
+        }
+        Some(Published { first, duplicates })
+    }
+}
+
+/// The index and initial delivery state of each delayed message.
+fn delayed_states(
+    messages: &[Content],
+    sub_queues: &[(u32, SubQueue)],
+    delays: &[(u32, Duration)],
+    now: Timestamp,
+) -> Vec<(u32, DeliveryState)> {
+    let mut sub_queues = sub_queues.iter().filter(|(_, sub_queue)| sub_queue.is_delayed());
+    let state = |&(index, delay): &(u32, Duration)| {
+        let size = usize::try_from(index).ok().and_then(|index| messages.get(index))?.size();
+        let (_, sub_queue) = *sub_queues.next().filter(|&&(other, _)| other == index)?;
+        Some((
+            index,
+            DeliveryState::unleased(size, sub_queue, DeliveryStatus::Delayed { until: now.after(delay) }),
+        ))
+    };
+    delays.iter().filter_map(state).collect()
+}
+
+/// Pruning a transaction or a producer costs about as much as pruning this many deduplication ids.
+const RECORD_PRUNE_COST: usize = 16;
+
+/// What a publish would store in one queue after duplicates are removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deduplicated {
+    /// The number of messages to store.
+    pub messages: u64,
+    pub bytes: u64,
+    /// For each duplicate, by ascending index: its index in the publish and the sequence of the original.
+    pub duplicates: Vec<(u32, Sequence)>,
+    /// The deduplication ids to record, each with the sequence that its message will get.
+    pub new_ids: Vec<(Sequence, DeduplicationId)>,
+    /// The messages that are not in the default sub-queue. This index and the following ones count only
+    /// stored messages.
+    pub sub_queues: Vec<(u32, SubQueue)>,
+    /// The delayed messages, with their delays.
+    pub delays: Vec<(u32, Duration)>,
+    /// The last message that has its own time to live.
+    pub last_with_ttl: Option<u32>,
+}
+
+impl Queue {
+    /// Finds the duplicates among `messages` and assigns the others to sub-queues. Changes nothing.
+    pub(super) fn deduplicate(&self, messages: &[Content], now: Timestamp) -> Deduplicated {
+        let window = self.record().settings.deduplication_window;
+        let next = self.next_sequence();
+        let mut result = Deduplicated {
+            messages: messages.len() as u64,
+            bytes: messages.iter().map(|content| u64::from(content.size())).sum(),
+            ..Deduplicated::default()
+        };
+        let mut in_batch: HashMap<DeduplicationId, Sequence> = HashMap::new();
+        for (index, content) in (0_u32..).zip(messages) {
+            let Some(envelope) = content.envelope() else { continue };
+            let stored_index = index.saturating_sub(u32::try_from(result.duplicates.len()).unwrap_or(index));
+            if let Some(id) = envelope.deduplication.filter(|_| window > Duration::default()) {
+                let original =
+                    self.deduplication.find(id, window, now).or_else(|| in_batch.get(&id).copied());
+                if let Some(original) = original {
+                    result.duplicates.push((index, original));
+                    result.messages -= 1;
+                    result.bytes -= u64::from(content.size());
+                    continue;
+                }
+                let sequence = next.plus(u64::from(stored_index));
+                in_batch.insert(id, sequence);
+                result.new_ids.push((sequence, id));
+            }
+            if envelope.time_to_live.is_some() {
+                result.last_with_ttl = Some(stored_index);
+            }
+            let is_delayed = self.supports_delays() && envelope.delay > Duration::default();
+            if is_delayed {
+                result.delays.push((stored_index, envelope.delay));
+            }
+            let priority = envelope.priority;
+            let sub_queue =
+                if is_delayed { SubQueue::delayed(priority) } else { self.sub_queue_for(priority) };
+            if sub_queue != SubQueue::default() {
+                result.sub_queues.push((stored_index, sub_queue));
+            }
+        }
+        result
+    }
+
+    /// The number of deduplication ids that the queue retains.
+    #[must_use]
+    pub fn deduplication_ids(&self) -> usize {
+        self.deduplication.len()
+    }
+
+    /// Removes up to `limit` expired deduplication ids and returns how many it removed.
+    pub(super) fn prune_ids(&mut self, now: Timestamp, limit: usize) -> usize {
+        let window = self.record().settings.deduplication_window;
+        let count = self.deduplication.prune(window, now, limit);
+        if count > 0 {
+            let oldest = self.deduplication.first();
+            self.set_deduplication_start(oldest.unwrap_or(self.next_sequence()));
+        }
+        count
+    }
+}
+
+impl Engine {
+    /// The number of deduplication ids in all queues.
+    #[must_use]
+    pub fn deduplication_ids(&self) -> usize {
+        self.deduplication_ids
+    }
+
+    /// Whether [`Command::Prune`](bbq_types::Command::Prune) has anything to remove at `now`.
+    #[must_use]
+    pub fn needs_pruning(&self, now: Timestamp) -> bool {
+        self.prune_schedule.first().is_some_and(|&(at, _)| at <= now)
+            || self.transactions.has_expired(now)
+            || self.producers.has_expired(now)
+    }
+
+    /// Updates a queue's entry in `prune_schedule` after its oldest id or its window changed.
+    pub(super) fn schedule_pruning(&mut self, id: QueueId) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let next_expiry = queue.deduplication.next_expiry(queue.record().settings.deduplication_window);
+        let prune_at = std::mem::replace(&mut queue.deduplication.prune_at, next_expiry);
+        if prune_at != next_expiry {
+            self.prune_schedule.extend(next_expiry.map(|at| (at, id)));
+            prune_at.map(|at| self.prune_schedule.remove(&(at, id)));
+        }
+    }
+
+    /// Restores a deduplication id from the store. Must be called in sequence order.
+    pub fn restore_deduplication_id(
+        &mut self,
+        queue: QueueId,
+        sequence: Sequence,
+        at: Timestamp,
+        id: DeduplicationId,
+    ) {
+        let Some(target) = self.queues.get_mut(&queue) else { return };
+        target.deduplication.insert(sequence, at, id);
+        self.deduplication_ids += 1;
+        if target.deduplication.len() == 1 {
+            self.schedule_pruning(queue);
+        }
+    }
+
+    pub(super) fn prune(&mut self, limit: u32, effects: &mut Effects) -> Outcome {
+        let (now, mut budget) = (self.record.now, usize::try_from(limit).unwrap_or(usize::MAX));
+        self.transactions.prune(now, budget / RECORD_PRUNE_COST);
+        self.producers.prune(now, budget / RECORD_PRUNE_COST);
+        while budget > 0
+            && let Some(&(_, id)) = self.prune_schedule.first().filter(|&&(at, _)| at <= now)
+        {
+            let count = self.queues.get_mut(&id).map_or(0, |queue| queue.prune_ids(now, budget));
+            self.dirty.insert(id);
+            self.deduplication_ids -= count;
+            effects.pruned_queues.push(id);
+            budget -= count;
+            self.schedule_pruning(id);
+        }
+        Outcome::Pruned
+    }
+}

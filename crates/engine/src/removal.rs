@@ -1,0 +1,331 @@
+//! Removing and moving messages other than by an ack: purge, overflow, expiry, deletion, dead-lettering and
+//! redrive. Also promotes delayed messages.
+//!
+//! Each command rechecks its candidates and skips those whose state has changed.
+//!
+//! Invariant: a move removes a message from its source and stores it in its target, or does neither.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bbq_types::{
+    Change, DeliveryState, DeliveryStatus, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey,
+    Priority, QueueId, REASON_TIME_TO_LIVE, Sequence, SubQueue,
+};
+
+use super::outcome::{Effects, LeaseEnd, Outcome};
+use super::{Engine, Queue};
+
+impl Engine {
+    pub(super) fn delete_messages(
+        &mut self,
+        id: QueueId,
+        candidates: &[MessageRef],
+        effects: &mut Effects,
+    ) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let deleted =
+            candidates.iter().filter(|&&candidate| self.delete_message(id, candidate, effects)).count();
+        self.dirty.insert(id);
+        Outcome::Dropped { messages: deleted as u64 }
+    }
+
+    /// Deletes a message in any state, and returns whether it existed.
+    pub(super) fn delete_message(
+        &mut self,
+        id: QueueId,
+        candidate: MessageRef,
+        effects: &mut Effects,
+    ) -> bool {
+        let MessageRef { sequence, size, priority } = candidate;
+        let Some(queue) = self.queues.get_mut(&id) else { return false };
+        if queue.delivery_state(sequence).is_some() {
+            self.remove(id, sequence, LeaseEnd::Deleted, effects);
+            return true;
+        }
+        if queue.remove_blocked(sequence) {
+            self.blocked -= 1;
+            effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
+            return true;
+        }
+        if !queue.is_untracked(SubQueue::of(priority), sequence) {
+            return false;
+        }
+        let state = queue.delete(priority, sequence, size);
+        self.tracked += 1;
+        effects.changes.push(Change::Tracked { queue: id, sequence, delivery_state: state });
+        true
+    }
+
+    pub(super) fn promote(&mut self, id: QueueId, sequences: &[Sequence], effects: &mut Effects) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let mut messages = 0;
+        for &sequence in sequences {
+            let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence));
+            if state.is_some_and(|state| matches!(state.status, DeliveryStatus::Delayed { .. })) {
+                messages += self.fire_timer(id, sequence, effects);
+            }
+        }
+        Outcome::Requeued { messages }
+    }
+
+    /// Advances the cursor past `candidate` if it is the next untracked message, and returns whether it was.
+    pub(super) fn advance(&mut self, id: QueueId, candidate: MessageRef, effects: &mut Effects) -> bool {
+        let MessageRef { sequence, size, priority } = candidate;
+        let is_next =
+            |queue: &Queue| queue.is_next(priority, sequence) && !queue.is_deleted(priority, sequence);
+        let Some(queue) = self.queues.get_mut(&id).filter(|queue| is_next(queue)) else { return false };
+        let before = queue.deleted_count();
+        effects.changes.extend(queue.advance(priority, sequence, size));
+        self.tracked -= before - queue.deleted_count();
+        true
+    }
+
+    /// Returns whether `candidate` has a tombstone, and advances the cursor past it if it is next.
+    pub(super) fn skip_tombstone(
+        &mut self,
+        id: QueueId,
+        candidate: MessageRef,
+        effects: &mut Effects,
+    ) -> bool {
+        let MessageRef { sequence, priority, .. } = candidate;
+        let Some(queue) = self.queues.get_mut(&id) else { return false };
+        if !queue.is_deleted(priority, sequence) {
+            return false;
+        }
+        if queue.is_next(priority, sequence) {
+            let before = queue.deleted_count();
+            effects.changes.extend(queue.skip_tombstones(priority, sequence));
+            self.tracked -= before - queue.deleted_count();
+        }
+        true
+    }
+
+    pub(super) fn purge(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
+        let untracked = self.purge_untracked(id, effects);
+        let all = Sequence(0)..Sequence(u64::MAX);
+        match (untracked, self.purge_tracked(id, all, u32::MAX, effects)) {
+            (Outcome::Purged { messages }, Outcome::PurgedPart { messages: more, .. }) => {
+                Outcome::Purged { messages: messages + more }
+            }
+            _ => Outcome::NoQueue,
+        }
+    }
+
+    /// Removes all untracked messages. The cost does not depend on their number.
+    pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
+        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
+        let deleted = queue.deleted_count();
+        let messages = queue.record().sub_queues.messages() - deleted as u64;
+        queue.purge_untracked(effects);
+        self.tracked -= deleted;
+        self.dirty.insert(id);
+        Outcome::Purged { messages }
+    }
+
+    /// Scans up to `limit` tracked or blocked messages in `from..until` and removes the unleased ones.
+    pub(super) fn purge_tracked(
+        &mut self,
+        id: QueueId,
+        range: Range<Sequence>,
+        limit: u32,
+        effects: &mut Effects,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let (unleased, next) = queue.scan_unleased(range, limit);
+        for &sequence in &unleased {
+            let blocked = self.queues.get_mut(&id).and_then(|queue| queue.unblock(sequence));
+            if blocked.is_some() {
+                self.blocked -= 1;
+                effects.changes.push(Change::Settled { queue: id, sub_queue: SubQueue::default(), sequence });
+            } else {
+                self.settle(id, sequence, effects);
+            }
+        }
+        self.dirty.insert(id);
+        Outcome::PurgedPart { messages: unleased.len() as u64, next }
+    }
+
+    /// Drops the candidates that are still ready.
+    pub(super) fn drop_messages(
+        &mut self,
+        id: QueueId,
+        candidates: &[MessageRef],
+        effects: &mut Effects,
+    ) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        let mut messages = 0;
+        for &candidate in candidates {
+            if let Some(DeliveryState { sub_queue, .. }) = self.take_ready(id, candidate, effects) {
+                effects.changes.push(Change::Settled { queue: id, sub_queue, sequence: candidate.sequence });
+                messages += 1;
+            }
+        }
+        self.dirty.insert(id);
+        Outcome::Dropped { messages }
+    }
+
+    /// Removes the candidates that are still ready, or marks them dead if the queue has a dead-letter queue.
+    /// The broker decides which have expired, because only it can read their publish times.
+    pub(super) fn expire(
+        &mut self,
+        id: QueueId,
+        candidates: &[MessageRef],
+        effects: &mut Effects,
+    ) -> Outcome {
+        let Some(queue) = self.queues.get(&id) else { return Outcome::NoQueue };
+        let reason = queue.settings().dead_letter_queue.is_some().then(|| Arc::from(REASON_TIME_TO_LIVE));
+        let mut messages = 0;
+        for &candidate in candidates {
+            let sequence = candidate.sequence;
+            let Some(state) = self.take_ready(id, candidate, effects) else { continue };
+            messages += 1;
+            match &reason {
+                Some(reason) => {
+                    self.scheduled += usize::from(state.sub_queue.is_delayed());
+                    let status = DeliveryStatus::Dead { reason: Arc::clone(reason) };
+                    self.put(id, sequence, DeliveryState { status, ..state }, effects);
+                }
+                None => {
+                    effects.changes.push(Change::Settled { queue: id, sub_queue: state.sub_queue, sequence })
+                }
+            }
+        }
+        self.dirty.insert(id);
+        Outcome::Expired { messages }
+    }
+
+    /// Removes a ready message and returns its state. A tombstone is cleaned up, but yields `None`.
+    fn take_ready(
+        &mut self,
+        id: QueueId,
+        candidate: MessageRef,
+        effects: &mut Effects,
+    ) -> Option<DeliveryState> {
+        let MessageRef { sequence, size, priority } = candidate;
+        if self.skip_tombstone(id, candidate, effects) {
+            return None;
+        }
+        if self.advance(id, candidate, effects) {
+            return Some(DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready));
+        }
+        let queue = self.queues.get_mut(&id)?;
+        if let Some((_, size)) = queue.unblock(sequence) {
+            self.blocked -= 1;
+            return Some(DeliveryState::unleased(size, SubQueue::default(), DeliveryStatus::Ready));
+        }
+        queue.delivery_state(sequence).filter(|state| state.is_ready())?;
+        let state = queue.remove(sequence)?;
+        self.tracked -= 1;
+        self.scheduled -= usize::from(state.sub_queue.is_delayed());
+        Some(state)
+    }
+
+    pub(super) fn move_messages(
+        &mut self,
+        id: QueueId,
+        kind: MoveKind,
+        messages: Vec<MoveEntry>,
+        effects: &mut Effects,
+    ) -> Outcome {
+        if !self.queues.contains_key(&id) {
+            return Outcome::NoQueue;
+        }
+        self.dirty.insert(id);
+        let mut moved = 0;
+        for MoveEntry { sequence, size, priority, key, target } in messages {
+            let message = MessageRef { sequence, size, priority };
+            let Some(target) =
+                target.filter(|target| target.queue != id && self.queues.contains_key(&target.queue))
+            else {
+                if kind == MoveKind::Ready {
+                    self.skip_and_track(id, message, key, effects);
+                }
+                continue;
+            };
+            if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
+                self.store_moved(target, sub_queue.priority(), effects);
+                moved += 1;
+            }
+        }
+        Outcome::Moved { messages: moved }
+    }
+
+    /// Removes a message if `kind` still allows it, and returns its sub-queue.
+    fn take_for_move(
+        &mut self,
+        id: QueueId,
+        kind: MoveKind,
+        message: MessageRef,
+        effects: &mut Effects,
+    ) -> Option<SubQueue> {
+        let MessageRef { sequence, priority, .. } = message;
+        let queue = self.queues.get(&id)?;
+        if let Some(state) = queue.delivery_state(sequence) {
+            let sub_queue = state.sub_queue;
+            let is_allowed = match kind {
+                MoveKind::Dead => state.is_dead(),
+                MoveKind::Ready | MoveKind::Selected => state.is_ready(),
+            };
+            if is_allowed {
+                self.settle(id, sequence, effects);
+            }
+            return is_allowed.then_some(sub_queue);
+        }
+        let sub_queue = SubQueue::of(priority);
+        match kind {
+            MoveKind::Dead => return None,
+            MoveKind::Selected => return self.delete_message(id, message, effects).then_some(sub_queue),
+            MoveKind::Ready => {}
+        }
+        if !self.advance(id, message, effects) {
+            self.queues.get_mut(&id)?.unblock(sequence)?;
+            self.blocked -= 1;
+        }
+        effects.changes.push(Change::Settled { queue: id, sub_queue, sequence });
+        Some(sub_queue)
+    }
+
+    /// Stores a moved message. It keeps its priority unless the target queue is ordered.
+    fn store_moved(
+        &mut self,
+        MoveTarget { queue: id, content }: MoveTarget,
+        priority: Priority,
+        effects: &mut Effects,
+    ) {
+        let now = self.record.now;
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let sub_queue = queue.sub_queue_for(priority);
+        let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
+        let messages = vec![content];
+        let first = queue.publish(&messages, &sub_queues);
+        self.dirty.insert(id);
+        effects.changes.push(Change::Stored { queue: id, first, published_at: now, messages, sub_queues });
+    }
+
+    /// Advances the cursor past a message that stays in the queue, which makes it tracked and ready.
+    fn skip_and_track(
+        &mut self,
+        id: QueueId,
+        message: MessageRef,
+        key: Option<OrderingKey>,
+        effects: &mut Effects,
+    ) {
+        let MessageRef { sequence, size, priority } = message;
+        if self.advance(id, message, effects) {
+            let key = key.filter(|_| self.queues.get(&id).is_some_and(Queue::is_by_key));
+            let state = DeliveryState {
+                key,
+                ..DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready)
+            };
+            self.put(id, sequence, state, effects);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Fan-out: which queue receives which messages of a publish, and the sequences that it assigned to them.
+//!
+//! The engine retains this result so that it can answer a retried request. [`PublishResult`] is the
+//! run-length encoded form that it keeps in memory.
+
+use smallvec::SmallVec;
+
+use super::{Content, QueueId, Sequence};
+
+/// A list that stores a single item inline, without allocating.
+pub type SmallList<T> = SmallVec<[T; 1]>;
+
+/// A range of a publication's messages that goes to one queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Fanout {
+    pub queue: QueueId,
+    /// The index of the first message in [`Publication::messages`](crate::Publication::messages).
+    pub from: u32,
+    pub count: u32,
+}
+
+/// The sequences that a queue assigned to one [`Fanout`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Published {
+    /// The sequence of the first stored message. The other stored messages follow consecutively.
+    pub first: Sequence,
+    /// For each duplicate, by ascending index: its index in the fan-out and the sequence of the original.
+    pub duplicates: Vec<(u32, Sequence)>,
+}
+
+impl Fanout {
+    /// Selects this range from `messages`. `None` if it is out of bounds.
+    #[must_use]
+    pub fn slice<'a>(&self, messages: &'a [Content]) -> Option<&'a [Content]> {
+        let from = usize::try_from(self.from).ok()?;
+        messages.get(from..from.checked_add(usize::try_from(self.count).ok()?)?)
+    }
+}
+
+impl Published {
+    /// For each of the fan-out's `count` messages: its sequence, and whether it was a duplicate.
+    pub fn sequences(&self, count: usize) -> impl Iterator<Item = (Sequence, bool)> {
+        let mut duplicates = self.duplicates.iter().peekable();
+        let mut next = self.first;
+        (0_u32..).take(count).map(move |index| {
+            if let Some(&(_, sequence)) = duplicates.next_if(|&&(at, _)| at == index) {
+                return (sequence, true);
+            }
+            let sequence = next;
+            next = next.next();
+            (sequence, false)
+        })
+    }
+}
+
+/// The fan-outs of a publication with their [`Published`] results, compressed. A fan-out to a thousand
+/// queues with consecutive ids and equal sequences takes no more space than one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct PublishResult {
+    /// Rows of queue id, first index, count and first sequence.
+    fanouts: Runs<4>,
+    /// Rows of fan-out index, index within the fan-out, and sequence of the original message.
+    duplicates: Runs<3>,
+}
+
+impl PublishResult {
+    /// Compresses `fanouts` and their results, which must be in the same order.
+    #[must_use]
+    pub fn new(fanouts: &[Fanout], published: &[Published]) -> Self {
+        let row = |(fanout, published): (&Fanout, &Published)| {
+            [u64::from(fanout.queue.0), u64::from(fanout.from), u64::from(fanout.count), published.first.0]
+        };
+        let duplicates = (0..).zip(published).flat_map(|(row, published)| {
+            published.duplicates.iter().map(move |&(index, original)| [row, u64::from(index), original.0])
+        });
+        Self { fanouts: fanouts.iter().zip(published).map(row).collect(), duplicates: duplicates.collect() }
+    }
+
+    /// The inverse of [`Self::new`].
+    #[must_use]
+    pub fn unpack(&self) -> (Vec<Fanout>, Vec<Published>) {
+        // These values were `u32` when they were packed.
+        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        let row = |[queue, from, count, first]: [u64; 4]| {
+            let fanout = Fanout { queue: QueueId(narrow(queue)), from: narrow(from), count: narrow(count) };
+            (fanout, Published { first: Sequence(first), duplicates: Vec::new() })
+        };
+        let (fanouts, mut published): (Vec<_>, Vec<_>) = self.fanouts.iter().map(row).unzip();
+        for [row, index, original] in self.duplicates.iter() {
+            if let Some(published) = usize::try_from(row).ok().and_then(|row| published.get_mut(row)) {
+                published.duplicates.push((narrow(index), Sequence(original)));
+            }
+        }
+        (fanouts, published)
+    }
+
+    /// The heap size.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.fanouts.bytes() + self.duplicates.bytes()
+    }
+}
+
+/// An arithmetic progression of `count` rows.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Run<const N: usize> {
+    first: [u64; N],
+    step: [u64; N],
+    count: u64,
+}
+
+/// Rows of `N` integers, run-length encoded as arithmetic progressions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Runs<const N: usize>(Box<[Run<N>]>);
+
+impl<const N: usize> Run<N> {
+    fn row(&self, index: u64) -> [u64; N] {
+        std::array::from_fn(|column| self.first[column].wrapping_add(self.step[column].wrapping_mul(index)))
+    }
+
+    /// Appends `row` if it continues the progression. The second row defines the step, so it always does.
+    fn try_push(&mut self, row: [u64; N]) -> bool {
+        if self.count == 1 {
+            self.step = std::array::from_fn(|column| row[column].wrapping_sub(self.first[column]));
+        }
+        let continues = self.row(self.count) == row;
+        self.count += u64::from(continues);
+        continues
+    }
+}
+
+impl<const N: usize> Runs<N> {
+    fn iter(&self) -> impl Iterator<Item = [u64; N]> {
+        self.0.iter().flat_map(|run| (0..run.count).map(|index| run.row(index)))
+    }
+
+    /// The heap size.
+    fn bytes(&self) -> u64 {
+        std::mem::size_of_val(&*self.0) as u64
+    }
+}
+
+impl<const N: usize> FromIterator<[u64; N]> for Runs<N> {
+    fn from_iter<I: IntoIterator<Item = [u64; N]>>(rows: I) -> Self {
+        let mut runs: Vec<Run<N>> = Vec::new();
+        for row in rows {
+            if !runs.last_mut().is_some_and(|run| run.try_push(row)) {
+                if runs.is_empty() {
+                    // Most lists have a single run.
+                    runs.reserve_exact(1);
+                }
+                runs.push(Run { first: row, step: [0; N], count: 1 });
+            }
+        }
+        Self(runs.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_round_trip() {
+        for rows in [
+            vec![],
+            vec![[1, 2]],
+            vec![[1, 2], [0, u64::MAX]],
+            vec![[5, 1], [4, 1], [3, 1], [3, 1], [3, 1], [9, 9]],
+        ] {
+            let runs: Runs<2> = rows.iter().copied().collect();
+            assert_eq!(runs.iter().collect::<Vec<_>>(), rows);
+        }
+    }
+
+    #[test]
+    fn a_progression_of_a_thousand_rows_is_as_small_as_one_row() {
+        let many: Runs<3> = (0..1000).map(|n| [n, 7, 9000 - n]).collect();
+        let one: Runs<3> = [[1, 2, 3]].into_iter().collect();
+        assert_eq!(many.bytes(), one.bytes());
+    }
+}
