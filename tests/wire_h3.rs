@@ -1,4 +1,5 @@
-//! A raw HTTP/3 client for the real server, so that a test controls how each direction of a Subscribe call ends.
+//! A raw HTTP/3 client for the real server, so that a test controls how each direction of a Subscribe call
+//! ends.
 
 #![allow(dead_code, reason = "each test uses a part")]
 

@@ -121,7 +121,8 @@ where
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let _certificate_watch = identity.watch_client_certificate(chain, &mut peer, &slot);
-        // A browser also presents its certificate on cross-site requests, so it must not authenticate anything.
+        // A browser also presents its certificate on cross-site requests, so it must not authenticate
+        // anything.
         self.run(stream, PeerInfo { certificate: None, ..peer }, slot).await
     }
 

@@ -1,7 +1,7 @@
 //! Divides the process's file descriptor limit between connections and everything else.
 //!
-//! Each TCP connection uses a descriptor, and the store fails if it cannot open its next file. So clients must
-//! never be able to exhaust the limit: all connections plus [`RESERVE`] stay within it.
+//! Each TCP connection uses a descriptor, and the store fails if it cannot open its next file. So clients
+//! must never be able to exhaust the limit: all connections plus [`RESERVE`] stay within it.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -15,8 +15,8 @@ const CONNECTIONS_MIN: usize = 16;
 /// The file descriptor limit is too low to serve clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may have {limit} files open, which is too few to serve: it needs {needed}; raise the limit (`ulimit -n`, \
-     LimitNOFILE= of systemd)"
+    "this process may have {limit} files open, which is too few to serve: it needs {needed}; raise the \
+     limit (`ulimit -n`, LimitNOFILE= of systemd)"
 )]
 pub struct FdLimitTooLow {
     pub limit: usize,

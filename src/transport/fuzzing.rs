@@ -77,9 +77,9 @@ pub fn headers(bytes: &[u8]) {
 pub fn control(bytes: &[u8]) {
     let Some((&step, stream)) = bytes.split_first() else { return };
     let stream = Bytes::copy_from_slice(stream);
-    let cut = |length: usize| {
+    let passes = |length: usize| {
         passes_control_guard(stream.chunks(length.max(1)).map(|chunk| stream.slice_ref(chunk)))
     };
-    assert_eq!(cut(stream.len()), cut(usize::from(step)));
-    assert_eq!(cut(stream.len()), cut(1));
+    assert_eq!(passes(stream.len()), passes(usize::from(step)));
+    assert_eq!(passes(stream.len()), passes(1));
 }

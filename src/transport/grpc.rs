@@ -25,8 +25,8 @@ pub(super) fn reject_non_grpc<B>(request: &Request<B>) -> Option<Response<Body>>
     None
 }
 
-/// `application/grpc`, alone or followed by a subtype (`+proto`) or parameters (`;`); `application/grpc-web` is
-/// another protocol.
+/// `application/grpc`, alone or followed by a subtype (`+proto`) or parameters (`;`); `application/grpc-web`
+/// is another protocol.
 fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return false };
     let bytes = value.as_bytes();

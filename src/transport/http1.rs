@@ -32,11 +32,14 @@ const HEAD_MAX: usize = 16 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Http1Settings {
-    /// The most open connections; a new one evicts the oldest. Raising it costs memory and a file descriptor for each.
+    /// The most open connections; a new one evicts the oldest. Raising it costs memory and a file descriptor
+    /// for each.
     pub connections_max: usize,
-    /// How long a request's headers may take to arrive. Raising it lets stalled connections hold their slot longer.
+    /// How long a request's headers may take to arrive. Raising it lets stalled connections hold their slot
+    /// longer.
     pub header_timeout_ms: u64,
-    /// The maximum lifetime of a connection. Raising it lets a peer that does not read pin its response longer.
+    /// The maximum lifetime of a connection. Raising it lets a peer that does not read pin its response
+    /// longer.
     pub connection_timeout_ms: u64,
 }
 
@@ -109,7 +112,8 @@ mod tests {
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: b\r\n\r\n";
     const LONG: usize = 10_000;
 
-    /// The client's end of an in-memory connection, and a future that serves a long response on the other end.
+    /// The client's end of an in-memory connection, and a future that serves a long response on the other
+    /// end.
     fn served(settings: &Http1Settings) -> (DuplexStream, impl Future<Output = ()> + use<>) {
         let (client, server) = duplex(100);
         let service = service_fn(async |_request: Request<Incoming>| {

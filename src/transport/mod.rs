@@ -1,4 +1,5 @@
-//! Listeners and TLS: serves any tower service as gRPC over HTTP/3 and HTTP/2. Nothing here knows about queues.
+//! Listeners and TLS: serves any tower service as gRPC over HTTP/3 and HTTP/2. Nothing here knows about
+//! queues.
 //!
 //! Invariants:
 //! - When a client cancels a call or disconnects, the handler's future and the response body are dropped

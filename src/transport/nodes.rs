@@ -87,7 +87,8 @@ impl Dialer {
         connect(&self.frames, address).await.map(frames)
     }
 
-    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `retired` closes it and fails its calls.
+    /// Opens an HTTP/2 connection to the node at `address`. Cancelling `retired` closes it and fails its
+    /// calls.
     ///
     /// # Errors
     /// If the node is unreachable, or its certificate is not signed by the cluster's CA.

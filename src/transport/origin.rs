@@ -3,7 +3,7 @@
 //! The caller is identified by headers, which any client can forge. So `x-forwarded-client-cert` (Envoy's
 //! format) is trusted only from configured proxies, and `bbq-origin` only from other nodes.
 //!
-//! `bbq-origin` is `<address>;<milliseconds until the connection expires>;<space-separated certificate names>`.
+//! `bbq-origin` is `<address>;<ms until the connection expires>;<space-separated certificate names>`.
 //! The first two fields may be empty. The third is omitted without a certificate.
 
 use std::net::IpAddr;
@@ -55,7 +55,10 @@ impl TryFrom<String> for Proxy {
         }
         let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         network.map(Self::Network).or_else(|_| text.parse().map(Self::Certificate)).map_err(|_| {
-            format!("{text:?} is not a valid proxy; give an address, a network such as 10.0.0.0/8, the name in its certificate, or `unix`")
+            format!(
+                "{text:?} is not a valid proxy; give an address, a network such as 10.0.0.0/8, the name \
+                 in its certificate, or `unix`"
+            )
         })
     }
 }
@@ -70,7 +73,8 @@ impl From<Proxy> for String {
     }
 }
 
-/// Replaces the request's [`PeerInfo`] with the original caller's, if it came through a trusted proxy or a node.
+/// Replaces the request's [`PeerInfo`] with the original caller's, if it came through a trusted proxy or a
+/// node.
 pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     let Some(peer) = request.extensions().get::<PeerInfo>() else { return };
     let resolved = match peer.transport {
@@ -86,7 +90,8 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     }
 }
 
-/// Sets `bbq-origin` before forwarding a request to another node. Removes identity headers sent by the client.
+/// Sets `bbq-origin` before forwarding a request to another node. Removes identity headers sent by the
+/// client.
 pub fn set_origin_header<B>(request: &mut Request<B>) {
     request.headers_mut().remove(FORWARDED);
     request.headers_mut().remove(ORIGIN);

@@ -48,8 +48,8 @@ pub struct PeerInfo {
     pub transport: Transport,
     /// The peer's verified certificate, if it presented one.
     pub certificate: Option<CertificateNames>,
-    /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming calls
-    /// should end by then; unary calls may finish.
+    /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming
+    /// calls should end by then; unary calls may finish.
     pub expires_at: Option<Instant>,
     /// For a forwarded call: set when the forwarding node disconnects.
     pub node_disconnected: DisconnectFlag,

@@ -1,7 +1,7 @@
 //! quinn's configuration for the server's endpoint.
 //!
-//! 0-RTT is off, because a replayed Publish would be a duplicate. Connection migration is on, so that a consumer
-//! that changes networks keeps its streams and leases.
+//! 0-RTT is off, because a replayed Publish would be a duplicate. Connection migration is on, so that a
+//! consumer that changes networks keeps its streams and leases.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -23,24 +23,24 @@ const UNI_STREAMS: u32 = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuicSettings {
-    /// A connection is considered lost after this long without a packet. Raising it delays the release of a dead
-    /// consumer's messages.
+    /// A connection is considered lost after this long without a packet. Raising it delays the release of a
+    /// dead consumer's messages.
     pub idle_timeout_ms: u64,
-    /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves packets,
-    /// but a lossy path is more likely to time out.
+    /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves
+    /// packets, but a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
     /// The receive window of a stream. Raising it costs as much memory for every stream.
     pub stream_window_bytes: u32,
     /// The receive window of a connection. Raising it costs as much memory for every connection.
     pub connection_window_bytes: u32,
-    /// The most unacknowledged bytes per connection. Raising it costs as much memory for every connection, and
-    /// helps only on paths with a large bandwidth-delay product.
+    /// The most unacknowledged bytes per connection. Raising it costs as much memory for every connection,
+    /// and helps only on paths with a large bandwidth-delay product.
     pub send_window_bytes: u32,
-    /// The concurrent calls that a connection is guaranteed; up to a seventh more are allowed. Raising it costs a
-    /// task and its buffers for each.
+    /// The concurrent calls that a connection is guaranteed; up to a seventh more are allowed. Raising it
+    /// costs a task and its buffers for each.
     pub streams_max: u32,
-    /// Size of the socket's send and receive buffers. Raising it costs kernel memory, once; the kernel may grant less
-    /// (`net.core.rmem_max`, `net.core.wmem_max`).
+    /// Size of the socket's send and receive buffers. Raising it costs kernel memory, once; the kernel may
+    /// grant less (`net.core.rmem_max`, `net.core.wmem_max`).
     pub socket_buffer_bytes: u32,
 }
 
@@ -61,8 +61,9 @@ impl Default for QuicSettings {
 impl QuicSettings {
     /// The stream limit given to quinn: `streams_max` plus headroom.
     ///
-    /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the headroom, a
-    /// client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would then block forever.
+    /// quinn sends MAX_STREAMS only once more than an eighth of the limit has been freed. Without the
+    /// headroom, a client with 1,000 subscriptions and a limit of 1,024 could make 24 more calls and would
+    /// then block forever.
     fn streams_granted(&self) -> u32 {
         self.streams_max.saturating_add(self.streams_max / 7)
     }

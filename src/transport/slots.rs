@@ -1,7 +1,7 @@
 //! Connection limits: every connection holds a slot, and a full listener evicts one to admit another.
 //!
-//! A slot is charged to the peer's address and can be evicted. The first authenticated call pins it, and it is
-//! then charged to the token's name. `crate::limits` chooses which slot to evict.
+//! A slot is charged to the peer's address and can be evicted. The first authenticated call pins it, and it
+//! is then charged to the token's name. `crate::limits` chooses which slot to evict.
 //!
 //! Invariant: the limit is never exceeded. A new connection waits until the evicted one has closed.
 
@@ -53,14 +53,14 @@ impl ConnectionSlots {
         Self { slots, free: Arc::new(Semaphore::new(free)), setting }
     }
 
-    /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if necessary.
-    /// Returns `None` if all slots are pinned. Cancel safe, but an eviction is not undone.
+    /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if
+    /// necessary. Returns `None` if all slots are pinned. Cancel safe, but an eviction is not undone.
     pub(super) async fn acquire(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
         let (owner, eviction) = (Owner::from_address(address), CancellationToken::new());
         let (slot, victim) = match self.slots.admit(&owner, eviction.clone()) {
             Ok(entered) => entered,
             Err(ShareExhausted { limit, .. }) => {
-                tracing::debug!(%owner, "connection refused: all {limit} slots are in use ({})", self.setting);
+                tracing::debug!(%owner, "connection refused: all {limit} slots in use ({})", self.setting);
                 return None;
             }
         };
@@ -108,8 +108,8 @@ impl ConnectionSlot {
         }
     }
 
-    /// Exempts the slot from eviction and charges it to `owner`, until `until` is cancelled. Does nothing if it
-    /// is already pinned.
+    /// Exempts the slot from eviction and charges it to `owner`, until `until` is cancelled. Does nothing if
+    /// it is already pinned.
     ///
     /// # Errors
     /// If `owner` has used up its share. The connection stays open, but can still be evicted.

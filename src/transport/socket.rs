@@ -22,7 +22,8 @@ const TCP_BACKLOG: i32 = 1024;
 pub enum BindError {
     /// Another process, or another listener of this one, has the port.
     #[error(
-        "{protocol} {address} is in use: another server may be running there; stop it, or choose another address"
+        "{protocol} {address} is in use: another server may be running there; stop it, or choose another \
+         address"
     )]
     InUse { protocol: &'static str, address: SocketAddr },
     #[error("{protocol} {address} is not an address of this machine; listen on one that is, or on 0.0.0.0")]
@@ -111,7 +112,8 @@ pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
     listen().map_err(|error| BindError::new("TCP", address, error))
 }
 
-/// Binds a non-blocking UDP socket; its buffers are set by [`quic::endpoint`](crate::transport::quic::endpoint).
+/// Binds a non-blocking UDP socket; its buffers are set by
+/// [`quic::endpoint`](crate::transport::quic::endpoint).
 pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -128,7 +130,8 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
 /// The delay before `accept` is retried after a resource error.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts the next connection. An error neither ends the listener nor makes it spin. Cancel safe if `accept` is.
+/// Accepts the next connection. An error neither ends the listener nor makes it spin. Cancel safe if `accept`
+/// is.
 pub(super) async fn accept_with_retry<T, F>(accept: impl Fn() -> F) -> T
 where
     F: Future<Output = io::Result<T>>,
@@ -139,7 +142,8 @@ where
             Ok(connection) => return connection,
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                // Probably out of file descriptors or memory. Pending connections stay in the backlog meanwhile.
+                // Probably out of file descriptors or memory. Pending connections stay in the backlog
+                // meanwhile.
                 if failures == 0 {
                     tracing::warn!(%error, "cannot accept connections; retrying every 100 ms");
                 }

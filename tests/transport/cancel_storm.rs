@@ -13,8 +13,8 @@ const TOTAL: usize = 100_000;
 const CONNECTIONS: usize = 4;
 const CONCURRENCY: usize = 64;
 
-/// Opens and cancels `calls` idle streams, some by STOP_SENDING, some by RESET_STREAM, some by both, and some before
-/// their headers are whole.
+/// Opens and cancels `calls` idle streams, some by STOP_SENDING, some by RESET_STREAM, some by both, and some
+/// before their headers are whole.
 async fn storm(connection: quinn::Connection, calls: usize) {
     let gate = std::sync::Arc::new(tokio::sync::Semaphore::new(CONCURRENCY));
     let mut tasks = tokio::task::JoinSet::new();

@@ -200,7 +200,7 @@ async fn new_connections_are_refused_while_draining() {
     server.drain.begin();
     goaways(&raw.connection, 2).await;
     let endpoint = crate::support::client::endpoint(&server, None);
-    let refused = within("an answer", endpoint.connect(server.address, "localhost").unwrap()).await;
+    let refused = within("a response", endpoint.connect(server.address, "localhost").unwrap()).await;
     assert!(matches!(refused, Err(quinn::ConnectionError::ConnectionClosed(_))), "{refused:?}");
     server.probe.gate.add_permits(1);
     within("the end", server.served).await.unwrap();

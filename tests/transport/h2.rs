@@ -294,7 +294,7 @@ async fn a_header_list_of_17_kib_is_refused() {
     let channel = channel(&server).await;
     let mut long = request("/t/Echo", Body::empty());
     long.headers_mut().insert("long", "v".repeat(17 << 10).parse().unwrap());
-    let refused = within("an answer", channel.clone().oneshot(long)).await;
+    let refused = within("a response", channel.clone().oneshot(long)).await;
     assert!(refused.is_err() || refused.is_ok_and(|response| response.status() == 431));
     assert!(events.try_recv().is_err());
 }
@@ -311,7 +311,7 @@ async fn a_drain_lets_calls_finish_and_refuses_connections() {
     server.drain.begin();
     eventually("the port is closed", || std::net::TcpStream::connect(server.address).is_err()).await;
     server.probe.gate.add_permits(1);
-    let (_, body, trailers) = within("the answer", waiting).await.unwrap();
+    let (_, body, trailers) = within("the response", waiting).await.unwrap();
     assert_eq!(body, "done");
     assert_eq!(trailers["grpc-status"], "0");
     within("the end", server.served).await.unwrap();

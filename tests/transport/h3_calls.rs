@@ -72,12 +72,12 @@ async fn endless_downloads_do_not_starve_a_small_call() {
         for _ in 0..10 {
             let mut response =
                 raw.send_all(&[frames::call("/t/Echo"), frames::data(b"small")].concat()).await;
-            let mut answered = std::pin::pin!(response_frames(&mut response));
+            let mut received = std::pin::pin!(response_frames(&mut response));
             let before = read;
             let frames = loop {
                 let chunks = floods.iter_mut().map(|flood| Box::pin(flood.read_chunk(read_bytes, true)));
                 tokio::select! {
-                    frames = &mut answered => break frames,
+                    frames = &mut received => break frames,
                     (chunk, ..) = futures_util::future::select_all(chunks) => {
                         read += chunk.unwrap().unwrap().bytes.len();
                         assert!(read - before < BUFFERED_MAX, "{downloads} downloads hold up a small call");
@@ -207,7 +207,7 @@ async fn an_early_response_stops_the_upload_with_no_error() {
     let raw = Raw::connect(&server).await;
     let (send, mut recv) = raw.send(&[frames::call("/t/Early"), frames::head(0, 1 << 20)].concat()).await;
     let kinds: Vec<u64> = response_frames(&mut recv).await.into_iter().map(|(kind, _)| kind).collect();
-    assert_eq!(kinds, [HEADERS, HEADERS], "the answer is whole");
+    assert_eq!(kinds, [HEADERS, HEADERS], "the response is complete");
     let stopped = within("STOP_SENDING", send.stopped()).await.unwrap();
     assert_eq!(stopped.map(quinn::VarInt::into_inner), Some(NO_ERROR));
 }
@@ -285,7 +285,7 @@ async fn many_calls_at_once_are_all_answered() {
             assert_eq!(echoed, body);
         });
     }
-    let all = within("500 answers", calls.join_all()).await;
+    let all = within("500 responses", calls.join_all()).await;
     assert_eq!(all.len(), 500);
     crate::support::eventually("streams are counted down", || server.counts.open_streams() == 0).await;
 }

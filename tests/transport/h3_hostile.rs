@@ -238,7 +238,7 @@ async fn addresses_are_validated_by_retry_when_busy() {
     assert_eq!(client.call("/t/Echo", b"x").await.body, b"x");
     let (silent, _connecting) = first_packet(&server).await;
     let mut response = [0; 2048];
-    within("an answer", silent.recv_from(&mut response)).await.unwrap();
+    within("a response", silent.recv_from(&mut response)).await.unwrap();
     assert_eq!(response[0] & 0xf0, 0xf0, "a Retry packet");
     assert_eq!(server.drain.connections(), 1, "a Retry creates no connection task");
 }

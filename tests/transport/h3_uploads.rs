@@ -1,4 +1,5 @@
-//! Request bodies over HTTP/3: a complete one arrives however it is framed, a truncated one never looks complete.
+//! Request bodies over HTTP/3: a complete one arrives however it is framed, a truncated one never looks
+//! complete.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

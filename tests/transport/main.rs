@@ -1,4 +1,5 @@
-//! Tests of the transport alone: HTTP/3 and HTTP/2 in front of a service that reports what happens to its calls.
+//! Tests of the transport alone: HTTP/3 and HTTP/2 in front of a service that reports what happens to its
+//! calls.
 
 mod support;
 

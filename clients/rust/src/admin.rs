@@ -1,7 +1,7 @@
 //! Administration: queues, topics, tokens, message inspection and the cluster.
 //!
-//! Each method is a thin wrapper around one RPC of `AdminService` or `ClusterService`. A method whose future was
-//! dropped may have taken effect; calling it again is safe unless its documentation says otherwise.
+//! Each method is a thin wrapper around one RPC of `AdminService` or `ClusterService`. A method whose future
+//! was dropped may have taken effect; calling it again is safe unless its documentation says otherwise.
 
 use std::time::Duration;
 
@@ -137,8 +137,8 @@ impl Client {
     /// Deletes a queue and its messages. Calling it again after a lost response returns [`Error::NotFound`].
     ///
     /// # Errors
-    /// [`Error::NotFound`] without such a queue, [`Error::FailedPrecondition`] if a queue or a binding refers to it,
-    /// and those of any call.
+    /// [`Error::NotFound`] without such a queue, [`Error::FailedPrecondition`] if a queue or a binding refers
+    /// to it, and those of any call.
     pub async fn delete_queue(&self, name: &str) -> Result<(), Error> {
         let request = proto::DeleteQueueRequest { name: name.to_owned() };
         call!(self.rpc, admin_service, delete_queue, request).await.map(drop)
@@ -168,8 +168,8 @@ impl Client {
             .await
     }
 
-    /// One page of the messages that match `filter`, sorted by sequence, without leasing them. An empty page is
-    /// not necessarily the last.
+    /// One page of the messages that match `filter`, sorted by sequence, without leasing them. An empty page
+    /// is not necessarily the last.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
@@ -204,7 +204,8 @@ impl Client {
         Ok(Page { items: response.leases, next_page_token: response.next_page_token })
     }
 
-    /// Explains why a message is not being delivered, and what to do. A `sequence` of 0 means the whole queue.
+    /// Explains why a message is not being delivered, and what to do. A `sequence` of 0 means the whole
+    /// queue.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
@@ -404,7 +405,7 @@ where
 
 impl Client {
     /// Creates a bearer token, and returns it with its secret, which cannot be retrieved later. Without
-    /// `time_to_live`, the server's default applies. Not safe to repeat: each call creates a token.
+    /// `time_to_live`, it lasts as long as the server allows. Not safe to repeat: each call creates a token.
     ///
     /// # Errors
     /// Those of any call.

@@ -1,7 +1,7 @@
 //! [`Client`]: connecting, configuring and closing.
 //!
-//! Its calls are defined by feature, in `publish`, `publisher`, `receive`, `subscription`, `work`, `ensure` and
-//! `admin`. All of them go through [`Rpc`], which applies the deadline and retries.
+//! Its calls are defined by feature, in `publish`, `publisher`, `receive`, `subscription`, `work`, `ensure`
+//! and `admin`. All of them go through [`Rpc`], which applies the deadline and retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::{Error, Profile, Protocol};
 /// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long [`Client::close`] waits for unconfirmed publishes. It is generous, because giving up loses messages.
+/// How long [`Client::close`] waits for unconfirmed publishes. It is generous, because giving up loses
+/// messages.
 const CLOSE_PUBLISHERS: Duration = Duration::from_secs(10);
 /// How long [`Client::close`] waits for settlements. Giving up only causes a redelivery.
 const CLOSE_SETTLERS: Duration = Duration::from_secs(1);
@@ -27,10 +28,10 @@ const CLOSE_SETTLERS: Duration = Duration::from_secs(1);
 /// A client of a BBQ server or cluster. Clones are cheap and share the connection; closing one closes all.
 ///
 /// # Deadlines and retries
-/// Each call has a deadline: [`DEADLINE`], or the one set with [`Client::with_deadline`]. Until then, a call that
-/// fails because the server is unreachable or busy is retried with exponential backoff and jitter. Calls that
-/// are not idempotent (deleting, purging, receiving, creating tokens) are retried only if the server certainly
-/// did not process them. Publishes are always retried, because the server deduplicates the retries.
+/// Each call has a deadline: [`DEADLINE`], or the one set with [`Client::with_deadline`]. Until then, a call
+/// that fails because the server is unreachable or busy is retried with exponential backoff and jitter. Calls
+/// that are not idempotent (deleting, purging, receiving, creating tokens) are retried only if the server
+/// certainly did not process them. Publishes are always retried, because the server deduplicates the retries.
 ///
 /// # Errors of any call
 /// Any call can fail with [`Error::Connect`], [`Error::Certificate`], [`Error::Unavailable`],
@@ -79,8 +80,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects with the profile that `BBQ_PROFILE` names, or else `./bbq-data/client.toml`, which `bbq serve`
-    /// writes. See [`Profile::find`].
+    /// Connects with the profile that `BBQ_PROFILE` names, or else `./bbq-data/client.toml`, which
+    /// `bbq serve` writes. See [`Profile::find`].
     ///
     /// Cancel safe.
     ///
@@ -135,9 +136,9 @@ impl Client {
 
     /// Closes the client and all its clones.
     ///
-    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements, and then up to 1 s to
-    /// notify the server. A process that exits without calling this may lose both, and its leases may last until
-    /// the server's idle timeout.
+    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements, and then up to
+    /// 1 s to notify the server. A process that exits without calling this may lose both, and its leases may
+    /// last until the server's idle timeout.
     ///
     /// Afterwards every call and subscription fails with [`Error::Closed`], including those in progress. Each
     /// message's [`Confirmation`](crate::Confirmation) reports whether it was published.

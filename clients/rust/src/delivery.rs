@@ -1,7 +1,7 @@
 //! [`Delivery`]: a received message, and the ways to settle it.
 //!
-//! Invariant: a delivery is settled at most once, because every settling method consumes it. Acks and nacks are
-//! batched by `settle`, and leases are extended by `leases`.
+//! Invariant: a delivery is settled at most once, because every settling method consumes it. Acks and nacks
+//! are batched by `settle`, and leases are extended by `leases`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::{Client, Error, Message, Nack, proto, spans};
 /// A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
 ///
 /// A [`Subscription`](crate::Subscription) extends the lease for as long as the `Delivery` exists, unless
-/// `auto_extend` is off. Dropping an unsettled delivery does not requeue it: the message is redelivered when the
-/// lease expires or the subscription ends. To requeue it right away, [`nack`](Delivery::nack) it.
+/// `auto_extend` is off. Dropping an unsettled delivery does not requeue it: the message is redelivered when
+/// the lease expires or the subscription ends. To requeue it right away, [`nack`](Delivery::nack) it.
 ///
 /// A delivery from an at-most-once queue is already settled, so acking it does nothing.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl SourceQueue {
 
 impl std::fmt::Debug for SourceQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Origin").field("queue", &self.queue).finish_non_exhaustive()
+        f.debug_struct("SourceQueue").field("queue", &self.queue).finish_non_exhaustive()
     }
 }
 
@@ -116,7 +116,8 @@ impl Delivery {
         &self.source.queue
     }
 
-    /// Identifies this delivery attempt. Any client can settle the message with it. Empty in an at-most-once queue.
+    /// Identifies this delivery attempt. Any client can settle the message with it. Empty in an at-most-once
+    /// queue.
     #[must_use]
     pub fn receipt(&self) -> &str {
         &self.handle.receipt
@@ -134,15 +135,15 @@ impl Delivery {
         self.attempt
     }
 
-    /// Whether this is the last attempt. If it fails, the message is dead-lettered, or dropped if the queue has no
-    /// dead-letter queue.
+    /// Whether this is the last attempt. If it fails, the message is dead-lettered, or dropped if the queue
+    /// has no dead-letter queue.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
         self.last_attempt
     }
 
-    /// A token that is cancelled when the lease is lost or the worker cancels the handler. Pass it to tasks that
-    /// you spawn. The handler itself does not need it, because its future is dropped.
+    /// A token that is cancelled when the lease is lost or the worker cancels the handler. Pass it to tasks
+    /// that you spawn. The handler itself does not need it, because its future is dropped.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
         self.handle.lost.clone()
@@ -154,15 +155,15 @@ impl Delivery {
         self.published_at
     }
 
-    /// The lease's deadline at the time of delivery, by the server's clock. Extensions do not update it. `None` in
-    /// an at-most-once queue.
+    /// The lease's deadline at the time of delivery, by the server's clock. Extensions do not update it.
+    /// `None` in an at-most-once queue.
     #[must_use]
     pub fn lease_expires_at(&self) -> Option<SystemTime> {
         self.lease_expires_at
     }
 
-    /// Acknowledges the message, which deletes it. The ack is queued for sending before this returns; await the
-    /// [`Settlement`] for its result.
+    /// Acknowledges the message, which deletes it. The ack is queued for sending before this returns; await
+    /// the [`Settlement`] for its result.
     pub fn ack(self) -> Settlement {
         self.settle(Disposition::Ack)
     }
@@ -172,8 +173,8 @@ impl Delivery {
         self.settle_later(Disposition::Ack);
     }
 
-    /// Requeues the message for another attempt, after the queue's retry backoff. Await the [`Settlement`] for
-    /// the result.
+    /// Requeues the message for another attempt, after the queue's retry backoff. Await the [`Settlement`]
+    /// for the result.
     pub fn nack(self) -> Settlement {
         self.settle(Disposition::Nack(Nack::new()))
     }

@@ -1,7 +1,7 @@
 //! [`Client::ensure_queue`]: declares a queue idempotently.
 //!
-//! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a mask
-//! of the settings that the caller set, so all others keep their values.
+//! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a
+//! mask of the settings that the caller set, so all others keep their values.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -54,7 +54,8 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The delivery order that the queue guarantees; none by default. It can be changed only while the queue is empty.
+    /// The delivery order that the queue guarantees; none by default. It can be changed only while the queue
+    /// is empty.
     ordering(ordering: Ordering) = ordering.into();
     /// At least once (the default) or at most once.
     delivery(mode: DeliveryMode) = mode.into();
@@ -85,7 +86,8 @@ settings! {
 }
 
 impl EnsureQueue {
-    /// Exponential backoff between attempts: the first delay, its growth factor (1 to 1,000), and the longest delay.
+    /// Exponential backoff between attempts: the first delay, its growth factor (1 to 1,000), and the longest
+    /// delay.
     pub fn retry_backoff(mut self, initial: Duration, multiplier: f64, max: Duration) -> Self {
         let backoff = proto::RetryBackoff {
             initial: Some(proto_duration(initial)),

@@ -81,8 +81,8 @@ pub enum Error {
     /// The token lacks the permission for this call on this resource.
     #[error("{}", .0.message)]
     PermissionDenied(CallError),
-    /// The server is shutting down or has no leader, or the connection was lost. The call may have taken effect;
-    /// see [`Error::is_unprocessed`].
+    /// The server is shutting down or has no leader, or the connection was lost. The call may have taken
+    /// effect; see [`Error::is_unprocessed`].
     #[error("{}", .0.message)]
     Unavailable(CallError),
     /// The deadline passed. The call may have taken effect; see [`Error::is_unprocessed`].
@@ -130,8 +130,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the same call may succeed later. That does not make a retry safe: check [`Error::is_unprocessed`]
-    /// before repeating a call that is not idempotent.
+    /// Whether the same call may succeed later. That does not make a retry safe: check
+    /// [`Error::is_unprocessed`] before repeating a call that is not idempotent.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -429,7 +429,8 @@ pub(crate) fn client_certificate_rejected(failure: &str) -> Option<String> {
     })
 }
 
-/// Whether the server rejected our certificate as expired. A retry may succeed, once the file has been renewed.
+/// Whether the server rejected our certificate as expired. A retry may succeed, once the file has been
+/// renewed.
 pub(crate) fn is_client_certificate_expired(failure: &str) -> bool {
     client_certificate_rejected(failure).is_some() && failure.to_lowercase().contains("expired")
 }

@@ -1,7 +1,7 @@
 //! Errors that a worker's handler returns, and the nack that each one leads to.
 //!
-//! [`Permanent`] and [`RetryAfter`] are recognised anywhere in an error's source chain, so they can be wrapped,
-//! for example by `anyhow`. Any other error requeues the message with the queue's backoff.
+//! [`Permanent`] and [`RetryAfter`] are recognised anywhere in an error's source chain, so they can be
+//! wrapped, for example by `anyhow`. Any other error requeues the message with the queue's backoff.
 
 use std::{borrow::Cow, error::Error as StdError, fmt, time::Duration};
 

@@ -34,7 +34,8 @@ pub(crate) struct LeaseTracker {
 struct LeaseTable {
     /// The duration requested in extensions: the configured one, or the longest seen in a delivery.
     length: Duration,
-    /// When the extension task wakes next. Most leases are settled before then, so they are not indexed by time.
+    /// When the extension task wakes next. Most leases are settled before then, so they are not indexed by
+    /// time.
     next_check: Option<Instant>,
     held: BTreeMap<u64, Lease>,
     last_id: u64,
@@ -108,7 +109,8 @@ impl LeaseTracker {
             return;
         }
         let mut table = self.table();
-        // Newest first, so that a consumer that skips a lost message cannot get a later one that is also lost.
+        // Newest first, so that a consumer that skips a lost message cannot get a later one that is also
+        // lost.
         for id in table.ids().into_iter().rev() {
             if table.held.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
                 table.lose(id);
@@ -221,8 +223,8 @@ impl LeaseTable {
         }
     }
 
-    /// Records a rejected extension. The lease stays in the table until the stream reports it lost, together with
-    /// the later messages of its ordering key.
+    /// Records a rejected extension. The lease stays in the table until the stream reports it lost, together
+    /// with the later messages of its ordering key.
     fn reject(&mut self, id: u64) {
         if let Some(lease) = self.held.get_mut(&id) {
             lease.due = None;
@@ -276,7 +278,7 @@ impl Drop for LeaseGuard {
 
 impl std::fmt::Debug for LeaseGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Held").field(&self.id).finish()
+        f.debug_tuple("LeaseGuard").field(&self.id).finish()
     }
 }
 

@@ -20,9 +20,9 @@
 //! [`Client::work`] runs a handler for each message; [`Client::subscribe`] returns the messages as a stream.
 //!
 //! The client speaks gRPC over HTTP/3, and falls back to HTTP/2 where UDP is blocked. It reconnects
-//! automatically, and subscriptions resume with the leases that they held. When [`Client::publish`] returns or a
-//! [`Confirmation`] resolves, the message is as durable as its queue promises. A received message is leased until
-//! it is settled; see [`Delivery`].
+//! automatically, and subscriptions resume with the leases that they held. When [`Client::publish`] returns
+//! or a [`Confirmation`] resolves, the message is as durable as its queue promises. A received message is
+//! leased until it is settled; see [`Delivery`].
 //!
 //! The client needs a tokio runtime with the time and I/O drivers enabled.
 

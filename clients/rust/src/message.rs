@@ -19,7 +19,8 @@ use crate::proto;
 pub struct Message {
     /// The payload, opaque to the server. At most 4 MiB by default.
     pub body: Bytes,
-    /// Metadata: at most 64 entries and 64 KiB in total. Keys that start with `bbq-` are reserved for the server.
+    /// Metadata: at most 64 entries and 64 KiB in total. Keys that start with `bbq-` are reserved for the
+    /// server.
     pub attributes: HashMap<String, String>,
     /// Messages of one key keep their order in a BY_KEY queue. At most 256 bytes; empty for none.
     pub ordering_key: String,
@@ -29,8 +30,8 @@ pub struct Message {
     pub delay: Option<Duration>,
     /// How long the message may wait for delivery before it expires; `None` for the queue's setting.
     pub time_to_live: Option<Duration>,
-    /// Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes; empty
-    /// for none.
+    /// Messages with the same id are stored once within the queue's deduplication window. At most 256 bytes;
+    /// empty for none.
     pub deduplication_id: String,
 }
 

@@ -1,8 +1,8 @@
-//! Sequence numbers for publish requests, which let the server deduplicate retries, as with Kafka's idempotent
-//! producer.
+//! Sequence numbers for publish requests, which let the server deduplicate retries, as with Kafka's
+//! idempotent producer.
 //!
-//! Invariant: a sequence number is never reused. Each request also carries the lowest unconfirmed number, so that
-//! the server can forget the results below it.
+//! Invariant: a sequence number is never reused. Each request also carries the lowest unconfirmed number, so
+//! that the server can forget the results below it.
 
 use std::{
     collections::BTreeSet,

@@ -24,8 +24,9 @@ const TOKEN_FILE_VARIABLE: &str = "BBQ_TOKEN_FILE";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// `https://host:port` for TLS, `http://127.0.0.1:port` for plaintext HTTP/2 on loopback, or `unix:/path` for
-    /// HTTP/2 on a Unix socket. The default port is 6789. For a cluster, separate the nodes' URLs with commas.
+    /// `https://host:port` for TLS, `http://127.0.0.1:port` for plaintext HTTP/2 on loopback, or `unix:/path`
+    /// for HTTP/2 on a Unix socket. The default port is 6789. For a cluster, separate the nodes' URLs with
+    /// commas.
     pub url: String,
     /// The CA certificate that signed the server's certificate. Required for `https`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,7 +61,8 @@ pub enum Transport {
     Http2,
 }
 
-/// PEM data: certificates or a key. In TOML, a string that contains `-----BEGIN` is inline, and any other is a path.
+/// PEM data: certificates or a key. In TOML, a string that contains `-----BEGIN` is inline, and any other is
+/// a path.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Pem {
@@ -145,8 +147,8 @@ impl Profile {
         Self::load(PROFILE_PATH)
     }
 
-    /// Writes the profile as TOML with mode 0600, replacing an existing file atomically. Paths inside the file's
-    /// directory are written as relative paths.
+    /// Writes the profile as TOML with mode 0600, replacing an existing file atomically. Paths inside the
+    /// file's directory are written as relative paths.
     ///
     /// # Errors
     /// [`Error::Profile`] if the file cannot be written.

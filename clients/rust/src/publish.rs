@@ -1,7 +1,7 @@
 //! Publishing and transactions, one RPC per method call. For automatic batching, see `publisher`.
 //!
-//! Every Publish request carries a producer id and a sequence number, so the server stores it once however often
-//! it is retried.
+//! Every Publish request carries a producer id and a sequence number, so the server stores it once however
+//! often it is retried.
 
 use tonic::Request;
 
@@ -24,8 +24,8 @@ pub struct Published {
 impl Client {
     /// Publishes one message, waits until it is confirmed, and returns its sequence number in the queue.
     ///
-    /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the future
-    /// is dropped, the message may or may not be published.
+    /// The call is retried until the deadline, and the message is stored only once. Not cancel safe: if the
+    /// future is dropped, the message may or may not be published.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, [`Error::InvalidArgument`] for an invalid message,
@@ -39,8 +39,8 @@ impl Client {
         Ok(published?.sequence)
     }
 
-    /// Publishes messages atomically and in order, and returns one result for each. A call takes at most 10,000
-    /// messages, and at most the server's `limits.request_bytes`.
+    /// Publishes messages atomically and in order, and returns one result for each. A call takes at most
+    /// 10,000 messages, and at most the server's `limits.request_bytes`.
     ///
     /// Retries and cancellation work as in [`Client::publish`].
     ///
@@ -57,7 +57,8 @@ impl Client {
         published
     }
 
-    /// Publishes one message to a topic. Returns each queue that it was routed to, with its sequence number there.
+    /// Publishes one message to a topic. Returns each queue that it was routed to, with its sequence number
+    /// there.
     ///
     /// Retries and cancellation work as in [`Client::publish`].
     ///
@@ -73,8 +74,8 @@ impl Client {
         routed.into_iter().next().ok_or_else(wrong_count)
     }
 
-    /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues that
-    /// it was routed to, with its sequence number there. That list is empty if no binding matches.
+    /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues
+    /// that it was routed to, with its sequence number there. That list is empty if no binding matches.
     ///
     /// Retries and cancellation work as in [`Client::publish`].
     ///
@@ -109,8 +110,8 @@ impl Client {
 
     /// Atomically acks and publishes across the queues of one namespace. Returns one response per publish.
     ///
-    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. It is safe to
-    /// repeat only with the same non-empty `transaction_id`.
+    /// Not cancel safe: if the future is dropped, the transaction may or may not have committed. It is safe
+    /// to repeat only with the same non-empty `transaction_id`.
     ///
     /// # Errors
     /// [`Error::Aborted`] if a receipt is stale, and those of [`Client::publish`].

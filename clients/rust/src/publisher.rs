@@ -1,8 +1,9 @@
-//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as a call
-//! is allowed, and the next one fills while it is in flight.
+//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as a
+//! call is allowed, and the next one fills while it is in flight.
 //!
 //! Invariants:
-//! - Messages are sent in the order of `publish`. With one call in flight, they are also stored in that order.
+//! - Messages are sent in the order of `publish`. With one call in flight, they are also stored in that
+//!   order.
 //! - At most `unconfirmed_max` messages are unconfirmed.
 //! - A batch that is rejected because of one message is bisected, so that only that message fails.
 
@@ -30,16 +31,18 @@ pub struct PublisherOptions {
     pub call_messages_max: usize,
     /// The most bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
     pub call_bytes_max: usize,
-    /// The most concurrent calls; 1 by default. More hides the round trip, but batches may be stored out of order.
+    /// The most concurrent calls; 1 by default. More hides the round trip, but batches may be stored out of
+    /// order.
     pub calls_in_flight: usize,
-    /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory use.
+    /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
+    /// use.
     pub unconfirmed_max: u32,
 }
 
 /// Publishes to one queue in batches; created by [`Client::publisher`]. Clones share one ordered buffer.
 ///
-/// Messages that `publish` has accepted are still sent after the publisher is dropped, as long as the runtime is
-/// running. Call [`Publisher::flush`] to wait for them.
+/// Messages that `publish` has accepted are still sent after the publisher is dropped, as long as the runtime
+/// is running. Call [`Publisher::flush`] to wait for them.
 #[derive(Clone)]
 pub struct Publisher {
     queue: Arc<str>,
@@ -90,7 +93,8 @@ impl Default for PublisherOptions {
 }
 
 impl Client {
-    /// Creates a batching publisher for `queue`, with the default options. Must be called within a tokio runtime.
+    /// Creates a batching publisher for `queue`, with the default options. Must be called within a tokio
+    /// runtime.
     #[must_use]
     pub fn publisher(&self, queue: impl Into<String>) -> Publisher {
         self.publisher_with(queue, PublisherOptions::default())

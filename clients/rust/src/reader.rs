@@ -116,7 +116,7 @@ impl Reader {
             return Err(error);
         }
         let delay = backoff.delay(&error);
-        tracing::warn!(queue = self.request.queue, %error, ?delay, "the subscription's stream failed; reopening it");
+        tracing::warn!(queue = self.request.queue, %error, ?delay, "Subscribe failed; resubscribing");
         self.client.rpc.sleep(delay).await;
         Ok(())
     }
@@ -151,9 +151,9 @@ impl Reader {
         Delivery::new(Arc::clone(&self.source), delivery, Some(&self.leases))
     }
 
-    /// Closes gracefully. Before the `previous` stream ends, a closing stream takes over the application's leases.
-    /// The server then requeues the other messages without counting an attempt, and delivers nothing new. On an
-    /// ordinary stream, a nacked message would be redelivered here immediately.
+    /// Closes gracefully. Before the `previous` stream ends, a closing stream takes over the application's
+    /// leases. The server then requeues the other messages without counting an attempt, and delivers nothing
+    /// new. On an ordinary stream, a nacked message would be redelivered here immediately.
     async fn close_gracefully(&self, previous: Option<Responses>) -> Result<(), Error> {
         // Nothing to take over. In an at-most-once queue, messages sent to a new stream would be lost.
         if self.leases.is_unused() {

@@ -1,7 +1,7 @@
 //! The Ack, Nack and Extend calls, which all take a list of receipts.
 //!
-//! A list above the server's limit is split into several calls. A rejected receipt does not fail its call; it is
-//! returned as a [`FailedReceipt`].
+//! A list above the server's limit is split into several calls. A rejected receipt does not fail its call; it
+//! is returned as a [`FailedReceipt`].
 
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ pub struct Nack {
     pub dead_letter: bool,
     /// Stored with a dead-lettered message. Truncated to 1 KiB.
     pub reason: String,
-    /// Work on the message never started: it is ready again immediately, and the attempt does not count. Cannot
-    /// be combined with the other options.
+    /// Work on the message never started: it is ready again immediately, and the attempt does not count.
+    /// Cannot be combined with the other options.
     pub unstarted: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The low-level consumer API: long polling, and settling or extending by receipt.
 //!
-//! Unlike a subscription, nothing here extends leases automatically, and a lease is not tied to a connection. It
-//! lasts until its deadline, and any client with the receipt can settle it.
+//! Unlike a subscription, nothing here extends leases automatically, and a lease is not tied to a connection.
+//! It lasts until its deadline, and any client with the receipt can settle it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::{Client, Delivery, Error, FailedReceipt, Nack, proto, spans};
 
 impl Client {
     /// Waits up to `wait` (at most 60 s) for messages, and returns up to `max` (at most 1,000), or none on a
-    /// timeout. Each is leased for `lease`, or for the queue's default. The leases are not extended automatically.
+    /// timeout. Each is leased for `lease`, or for the queue's default. The leases are not extended
+    /// automatically.
     ///
     /// Not cancel safe: the messages of a lost response stay leased until their leases expire.
     ///
@@ -84,8 +85,8 @@ impl Client {
         failed
     }
 
-    /// Sets the deadline of each lease to `lease` from now, or to the queue's default. Returns the receipts that
-    /// were rejected; all others succeeded.
+    /// Sets the deadline of each lease to `lease` from now, or to the queue's default. Returns the receipts
+    /// that were rejected; all others succeeded.
     ///
     /// Cancel safe and idempotent.
     ///

@@ -1,7 +1,7 @@
 //! The retry policy: which failed calls may be retried, and after what delay.
 //!
-//! Invariant: a call that is neither idempotent nor deduplicated is retried only if the server certainly did not
-//! process it.
+//! Invariant: a call that is neither idempotent nor deduplicated is retried only if the server certainly did
+//! not process it.
 
 use std::time::Duration;
 
@@ -115,7 +115,8 @@ mod tests {
             backoff.reset();
             assert!(backoff.delay(&error) <= Duration::from_millis(100));
         }
-        // Full jitter covers the whole range. The chance that none of 200 samples is in the upper half is 2^-200.
+        // Full jitter covers the whole range. The chance that none of 200 samples is in the upper half is
+        // 2^-200.
         for (bound, widest) in bounds.iter().zip(widest) {
             assert!(widest > Duration::from_millis(bound / 2));
         }

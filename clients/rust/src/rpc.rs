@@ -1,7 +1,7 @@
 //! [`Rpc`]: the generated stubs on a channel, with a deadline and retries.
 //!
-//! This is the layer below [`Client`](crate::Client). Background tasks that settle messages or extend leases hold
-//! an `Rpc`, because the `Client` owns them.
+//! This is the layer below [`Client`](crate::Client). Background tasks that settle messages or extend leases
+//! hold an `Rpc`, because the `Client` owns them.
 
 use std::time::Duration;
 

@@ -52,6 +52,7 @@ impl AckHandle {
     pub(crate) fn mark_settled(&self) {
         self.settled.store(true, Ordering::Release);
     }
+
     /// Whether the lease is lost or has expired.
     pub(crate) fn is_expired(&self) -> bool {
         self.lease.as_ref().is_some_and(LeaseGuard::is_expired)
@@ -132,7 +133,8 @@ struct Entry {
 /// A pending ack or nack. It is sent whether or not this is awaited.
 ///
 /// Awaiting is cancel safe. It fails with [`Error::Receipt`] if the server rejected the receipt, or with the
-/// errors of any call. If the settlement did not take effect, the message is redelivered when its lease expires.
+/// errors of any call. If the settlement did not take effect, the message is redelivered when its lease
+/// expires.
 #[must_use = "await it to learn whether the message was settled, or use `ack_later` or `nack_later`"]
 #[derive(Debug)]
 pub struct Settlement {
@@ -276,10 +278,11 @@ async fn settle(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<E
     }
 }
 
-/// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is pending.
+/// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is
+/// pending.
 ///
-/// If the next message crashed the process before that ack was sent, the finished message would lose an attempt.
-/// The two are redelivered together, so this would repeat until the finished one is dead-lettered.
+/// If the next message crashed the process before that ack was sent, the finished message would lose an
+/// attempt. The two are redelivered together, so this would repeat until the finished one is dead-lettered.
 #[derive(Default)]
 pub(crate) struct DeliveryGate {
     count: AtomicUsize,

@@ -1,4 +1,5 @@
-//! [`Subscription`]: the application's side of a Subscribe stream. The task in `reader` runs the stream itself.
+//! [`Subscription`]: the application's side of a Subscribe stream. The task in `reader` runs the stream
+//! itself.
 //!
 //! Invariants:
 //! - A message that the stream has reported as lost is never returned.
@@ -43,11 +44,12 @@ pub struct SubscribeBuilder {
 
 /// A [`Stream`] of deliveries, each leased to this subscription.
 ///
-/// If the connection is lost or the server restarts, it resubscribes and keeps its leases. An error that is not
-/// retryable is its last item: a missing queue, a missing permission, [`Error::Closed`] or [`Error::Certificate`].
+/// If the connection is lost or the server restarts, it resubscribes and keeps its leases. An error that is
+/// not retryable is its last item: a missing queue, a missing permission, [`Error::Closed`] or
+/// [`Error::Certificate`].
 ///
-/// Dropping it cancels the call, and the server requeues every unsettled message. Use [`Subscription::close`] to
-/// keep the deliveries that you have already received.
+/// Dropping it cancels the call, and the server requeues every unsettled message. Use [`Subscription::close`]
+/// to keep the deliveries that you have already received.
 pub struct Subscription {
     deliveries: mpsc::Receiver<Item>,
     /// Without `concurrency`, the server may prefetch several messages with the same ordering key.
@@ -87,8 +89,8 @@ impl SubscribeBuilder {
     }
 
     /// How many messages you process at once. If this process dies, at most this many lose an attempt; by
-    /// default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`, where a message that
-    /// crashes the consumer would otherwise use up the attempts of others.
+    /// default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`, where a message
+    /// that crashes the consumer would otherwise use up the attempts of others.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.request.concurrency = messages;
         self
@@ -118,9 +120,10 @@ impl SubscribeBuilder {
     /// Cancel safe. Safe to repeat.
     ///
     /// # Errors
-    /// [`Error::NotFound`] without such a queue, [`Error::Connect`] if no connection can be made, and those of
-    /// any call. Over HTTP/3 the server's rejection arrives after the headers, so it is the subscription's first
-    /// item instead. UNAVAILABLE from a reachable server is not an error: the subscription keeps retrying.
+    /// [`Error::NotFound`] without such a queue, [`Error::Connect`] if no connection can be made, and those
+    /// of any call. Over HTTP/3 the server's rejection arrives after the headers, so it is the subscription's
+    /// first item instead. UNAVAILABLE from a reachable server is not an error: the subscription keeps
+    /// retrying.
     pub async fn start(self) -> Result<Subscription, Error> {
         let (subscription, reader) = self.prepare();
         match reader.open().await {
@@ -177,8 +180,9 @@ impl Subscription {
         std::future::poll_fn(|cx| self.poll_delivery(cx)).await
     }
 
-    /// Stops receiving, and waits until prefetched messages are requeued and pending settlements have completed.
-    /// Deliveries that you have received stay leased until you settle or drop them, or close the client.
+    /// Stops receiving, and waits until prefetched messages are requeued and pending settlements have
+    /// completed. Deliveries that you have received stay leased until you settle or drop them, or close the
+    /// client.
     ///
     /// Not cancel safe: dropping the future is like dropping the subscription.
     pub async fn close(mut self) {
@@ -201,7 +205,8 @@ impl Subscription {
                 Item::Delivery(_) | Item::End(_) => {}
             }
         }
-        // Only after the prefetched deliveries are dropped, because the reader keeps every lease still tracked.
+        // Only after the prefetched deliveries are dropped, because the reader keeps every lease still
+        // tracked.
         self.closing.cancel();
         kept
     }
@@ -251,6 +256,6 @@ impl Stream for Subscription {
 
 impl std::fmt::Debug for Subscription {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Subscription").field("origin", &self.source).finish_non_exhaustive()
+        f.debug_struct("Subscription").field("source", &self.source).finish_non_exhaustive()
     }
 }

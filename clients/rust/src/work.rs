@@ -104,13 +104,15 @@ impl Work {
         self
     }
 
-    /// The most unsettled messages, running and prefetched together. The default is 1.25 times the concurrency.
+    /// The most unsettled messages, running and prefetched together. The default is 1.25 times the
+    /// concurrency.
     pub fn max_in_flight(mut self, messages: u32) -> Self {
         self.max_in_flight = Some(messages);
         self
     }
 
-    /// The duration of each lease, 1 s to 12 h; the queue's by default. It is extended while the handler runs.
+    /// The duration of each lease, 1 s to 12 h; the queue's by default. It is extended while the handler
+    /// runs.
     pub fn lease_duration(mut self, lease: Duration) -> Self {
         self.lease_duration = Some(lease);
         self
@@ -282,7 +284,7 @@ fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> Stop {
 /// Yields for each SIGTERM or Ctrl-C. Installing the handlers disables their default action for the process.
 fn stop_on_signals() -> Stop {
     listen().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot install signal handlers; a signal will end the process without a graceful shutdown");
+        tracing::warn!(%error, "cannot install signal handlers; a signal will kill the process");
         stream::pending().boxed()
     })
 }

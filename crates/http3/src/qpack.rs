@@ -8,7 +8,8 @@
 //! value   | H length(7), bytes |          H: Huffman-coded; N: never indexed
 //! ```
 //!
-//! Huffman coding is decoded but never produced: it would save about 40 bytes per call and cost both ends CPU.
+//! Huffman coding is decoded but never produced: it would save about 40 bytes per call and cost both ends
+//! CPU.
 
 use bytes::{Buf as _, Bytes};
 

@@ -47,8 +47,8 @@ pub enum ReadError {
 impl ReadError {
     /// The code with which we reset and stop the stream.
     ///
-    /// RFC 9114 §7.1 makes a truncated frame a connection error. We treat it as a stream error, because a client
-    /// that drops an upload mid-frame must not lose its other calls and their leases.
+    /// RFC 9114 §7.1 makes a truncated frame a connection error. We treat it as a stream error, because a
+    /// client that drops an upload mid-frame must not lose its other calls and their leases.
     pub const fn code(self) -> Code {
         match self {
             Self::Reset(_) | Self::ConnectionLost | Self::Stopped => Code::H3_REQUEST_CANCELLED,
@@ -171,7 +171,8 @@ impl<S: ChunkSource> FrameReader<S> {
         Poll::Ready(Ok(self.chunk.split_to(length)))
     }
 
-    /// Reads the first HEADERS frame. `limit` bounds its size, and also the total of unknown frames before it.
+    /// Reads the first HEADERS frame. `limit` bounds its size, and also the total of unknown frames before
+    /// it.
     pub async fn first_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
         let mut before = 0;
         loop {
@@ -203,8 +204,9 @@ impl<S: ChunkSource> FrameReader<S> {
 
     /// Waits until the peer resets the stream or the connection is lost. `None` means the stream has ended.
     ///
-    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset` can, but
-    /// it leaks its waker if the rest of the stream is then read without blocking, and panics in debug builds.
+    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset` can,
+    /// but it leaks its waker if the rest of the stream is then read without blocking, and panics in debug
+    /// builds.
     pub fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<ReadError>> {
         if self.ended {
             return Poll::Ready(None);

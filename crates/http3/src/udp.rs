@@ -1,7 +1,8 @@
 //! QUIC endpoints that use packets as large as the path allows.
 //!
-//! Loopback and jumbo frames carry more than Ethernet's 1,500 bytes, and larger packets cost less CPU per byte.
-//! quinn discovers the path MTU (RFC 9000 §14.3) and falls back to small packets when large ones are lost.
+//! Loopback and jumbo frames carry more than Ethernet's 1,500 bytes, and larger packets cost less CPU per
+//! byte. quinn discovers the path MTU (RFC 9000 §14.3) and falls back to small packets when large ones are
+//! lost.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -69,7 +70,8 @@ impl Runtime for GatheringRuntime {
 struct Socket(Arc<dyn AsyncUdpSocket>);
 
 impl AsyncUdpSocket for Socket {
-    /// If the socket would block after the first chunk, quinn resends everything. The peer drops the duplicates.
+    /// If the socket would block after the first chunk, quinn resends everything. The peer drops the
+    /// duplicates.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let packet = transmit.segment_size.unwrap_or(SEND_MAX);
         for contents in transmit.contents.chunks(SEND_MAX / packet * packet) {

@@ -149,7 +149,8 @@ fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallE
         .initial_stream_window_size(settings.stream_window_bytes)
         .initial_connection_window_size(settings.connection_window_bytes)
         .max_concurrent_streams(settings.streams_max)
-        // A client may cancel all its calls at once, and a busy server may read the HEADERS and RST_STREAM together.
+        // A client may cancel all its calls at once, and a busy server may read the HEADERS and RST_STREAM
+        // together.
         .max_pending_accept_reset_streams(usize::try_from(settings.streams_max).unwrap_or(usize::MAX))
         .max_send_buf_size(settings.send_buffer_bytes)
         .max_header_list_size(HEADER_LIST_MAX);
@@ -192,8 +193,8 @@ const ALT_SVC: HeaderName = http::header::ALT_SVC;
 
 /// Adapts the tower service to hyper for one connection.
 ///
-/// hyper drops the service future and the response body when the client resets the stream. Nothing here spawns
-/// a task in between, so the handler is cancelled immediately.
+/// hyper drops the service future and the response body when the client resets the stream. Nothing here
+/// spawns a task in between, so the handler is cancelled immediately.
 pub(super) struct CallService<S> {
     service: S,
     peer: PeerInfo,

@@ -45,13 +45,15 @@ use crate::transport::tls::ServerIdentity;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// The most open connections per listener. One token name may hold as many as remain free for others. Raising
-    /// it costs memory and a file descriptor for each; it is lowered at startup if descriptors are short.
+    /// The most open connections per listener. One token name may hold as many as remain free for others.
+    /// Raising it costs memory and a file descriptor for each; it is lowered at startup if descriptors are
+    /// short.
     pub connections_max: usize,
-    /// The most concurrent handshakes (TLS and the HTTP/2 preface), capped at half of `connections_max`. A new
-    /// one evicts the oldest. Raising it lets a handshake flood use more memory and connection slots.
+    /// The most concurrent handshakes (TLS and the HTTP/2 preface), capped at half of `connections_max`. A
+    /// new one evicts the oldest. Raising it lets a handshake flood use more memory and connection slots.
     pub handshakes_max: usize,
-    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot longer.
+    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
+    /// longer.
     pub handshake_timeout_ms: u64,
     /// How often a connection is pinged. Raising it delays the release of a dead consumer's messages.
     pub keep_alive_ms: u64,
@@ -128,10 +130,11 @@ where
             };
             let (acceptor, identity) = (acceptor.clone(), identity.clone());
             state.start(move |context| async move {
+                let limit = context.handshake_timeout();
                 let connected = tokio::select! {
-                    connected = timeout(context.handshake_timeout(), negotiate(acceptor, stream)) => connected,
-                    () = handshake.evicted() => return tracing::debug!(?address, "handshake evicted: too many handshakes"),
-                    () = slot.evicted() => return tracing::debug!(?address, "handshake evicted: too many connections"),
+                    connected = timeout(limit, negotiate(acceptor, stream)) => connected,
+                    () = handshake.evicted() => return tracing::debug!(?address, "evicted: handshake limit"),
+                    () = slot.evicted() => return tracing::debug!(?address, "evicted: connection limit"),
                     () = context.drain.begun() => return,
                 };
                 drop(handshake);
@@ -144,7 +147,8 @@ where
                     }
                     Ok(Ok(Negotiated::NodeGrpc(tls))) => {
                         let peer = PeerInfo::new(address, Transport::Node);
-                        // The node is authenticated by its certificate, so its connection is exempt from eviction.
+                        // The node is authenticated by its certificate, so its connection is exempt from
+                        // eviction.
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                             let tls = WatchedSocket::new(tls, peer.node_disconnected.clone());
                             context.with_node_limits().run(tls, peer, slot).await;
@@ -153,7 +157,8 @@ where
                     Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                             let frames = frame_handler.0(nodes::frames(tls.into()));
-                            // Not tracked by the drain: the calls that it waits for need Raft traffic to finish.
+                            // Not tracked by the drain: the calls that it waits for need Raft traffic to
+                            // finish.
                             tokio::spawn(async move {
                                 frames.await;
                                 drop(slot);
@@ -329,7 +334,8 @@ where
         let accepted = async {
             loop {
                 let (stream, address) = accept_with_retry(&accept).await;
-                // Take the handshake slot first, so that a flood evicts other handshakes before established connections.
+                // Take the handshake slot first, so that a flood evicts other handshakes before established
+                // connections.
                 let Some(handshake) = self.handshakes.acquire(address).await else { continue };
                 let Some(slot) = self.slots.acquire(address).await else { continue };
                 return AcceptedConnection { stream, address, slot, handshake };

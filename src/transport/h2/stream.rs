@@ -1,8 +1,8 @@
 //! Wrappers for the byte stream under an HTTP/2 connection.
 //!
-//! hyper waits for the client's connection preface (RFC 9113 §3.4) without a timeout, and starts its keepalive
-//! pings only afterwards. So [`read_preface`] reads it under the handshake timeout, and [`WithPreface`] replays
-//! it to hyper. [`WatchedSocket`] detects that a forwarding node has disconnected.
+//! hyper waits for the client's connection preface (RFC 9113 §3.4) without a timeout, and starts its
+//! keepalive pings only afterwards. So [`read_preface`] reads it under the handshake timeout, and
+//! [`WithPreface`] replays it to hyper. [`WatchedSocket`] detects that a forwarding node has disconnected.
 
 use std::io;
 use std::pin::Pin;

@@ -69,7 +69,10 @@ where
     tokio::select! {
         biased;
         () = drain.begun_or(expires_at) => server.drain(limit).await,
-        () = slot.evicted() => close(&connection, Code::H3_NO_ERROR, b"evicted for another connection, or the client certificate is no longer trusted"),
+        () = slot.evicted() => {
+            let reason = b"evicted for another connection, or the client certificate is no longer trusted";
+            close(&connection, Code::H3_NO_ERROR, reason);
+        }
         () = server.accept_all() => {}
     }
     server.close().await;
@@ -92,8 +95,8 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all calls
-    /// have ended. Cancel safe.
+    /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
+    /// calls have ended. Cancel safe.
     async fn accept_all(&mut self) {
         let Self { h3, goaway_id, context, service, calls, next_id } = self;
         let calls = &*calls;
@@ -132,8 +135,8 @@ where
         self.h3.inner.shutdown(&mut self.goaway_id, id.try_into().ok()?).await.ok()
     }
 
-    /// Sends a provisional GOAWAY, accepts requests in transit, sends the final GOAWAY, and waits up to `limit`
-    /// for the calls to finish.
+    /// Sends a provisional GOAWAY, accepts requests in transit, sends the final GOAWAY, and waits up to
+    /// `limit` for the calls to finish.
     async fn drain(&mut self, limit: Duration) {
         let deadline = Instant::now() + limit;
         let grace = (self.context.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(limit);
@@ -151,7 +154,8 @@ where
         }
         self.calls.close();
         let calls = self.calls.clone();
-        // The close must not overtake the GOAWAY, or the client cannot tell that a late request was not processed.
+        // The close must not overtake the GOAWAY, or the client cannot tell that a late request was not
+        // processed.
         let finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
         tokio::select! {
             ((), ()) = finished => {}
@@ -160,8 +164,8 @@ where
         }
     }
 
-    /// Closes the connection, which aborts any remaining calls. If there are none, it first waits for the last
-    /// responses to be acknowledged.
+    /// Closes the connection, which aborts any remaining calls. If there are none, it first waits for the
+    /// last responses to be acknowledged.
     async fn close(self) {
         let Self { h3, context, calls, .. } = self;
         calls.close();

@@ -1,7 +1,7 @@
 //! The state that the request tasks of one HTTP/3 connection share.
 //!
-//! It includes the most recently finished response streams. Closing a QUIC connection discards data that is not
-//! yet acknowledged (RFC 9000 §10.2), so a graceful close waits for them first.
+//! It includes the most recently finished response streams. Closing a QUIC connection discards data that is
+//! not yet acknowledged (RFC 9000 §10.2), so a graceful close waits for them first.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -74,7 +74,8 @@ pub(super) struct Unacknowledged {
 }
 
 impl Unacknowledged {
-    /// Tracks at most `capacity` streams. Older ones are assumed to be acknowledged, or abandoned by the client.
+    /// Tracks at most `capacity` streams. Older ones are assumed to be acknowledged, or abandoned by the
+    /// client.
     pub(super) const fn new(capacity: usize) -> Self {
         Self { capacity, streams: Mutex::new(VecDeque::new()) }
     }

@@ -47,8 +47,8 @@ pub struct H3Settings {
     /// The most open connections. One token name may hold as many as remain free for others. Raising it costs
     /// memory: each connection may fill its windows.
     pub connections_max: usize,
-    /// The most pending handshakes before addresses must be validated by Retry. Raising it saves clients a round
-    /// trip under load, but lets a flood from spoofed addresses start more handshakes.
+    /// The most pending handshakes before addresses must be validated by Retry. Raising it saves clients a
+    /// round trip under load, but lets a flood from spoofed addresses start more handshakes.
     pub half_open_max: usize,
     /// How long a handshake may take. Raising it lets stalled handshakes hold their slot longer.
     pub handshake_timeout_ms: u64,

@@ -74,7 +74,8 @@ pub(super) async fn run<S>(
     context.slot.insert_into(request.extensions_mut());
     let stream_count = context.count_stream();
     let request = request.map(|()| upload.body());
-    // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and exit.
+    // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
+    // exit.
     let response = Box::pin(grpc::call(service, request));
     let ended = serve(response, &context.field_limit, &mut writer, &upload).await;
     drop(stream_count);

@@ -1,7 +1,7 @@
 //! The request body of an HTTP/3 call, and detection of the client's RESET_STREAM.
 //!
-//! The handler may read the body from another task while the request task watches for a reset. quinn keeps one
-//! waker per stream, so both register through [`UploadWakers`].
+//! The handler may read the body from another task while the request task watches for a reset. quinn keeps
+//! one waker per stream, so both register through [`UploadWakers`].
 //!
 //! Invariants:
 //! - An incomplete body fails with ABORTED, because tonic would treat CANCELLED as a clean end.
@@ -97,7 +97,8 @@ impl Upload {
         tonic::body::Body::new(RequestBody(Arc::clone(self)))
     }
 
-    /// Resolves when the client resets the stream or violates HTTP/3 on it. Never resolves after a complete body.
+    /// Resolves when the client resets the stream or violates HTTP/3 on it. Never resolves after a complete
+    /// body.
     pub(super) fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<ReadError> {
         self.wakers.watch.register(cx.waker());
         let mut state = self.lock();
@@ -130,8 +131,9 @@ impl Upload {
         self.wakers.body.wake();
     }
 
-    /// Closes the stream after a complete response. It first discards a little more of the body, because common
-    /// clients drop a response if STOP_SENDING arrives before it, even with H3_NO_ERROR (contrary to RFC 9114 §4.1).
+    /// Closes the stream after a complete response. It first discards a little more of the body, because
+    /// common clients drop a response if STOP_SENDING arrives before it, even with H3_NO_ERROR (contrary to
+    /// RFC 9114 §4.1).
     pub(super) async fn linger_and_close(&self) {
         self.lock().closed = true;
         self.wakers.body.wake();

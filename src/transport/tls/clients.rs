@@ -110,8 +110,9 @@ impl ClientTrust {
         Ok(())
     }
 
-    /// Records the names and expiry of a verified chain in `peer`, and re-verifies it after every reload until the
-    /// returned handle is dropped. Cancels `evict` if that fails. Returns `None` for an empty chain.
+    /// Records the names and expiry of a verified chain in `peer`, and re-verifies it after every reload
+    /// until the returned handle is dropped. Cancels `evict` if that fails. Returns `None` for an empty
+    /// chain.
     pub(super) fn watch(
         &self,
         chain: &[CertificateDer<'static>],

@@ -33,7 +33,9 @@ const KEY: &str = "server.key";
 const UNFINISHED: &str = "tls.unfinished";
 
 /// Tells the operator how to recover if a generated file has changed.
-pub const GENERATED_ADVICE: &str = "the server generated that file: put a copy of it back, or move ca.pem, server.pem and server.key away, then the next start generates new ones, and clients need the new ca.pem; a certificate of your own goes into tls.certificate and tls.key";
+pub const GENERATED_ADVICE: &str = "the server generated that file: put a copy of it back, or move ca.pem, \
+    server.pem and server.key away, then the next start generates new ones, and clients need the new \
+    ca.pem; a certificate of your own goes into tls.certificate and tls.key";
 
 /// The validity of a certificate, and how long before its expiry it is renewed, in seconds.
 const VALIDITY_SECS: u64 = 365 * 24 * 3600;
@@ -192,8 +194,8 @@ pub fn issue(directory: &Path, names: &[String]) -> Result<CertificateSet, Ident
     issue_for(&GeneratedFiles::in_directory(directory), names, &KeyPair::generate()?, UnixTime::now())
 }
 
-/// Renews the certificate if it expires within four months or lacks one of `names`, and returns whether it did.
-/// The key is kept, so that one rename replaces the certificate atomically.
+/// Renews the certificate if it expires within four months or lacks one of `names`, and returns whether it
+/// did. The key is kept, so that one rename replaces the certificate atomically.
 ///
 /// # Errors
 /// If the CA's key is missing or wrong, or the directory cannot be written. The old certificate then stays.
@@ -241,18 +243,18 @@ fn write_bundle(directory: &Path, set: &CertificateSet) -> Result<(), IdentityEr
     if old.exists() {
         fs::remove_file(&old).map_err(io_error(&old))?;
     }
-    let write_bundle = || -> io::Result<()> {
+    let write = || -> io::Result<()> {
         fs::create_dir_all(directory)?;
         fs::rename(stage(directory, UNFINISHED, &set.to_bundle(), 0o600)?, directory.join(UNFINISHED))?;
         sync(directory)
     };
-    write_bundle().map_err(io_error(directory))
+    write().map_err(io_error(directory))
 }
 
 /// Writes the missing files of the set in [`UNFINISHED`], and removes that file once they are durable.
 ///
-/// Existing files are never overwritten. If one of them is from a different set while others are missing, this
-/// fails rather than mix the two.
+/// Existing files are never overwritten. If one of them is from a different set while others are missing,
+/// this fails rather than mix the two.
 fn finish(directory: &Path, files: &GeneratedFiles) -> Result<(), IdentityError> {
     let unfinished = directory.join(UNFINISHED);
     let (present, absent) = files.first_present_and_absent();

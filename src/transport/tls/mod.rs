@@ -75,7 +75,8 @@ pub enum IdentityError {
     },
     /// Part of a generated set is missing, and regenerating it would overwrite the rest.
     #[error(
-        "{directory}: has {present} but not {absent}; restore it, or move the others away to regenerate all of them"
+        "{directory}: has {present} but not {absent}; restore it, or move the others away to regenerate all \
+         of them"
     )]
     Incomplete { directory: PathBuf, present: &'static str, absent: &'static str },
     /// A generated file is corrupt or has been replaced.
@@ -154,8 +155,8 @@ impl ServerIdentity {
         self.resolver.reload().and(node).and(clients)
     }
 
-    /// Records the client's certificate in `peer`, and evicts the connection if a reload revokes it. The check
-    /// runs until the returned handle is dropped.
+    /// Records the client's certificate in `peer`, and evicts the connection if a reload revokes it. The
+    /// check runs until the returned handle is dropped.
     pub(super) fn watch_client_certificate(
         &self,
         chain: &[CertificateDer<'static>],
@@ -187,14 +188,15 @@ impl ServerIdentity {
         self.config(&[&TLS13, &TLS12], b"h2")
     }
 
-    /// For browsers: ALPN `http/1.1`. Requests a client certificate only if one is required, because the browser
-    /// prompts its user for it.
+    /// For browsers: ALPN `http/1.1`. Requests a client certificate only if one is required, because the
+    /// browser prompts its user for it.
     pub(super) fn browser_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         let clients = self.clients.clone().filter(|clients| clients.client_auth_mandatory());
         Self { clients, ..self.clone() }.config(&[&TLS13, &TLS12], b"http/1.1")
     }
 
-    /// The server and client configurations for mutual TLS between nodes; `None` without a generated certificate.
+    /// The server and client configurations for mutual TLS between nodes; `None` without a generated
+    /// certificate.
     pub(super) fn node_configs(
         &self,
     ) -> Result<Option<(rustls::ServerConfig, rustls::ClientConfig)>, IdentityError> {

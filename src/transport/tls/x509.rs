@@ -61,7 +61,8 @@ pub(super) fn verify_signature(
     certificate: &CertificateDer<'_>,
     issuer: &CertificateDer<'_>,
 ) -> Result<(), String> {
-    // The signature does not cover the outer DER structure, which x509-parser parses more leniently than clients do.
+    // The signature does not cover the outer DER structure, which x509-parser parses more leniently than
+    // clients do.
     ParsedCertificate::try_from(certificate).map_err(|error| error.to_string())?;
     let (issued, issuer) = (parse(certificate)?, parse(issuer)?);
     issued.verify_signature(Some(issuer.public_key())).map_err(|error| error.to_string())

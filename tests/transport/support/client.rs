@@ -1,4 +1,5 @@
-//! Test clients: [`Raw`] writes HTTP/3 bytes directly to quinn, and [`Client`] makes ordinary calls through h3.
+//! Test clients: [`Raw`] writes HTTP/3 bytes directly to quinn, and [`Client`] makes ordinary calls through
+//! h3.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -17,8 +17,8 @@ impl Host {
         println!("{}", json!({ "ask": what }));
         let mut line = String::new();
         BufReader::new(tokio::io::stdin()).read_line(&mut line).await?;
-        let answer: Value = serde_json::from_str(&line)?;
-        if answer["done"] == what { Ok(answer) } else { Err(format!("{what} is not done: {line}").into()) }
+        let reply: Value = serde_json::from_str(&line)?;
+        if reply["done"] == what { Ok(reply) } else { Err(format!("{what} is not done: {line}").into()) }
     }
 
     pub fn passed() -> ExitCode {

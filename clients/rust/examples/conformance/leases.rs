@@ -90,14 +90,14 @@ pub async fn no_room(context: &Context) -> Outcome {
     context.publish_numbers(1).await?;
     let mut subscription = context.subscribe().start().await?;
     let delivery = next(&mut subscription).await?;
-    let room = async {
+    let freeing = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let taken = client.receive(&full, 1, TIMEOUT, None).await?;
         taken.into_iter().next().ok_or("nothing is there")?.ack().await?;
         Ok::<_, Failure>(())
     };
-    let (published, room) = tokio::join!(delivery.ack_and_publish(&full, "result"), room);
-    room?;
+    let (published, freed) = tokio::join!(delivery.ack_and_publish(&full, "result"), freeing);
+    freed?;
     published?;
     let results = client.receive(&full, 10, Duration::ZERO, None).await?;
     let bodies: Vec<_> = results.iter().map(|result| result.body().to_vec()).collect();

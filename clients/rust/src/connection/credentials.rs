@@ -46,7 +46,8 @@ impl Certificates {
 fn read(profile: &Profile) -> Result<TlsSettings, Error> {
     let ca = profile.ca.as_ref().ok_or_else(|| {
         Error::Profile(format!(
-            "the profile for {} lacks `ca`, the certificate to trust: the server's ca.pem, or the authority of its tls.certificate",
+            "the profile for {} lacks `ca`, the certificate to trust: the server's ca.pem, or the authority \
+             of its tls.certificate",
             profile.url
         ))
     })?;

@@ -42,7 +42,8 @@ const RESET_STREAMS: usize = 1024;
 
 /// An established HTTP/2 connection.
 pub(crate) struct Connection {
-    /// Calls queue on this lock while the stream limit is reached. One that is dropped meanwhile is never sent.
+    /// Calls queue on this lock while the stream limit is reached. One that is dropped meanwhile is never
+    /// sent.
     sender: Arc<Mutex<SendRequest<Bytes>>>,
     origin: Uri,
     close_state: Arc<CloseState>,
@@ -114,7 +115,8 @@ impl Connection {
         Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
     }
 
-    /// Also stops using the connection, because a healthy server responds to every call, if only with a status.
+    /// Also stops using the connection, because a healthy server responds to every call, if only with a
+    /// status.
     fn failed(&self, error: &h2::Error) -> SendError {
         self.close_state.is_closed.store(true, Ordering::Relaxed);
         SendError::Failed(self.close_state.error(error))
@@ -165,8 +167,8 @@ fn settings() -> Builder {
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .initial_max_send_streams(INITIAL_STREAMS_MAX)
-        // Frames may still arrive on a stream that we have reset. By default h2 counts them as errors, and closes
-        // the connection, with all its subscriptions, at the 1024th.
+        // Frames may still arrive on a stream that we have reset. By default h2 counts them as errors, and
+        // closes the connection, with all its subscriptions, at the 1024th.
         .max_concurrent_reset_streams(RESET_STREAMS)
         .max_local_error_reset_streams(None);
     builder

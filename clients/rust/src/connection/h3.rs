@@ -222,7 +222,8 @@ async fn handshake(
     Ok((endpoint, connection))
 }
 
-/// Writes the request body, flushing only when the body would block. Errors are left to the response to report.
+/// Writes the request body, flushing only when the body would block. Errors are left to the response to
+/// report.
 async fn upload(mut writer: FrameWriter, mut body: Body) {
     loop {
         let frame = match body.frame().now_or_never() {
@@ -232,7 +233,8 @@ async fn upload(mut writer: FrameWriter, mut body: Body) {
         };
         match frame {
             Some(Ok(frame)) => writer.push_data(frame.into_data().unwrap_or_default()),
-            // Dropping the writer resets the stream, so the server cannot mistake the body for a complete one.
+            // Dropping the writer resets the stream, so the server cannot mistake the body for a complete
+            // one.
             Some(Err(_)) => return,
             None => return drop(writer.finish().await),
         }

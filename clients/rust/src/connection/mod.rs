@@ -47,21 +47,21 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A tower service that sends calls over the current connection. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Channel {
-    shared: Arc<State>,
+    inner: Arc<ChannelInner>,
 }
 
-struct State {
+struct ChannelInner {
     /// The profile's URL.
     url: String,
     token: TokenSource,
     nodes: Nodes,
-    slot: Mutex<Slot>,
+    state: Mutex<ConnectionState>,
     /// Cancelled by `close`. Fails calls in progress and all later ones.
     closed: CancellationToken,
 }
 
 /// The state of the channel's single connection.
-enum Slot {
+enum ConnectionState {
     Empty,
     Connecting(Attempt),
     Connected(NodeConnection),
@@ -118,9 +118,9 @@ impl Channel {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
         let nodes = Nodes::new(profile)?;
         let token = TokenSource::new(profile)?;
-        let (slot, closed) = (Mutex::new(Slot::Empty), CancellationToken::new());
+        let (state, closed) = (Mutex::new(ConnectionState::Empty), CancellationToken::new());
         let url = profile.url.clone();
-        Ok(Self { shared: Arc::new(State { url, token, nodes, slot, closed }) })
+        Ok(Self { inner: Arc::new(ChannelInner { url, token, nodes, state, closed }) })
     }
 
     /// Connects if there is no connection.
@@ -130,23 +130,25 @@ impl Channel {
 
     /// The protocol of the connection. `None` if there is no connection.
     pub(crate) fn protocol(&self) -> Option<Protocol> {
-        match &*self.slot() {
-            Slot::Connected((connection, _)) if connection.is_alive() => Some(connection.protocol()),
-            Slot::Connected(_) | Slot::Empty | Slot::Connecting(_) => None,
+        match &*self.state() {
+            ConnectionState::Connected((connection, _)) if connection.is_alive() => {
+                Some(connection.protocol())
+            }
+            ConnectionState::Connected(_) | ConnectionState::Empty | ConnectionState::Connecting(_) => None,
         }
     }
 
     /// The profile's URL.
     pub(crate) fn url(&self) -> &str {
-        &self.shared.url
+        &self.inner.url
     }
 
     /// Stops using the connection to `node` for new calls.
     fn forget(&self, node: &Arc<Target>) {
-        let mut slot = self.slot();
+        let mut state = self.state();
         // Another call may have replaced the connection already.
-        if matches!(&*slot, Slot::Connected((_, connected)) if Arc::ptr_eq(connected, node)) {
-            *slot = Slot::Empty;
+        if matches!(&*state, ConnectionState::Connected((_, connected)) if Arc::ptr_eq(connected, node)) {
+            *state = ConnectionState::Empty;
         }
     }
 
@@ -154,15 +156,15 @@ impl Channel {
     ///
     /// Cancel safe: it is closed at the first poll.
     pub(crate) async fn close(&self) {
-        self.shared.closed.cancel();
-        let slot = std::mem::replace(&mut *self.slot(), Slot::Empty);
-        if let Slot::Connected((Connection::Http3(connection), _)) = slot {
+        self.inner.closed.cancel();
+        let state = std::mem::replace(&mut *self.state(), ConnectionState::Empty);
+        if let ConnectionState::Connected((Connection::Http3(connection), _)) = state {
             connection.close().await;
         }
     }
 
-    fn slot(&self) -> MutexGuard<'_, Slot> {
-        self.shared.slot.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, ConnectionState> {
+        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Awaits the future. `None` if the client is closed first.
@@ -170,7 +172,7 @@ impl Channel {
         tokio::select! {
             // Checked first, so that a failure caused by the close is not reported as a lost connection.
             biased;
-            () = self.shared.closed.cancelled() => None,
+            () = self.inner.closed.cancelled() => None,
             outcome = future => Some(outcome),
         }
     }
@@ -178,21 +180,21 @@ impl Channel {
     /// Returns the current connection if it is alive, and otherwise connects.
     async fn connection(&self) -> Result<NodeConnection, Error> {
         let attempt = {
-            let mut slot = self.slot();
+            let mut state = self.state();
             // `close` cancels the token before it takes the lock, so no attempt can start after it.
-            if self.shared.closed.is_cancelled() {
+            if self.inner.closed.is_cancelled() {
                 return Err(Error::closed());
             }
-            match &*slot {
-                Slot::Connected(current) if current.0.is_alive() => return Ok(current.clone()),
-                Slot::Connecting(attempt) => attempt.clone(),
-                Slot::Connected(_) | Slot::Empty => {
-                    if let Slot::Connected((_, lost)) = &*slot {
+            match &*state {
+                ConnectionState::Connected(current) if current.0.is_alive() => return Ok(current.clone()),
+                ConnectionState::Connecting(attempt) => attempt.clone(),
+                ConnectionState::Connected(_) | ConnectionState::Empty => {
+                    if let ConnectionState::Connected((_, lost)) = &*state {
                         // The node may be down, so try the others first.
-                        self.shared.nodes.skip(lost);
+                        self.inner.nodes.skip(lost);
                     }
-                    let attempt = spawn_attempt(Arc::clone(&self.shared));
-                    *slot = Slot::Connecting(attempt.clone());
+                    let attempt = spawn_attempt(Arc::clone(&self.inner));
+                    *state = ConnectionState::Connecting(attempt.clone());
                     attempt
                 }
             }
@@ -200,34 +202,35 @@ impl Channel {
         let Some(result) = self.until_closed(attempt.clone()).await else {
             return Err(Error::closed());
         };
-        let mut slot = self.slot();
-        if matches!(&*slot, Slot::Connecting(current) if current.ptr_eq(&attempt)) {
-            *slot = match &result {
+        let mut state = self.state();
+        if matches!(&*state, ConnectionState::Connecting(current) if current.ptr_eq(&attempt)) {
+            *state = match &result {
                 Ok(current) => {
                     tracing::debug!(url = current.1.url, protocol = ?current.0.protocol(), "connected");
-                    Slot::Connected(current.clone())
+                    ConnectionState::Connected(current.clone())
                 }
-                Err(_) => Slot::Empty,
+                Err(_) => ConnectionState::Empty,
             };
         }
         result
     }
 
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Error> {
-        if let Some(authorization) = self.shared.token.header() {
+        if let Some(authorization) = self.inner.token.header() {
             request.headers_mut().insert(AUTHORIZATION, authorization);
         }
-        // A connection can start closing between `connection()` and `send()`. It then returns the request unsent.
+        // A connection can start closing between `connection()` and `send()`. It then returns the request
+        // unsent.
         for _ in 0..3 {
             let (connection, node) = self.connection().await?;
             SentFlag::set_in(&request);
             let sent = self.until_closed(std::pin::pin!(connection.send(request))).await;
             request = match sent.ok_or_else(Error::closed_during_call)? {
                 Ok(response) => {
-                    if self.shared.nodes.observe(&node, response.headers()) {
+                    if self.inner.nodes.observe(&node, response.headers()) {
                         self.forget(&node);
                     }
-                    return Ok(response.map(|body| Body::new(UntilClosed::new(body, &self.shared.closed))));
+                    return Ok(response.map(|body| Body::new(UntilClosed::new(body, &self.inner.closed))));
                 }
                 Err(SendError::Failed(error)) => return Err(error),
                 Err(SendError::Closing(request)) => request,
@@ -256,9 +259,9 @@ impl tower_service::Service<Request<Body>> for Channel {
 }
 
 /// Spawns a connection attempt that tries the nodes in order, staggered by `HEAD_START`.
-fn spawn_attempt(state: Arc<State>) -> Attempt {
+fn spawn_attempt(inner: Arc<ChannelInner>) -> Attempt {
     let task = tokio::spawn(async move {
-        let mut waiting = state.nodes.in_order().into_iter();
+        let mut waiting = inner.nodes.in_order().into_iter();
         let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
         loop {
             if let Some(target) = waiting.next() {
@@ -270,16 +273,17 @@ fn spawn_attempt(state: Arc<State>) -> Attempt {
             tokio::select! {
                 ended = attempts.next() => match ended {
                     Some((target, Ok(connection))) => {
-                        state.nodes.prefer(&target);
+                        inner.nodes.prefer(&target);
                         return Ok((connection, target));
                     }
-                    // Report the first error, which is usually from the node last used. A certificate error is not
-                    // retried, so any other error replaces it: one misconfigured node must not make the client give up.
+                    // Report the first error, which is usually from the node last used. A certificate error
+                    // is not retried, so any other error replaces it: one misconfigured node must not make
+                    // the client give up.
                     Some((_, Err(error))) => match &failed {
                         None | Some(Error::Certificate { .. }) => failed = Some(error),
                         Some(_) => {}
                     },
-                    None => return Err(failed.unwrap_or_else(|| Error::internal("a profile has no URL".to_owned()))),
+                    None => return Err(failed.unwrap_or_else(|| Error::internal("the profile has no URL"))),
                 },
                 // The node may be down. Start the next one in parallel.
                 () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {}
@@ -314,7 +318,8 @@ async fn http3(target: &Target) -> Result<Connection, Error> {
 
 /// Races HTTP/3, with a head start, against HTTP/2. The first to connect wins.
 ///
-/// An HTTP/2 win is not remembered, because it may be due to a busy moment or to a network that the client has left.
+/// An HTTP/2 win is not remembered, because it may be due to a busy moment or to a network that the client
+/// has left.
 async fn race(target: &Target) -> Result<Connection, Error> {
     let (mut http3, mut http2) = (http3(target).boxed(), http2(target).boxed());
     let first = tokio::select! {
@@ -380,7 +385,8 @@ fn with_hint(reason: &str, protocol: &str) -> String {
         format!("{reason}; renew the server's certificate, or check this machine's clock")
     } else if is_certificate_error(reason) {
         format!(
-            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate does not name this host"
+            "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate does \
+             not name this host"
         )
     } else if lower.contains("invalidcontenttype") {
         "the server at that address does not speak TLS; is it the right port?".to_owned()

@@ -55,7 +55,8 @@ impl Nodes {
         list.first = next % list.all().count();
     }
 
-    /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new connection.
+    /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new
+    /// connection.
     pub(crate) fn observe(&self, node: &Target, headers: &HeaderMap) -> bool {
         // With other nodes to fail over to, the idle timeout is shorter. Applying it needs a new connection.
         let found_cluster = headers.get(NODES).is_some_and(|advertised| self.learn(advertised));

@@ -82,8 +82,8 @@ impl Target {
         let (url, transport) = (profile.url.clone(), profile.transport);
         Ok(Self { url, address, transport, idle_timeout: IDLE_TIMEOUT })
     }
-    /// A target for another node at `host_port` (`host:port`), with the same certificates. `None` if this target
-    /// has no TLS or the address is invalid.
+    /// A target for another node at `host_port` (`host:port`), with the same certificates. `None` if this
+    /// target has no TLS or the address is invalid.
     pub(crate) fn with_address(&self, host_port: &str) -> Option<Self> {
         let Address::Tls { certificates, .. } = &self.address else { return None };
         let authority = Authority::from_str(host_port).ok()?;

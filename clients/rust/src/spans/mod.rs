@@ -1,7 +1,8 @@
-//! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in docs/protocol.md.
+//! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in
+//! docs/protocol.md.
 //!
-//! Background work such as extending leases has no span. Without the `opentelemetry` feature, `off.rs` replaces
-//! this module with no-ops.
+//! Background work such as extending leases has no span. Without the `opentelemetry` feature, `off.rs`
+//! replaces this module with no-ops.
 
 use std::{collections::HashMap, fmt::Display};
 

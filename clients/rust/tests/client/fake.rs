@@ -365,7 +365,7 @@ async fn forward<Q, A>(inbox: &Inbox<Q, A>, request: Request<Q>) -> Result<Respo
     let (metadata, _, request) = request.into_parts();
     let (respond, responded) = oneshot::channel();
     let _ = inbox.send(Call { request, metadata, respond });
-    responded.await.map_err(|_| Status::internal("the test did not answer"))?.map(Response::new)
+    responded.await.map_err(|_| Status::internal("the test did not respond"))?.map(Response::new)
 }
 
 #[tonic::async_trait]

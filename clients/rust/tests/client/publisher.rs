@@ -135,7 +135,7 @@ async fn a_rejected_message_fails_alone() {
         results.iter().map(|one| one.as_ref().ok().map(|one| one.sequence)).collect();
     assert_eq!(sequences, [Some(2), Some(3), None, Some(4), Some(5)]);
     assert!(
-        matches!(&results[2], Err(Error::InvalidArgument(rejection)) if rejection.message == "message 0: it is bad")
+        matches!(&results[2], Err(Error::InvalidArgument(error)) if error.message == "message 0: it is bad")
     );
 }
 
@@ -211,7 +211,7 @@ async fn flush_waits_and_reports_the_first_error_once() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
     let _lost = within(publisher.publish("a")).await;
     let mut flush = Box::pin(publisher.flush());
-    assert!((&mut flush).now_or_never().is_none(), "flushed before the answer");
+    assert!((&mut flush).now_or_never().is_none(), "flushed before the response");
     fake.publish().await.respond(Err(Status::not_found("there is no queue \"q\"")));
     assert!(matches!(within(flush).await, Err(Error::NotFound(_))));
     assert_eq!(within(publisher.flush()).await, Ok(()));

@@ -59,7 +59,7 @@ impl Connection {
     }
 }
 
-/// Answers one publish with these bytes and the end of the stream.
+/// Responds to one publish with these bytes and the end of the stream.
 async fn publish_with_response(bytes: &[u8]) -> (Result<u64, Error>, Client, Connection, Raw) {
     let raw = Raw::start();
     let (client, connection) = raw.connect().await;

@@ -144,7 +144,7 @@ async fn close_flushes_settlements_first() {
     let publish = tokio::spawn(async move { client.publish("other", "a").await });
     fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
-    assert!(!close.is_finished(), "closed before the ack was answered");
+    assert!(!close.is_finished(), "closed before the ack had completed");
     call.respond(Ok(AckResponse::default()));
     within(close).await.unwrap();
     stream.cancelled().await;
@@ -172,7 +172,7 @@ async fn closing_the_client_flushes_settlements_first() {
     });
     fake.publish().await.respond(published(1, 1));
     assert_eq!(within(publish).await.unwrap(), Ok(1));
-    assert!(!close.is_finished(), "closed before the ack was answered");
+    assert!(!close.is_finished(), "closed before the ack had completed");
     call.respond(Ok(AckResponse::default()));
     within(close).await.unwrap();
     assert_eq!(client.protocol(), None);

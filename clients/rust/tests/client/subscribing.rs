@@ -50,7 +50,7 @@ async fn missing_queue_fails_the_start() {
         let client = fake.client(transport).await;
         let error = within(client.subscribe("missing").start()).await.unwrap_err();
         assert!(
-            matches!(&error, Error::NotFound(rejection) if rejection.message == "there is no queue \"missing\"")
+            matches!(&error, Error::NotFound(details) if details.message == "there is no queue \"missing\"")
         );
     }
 }

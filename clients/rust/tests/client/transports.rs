@@ -28,8 +28,8 @@ async fn auto_falls_back_to_http2_when_udp_is_blocked() {
             let start = Instant::now();
             let client = fake.client(Transport::Auto).await;
             assert_eq!(client.protocol(), Some(Protocol::Http2));
-            // A client that waited for the HTTP/3 attempt to time out would always take five seconds. A busy machine
-            // may be that slow once, so retry.
+            // A client that waited for the HTTP/3 attempt to time out would always take five seconds. A busy
+            // machine may be that slow once, so retry.
             if start.elapsed() < Duration::from_secs(5) {
                 break client;
             }
@@ -103,7 +103,8 @@ async fn a_refused_connection_names_the_address_and_the_remedy() {
     assert_eq!(
         error.to_string(),
         format!(
-            "cannot reach https://{address}: connection refused; is the server running? start it with `bbq serve`"
+            "cannot reach https://{address}: connection refused; is the server running? start it with `bbq \
+             serve`"
         )
     );
     assert!(error.is_retryable() && error.is_unprocessed());
