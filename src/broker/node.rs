@@ -1,6 +1,8 @@
-//! A node: it leads, or follows whoever does.
+//! The node task: alternates between following and leading until it is stopped.
 //!
-//! While it leads, a [`Broker`](super::Broker) serves callers. A node without others always leads.
+//! As a follower it only drives Raft and takes checkpoints. When it becomes the leader, it moves the replica
+//! and the Raft driver into a [`Broker`](super::Broker), and gets them back when that is deposed.
+//! A standalone server is always the leader.
 
 use std::time::Duration;
 
@@ -19,129 +21,126 @@ use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
 use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, Watchers};
 
-/// The node that answers callers.
+/// Which node serves clients, as far as this node knows.
 #[derive(Clone)]
 pub enum Leadership {
-    /// Nobody, as far as this node knows.
+    /// No leader is known, or this node was elected and is not ready yet.
     Unknown,
-    /// Another member.
+    /// The node with this id is the leader.
     Remote(u64),
-    /// This node.
+    /// This node is the leader.
     Local(Handle),
 }
 
-/// A node's role when it was told to stop.
+/// A node's role when it stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitRole {
-    /// It led, and everything is in a checkpoint.
     Leader,
-    /// It followed, and had the entries up to this one.
+    /// Holds the index of the last entry in the journal.
     Follower(u64),
 }
 
-/// A node, to be run by one task.
+/// The state of a node. Spawn [`NodeTask::run`] to run it.
 pub struct NodeTask {
     replica: Replica,
     driver: RaftDriver,
     settings: BrokerSettings,
-    office: watch::Sender<Leadership>,
+    leadership: watch::Sender<Leadership>,
 }
 
-/// How others reach a node.
+/// Controls and observes a running [`NodeTask`].
 pub struct NodeHandle {
-    /// Tells it what to do.
     pub commands: mpsc::UnboundedSender<NodeCommand>,
-    /// The node that answers callers now.
     pub leadership: watch::Receiver<Leadership>,
     pub config: watch::Receiver<ClusterConfig>,
-    /// How far it is behind the leader.
+    /// How far the node is behind the leader.
     pub sync_state: watch::Receiver<SyncState>,
 }
 
 impl NodeTask {
-    /// Replays what the checkpoint lacks. With a part, it is a member of a cluster.
+    /// Recovers the replica. Without `options`, the node is a standalone server.
     ///
     /// # Errors
-    /// If the journal is damaged, or its part can't be taken.
+    /// If the journal is damaged or Raft cannot be initialized.
     pub fn start(
         opened: Opened,
         settings: BrokerSettings,
-        part: Option<RaftOptions>,
-        mail: Mailbox,
+        options: Option<RaftOptions>,
+        mailbox: Mailbox,
     ) -> Result<(Self, NodeHandle), NodeError> {
         let checkpoint = opened.snapshot.applied.index;
         let (mut replica, events) = recover(opened, &settings)?;
-        let (orders, ordered) = mpsc::unbounded_channel();
-        let shown = Watchers::default();
-        let (charter, standing) = (shown.config.subscribe(), shown.sync_state.subscribe());
-        let (office, answering) = watch::channel(Leadership::Unknown);
-        let mut driver = RaftDriver::new(events, ordered, Some(mail), shown);
-        if let Some(part) = part {
-            driver.join(RaftNode::new(part, &mut replica, checkpoint)?);
+        let (commands, command_inbox) = mpsc::unbounded_channel();
+        let watchers = Watchers::default();
+        let (config, sync_state) = (watchers.config.subscribe(), watchers.sync_state.subscribe());
+        let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
+        let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), watchers);
+        if let Some(options) = options {
+            driver.join(RaftNode::new(options, &mut replica, checkpoint)?);
         }
-        let handle =
-            NodeHandle { commands: orders, leadership: answering, config: charter, sync_state: standing };
-        Ok((Self { replica, driver, settings, office }, handle))
+        let handle = NodeHandle { commands, leadership: leadership_receiver, config, sync_state };
+        Ok((Self { replica, driver, settings, leadership }, handle))
     }
 
-    /// Leads and follows until it is told to end.
+    /// Runs until [`NodeCommand::Stop`] arrives.
     ///
     /// # Errors
-    /// If the store failed, or this node may not take part any more. The process must end.
+    /// If the store or Raft fails. The process must then exit.
     pub async fn run(mut self) -> Result<ExitRole, Stopped> {
         loop {
-            if let Some(parting) = self.follow().await? {
-                return Ok(parting);
+            if let Some(role) = self.follow().await? {
+                return Ok(role);
             }
             let clock = self.clock();
             let (handle, broker) = open_office(self.replica, self.driver, clock, self.settings.clone());
-            self.office.send_replace(Leadership::Local(handle));
+            self.leadership.send_replace(Leadership::Local(handle));
             match broker.serve_term().await? {
                 BrokerEnd::Finished => return Ok(ExitRole::Leader),
                 BrokerEnd::Deposed { replica, driver } => {
-                    self.office.send_replace(Leadership::Unknown);
+                    self.leadership.send_replace(Leadership::Unknown);
                     (self.replica, self.driver) = (*replica, *driver);
                 }
             }
         }
     }
 
-    /// Time goes on as the last leader told it, whatever this node's wall clock shows. Only if there was no leader since the start, nobody
-    /// else knows how late it is.
+    /// The clock for a new term. It continues from the previous leader's clock, so that skew between the
+    /// nodes does not expire leases. The wall clock is used only if no leader was seen since startup.
     fn clock(&self) -> Clock {
         let record = self.replica.engine.record();
         match self.driver.leader_time() {
-            Some(told) => Clock::going_on(told.max(record.now), record.clock_offset, Box::new(wall_us)),
+            Some(time) => Clock::going_on(time.max(record.now), record.clock_offset, Box::new(wall_us)),
             None => Clock::starting_after(record, Box::new(wall_us)),
         }
     }
 
-    /// Follows until this node leads, and may fill entries. Otherwise says why it ends.
+    /// Runs as a follower. Returns `None` when this node is the leader and can append, or `Some` when stopped.
     async fn follow(&mut self) -> Result<Option<ExitRole>, Stopped> {
-        let every = Duration::from_millis(self.replica.store.options().checkpoint_interval_ms.max(1));
-        let mut checkpoints = interval(every);
+        let period = Duration::from_millis(self.replica.store.options().checkpoint_interval_ms.max(1));
+        let mut checkpoints = interval(period);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.driver.advance(&mut self.replica)?;
             if self.driver.is_stopping() {
-                // Entries that are not agreed upon yet stay in the journal.
+                // No final checkpoint: it could not include uncommitted entries, and the journal has all.
                 return Ok(Some(ExitRole::Follower(self.replica.last().index)));
             }
             if self.driver.next_log_id(&self.replica).is_some() {
                 return Ok(None);
             }
             let leader = self.driver.leader().filter(|_| self.driver.leader_term().is_none());
-            self.office.send_if_modified(|office| {
-                let known = if let Leadership::Remote(known) = office { Some(*known) } else { None };
-                let changed = known != leader;
+            self.leadership.send_if_modified(|leadership| {
+                let current =
+                    if let Leadership::Remote(current) = leadership { Some(*current) } else { None };
+                let changed = current != leader;
                 if changed {
-                    *office = leader.map_or(Leadership::Unknown, Leadership::Remote);
+                    *leadership = leader.map_or(Leadership::Unknown, Leadership::Remote);
                 }
                 changed
             });
             tokio::select! {
                 biased;
-                heard = self.driver.next() => self.on_heard(heard)?,
+                event = self.driver.next() => self.on_event(event)?,
                 _ = checkpoints.tick() => {
                     self.replica.begin_checkpoint();
                 }
@@ -153,8 +152,8 @@ impl NodeTask {
         }
     }
 
-    fn on_heard(&mut self, heard: DriverEvent) -> Result<(), Stopped> {
-        match heard {
+    fn on_event(&mut self, event: DriverEvent) -> Result<(), Stopped> {
+        match event {
             DriverEvent::Store(None) => {
                 return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
             }
@@ -164,21 +163,19 @@ impl NodeTask {
                 self.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
                 gauges::disk(&self.replica.store);
             }
-            DriverEvent::Message(letter) => self.driver.on_message(letter),
+            DriverEvent::Message(message) => self.driver.on_message(message),
             DriverEvent::Tick => self.driver.on_tick(&self.replica.store),
-            DriverEvent::Command(order) => self.driver.on_command(&mut self.replica, order),
+            DriverEvent::Command(command) => self.driver.on_command(&mut self.replica, command),
         }
         Ok(())
     }
 }
 
-/// Why a node can't start.
+/// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Its state could not be recovered.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    /// It can't take part in its cluster.
     #[error(transparent)]
     Raft(#[from] RaftError),
 }

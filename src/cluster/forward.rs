@@ -1,56 +1,63 @@
-//! Forwarding: a node that does not lead passes whole calls on to the leader, whatever they are, and the answers back.
+//! Forwarding: a follower proxies calls to the leader over HTTP/2, without decoding them.
 //!
-//! Always true: no call is passed on twice, and none is repeated.
+//! Each token name gets its own connection, so a client that stops reading and exhausts the flow control
+//! window does not stall other clients.
+//!
+//! Invariants: a call is forwarded at most once, and is never retried.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use bbq_types::Owner;
 use futures_util::TryFutureExt as _;
+use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body::Frame;
 use hyper::client::conn::http2::SendRequest;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::ways::{ForwardedCaller, LeaderPool, caller};
 use crate::body;
 use crate::middleware::authenticator::Authenticator;
 use crate::service::status::{leader_lost, no_leader};
 use crate::transport::nodes::Dialer;
-use crate::transport::origin;
+use crate::transport::{PeerInfo, origin};
 
-/// The response header that says where the leader is; empty if this node does not reach it.
-const LEADER: &str = "bbq-leader";
+/// Response header with the leader's address. Empty if this node cannot reach a leader.
+const LEADER_HEADER: &str = "bbq-leader";
 
-/// The way to the leader.
+/// Forwards calls to one leader.
 pub struct Forwarder {
     dialer: Dialer,
     address: String,
-    ways: LeaderPool,
+    pool: LeaderPool,
     retired: CancellationToken,
 }
 
-/// How long calls may take to hear from a leader that it leads no more.
-const FAREWELL: Duration = Duration::from_millis(300);
+/// After a leader change, how long forwarded calls may still wait for the old leader's own response.
+const RETIRE_GRACE: Duration = Duration::from_millis(300);
 
 impl Forwarder {
     pub(super) fn new(dialer: Dialer, address: String) -> Self {
-        Self { dialer, address, ways: LeaderPool::default(), retired: CancellationToken::new() }
+        Self { dialer, address, pool: LeaderPool::default(), retired: CancellationToken::new() }
     }
 
-    /// Another node leads: whatever still waits for this one ends.
+    /// Fails the calls that are still open after [`RETIRE_GRACE`].
     pub(super) fn retire(&self) {
         let retired = self.retired.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(RETIRE_GRACE).await;
             retired.cancel();
         });
     }
 
     async fn connection(&self, caller: ForwardedCaller) -> std::io::Result<SendRequest<Body>> {
-        let way = self.ways.of(caller);
-        let mut connection = way.lock().await;
+        let slot = self.pool.slot(caller);
+        let mut connection = slot.lock().await;
         match &*connection {
             Some(open) if !open.is_closed() => Ok(open.clone()),
             Some(_) | None => {
@@ -61,23 +68,22 @@ impl Forwarder {
         }
     }
 
-    /// Passes a call on.
-    pub(super) async fn send(&self, callers: &Authenticator, request: Request<Body>) -> Response<Body> {
+    /// Forwards a call and returns the leader's response, or an error status.
+    pub(super) async fn send(&self, authenticator: &Authenticator, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let caller = caller(callers, &head).await;
+        let caller = caller(authenticator, &head).await;
         let mut request = Request::from_parts(head, body);
         let connected = self.retired.run_until_cancelled(self.connection(caller)).await;
-        let mut connection =
-            match connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
-                Ok(connection) => connection,
-                Err(error) => {
-                    let why = format!(
-                        "the leader at {} can't be reached ({error}); try again in a moment",
-                        self.address
-                    );
-                    return elsewhere(&no_leader(&why));
-                }
-            };
+        let mut connection = match connected
+            .unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into()))
+        {
+            Ok(connection) => connection,
+            Err(error) => {
+                let reason =
+                    format!("cannot reach the leader at {} ({error}); try again in a moment", self.address);
+                return try_other_node(&no_leader(&reason));
+            }
+        };
         origin::set_origin_header(&mut request);
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTPS);
@@ -86,56 +92,110 @@ impl Forwarder {
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
         let sending = connection.send_request(request).map_err(std::io::Error::other);
-        let answered = self.retired.run_until_cancelled(sending).await;
-        match answered.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
+        let result = self.retired.run_until_cancelled(sending).await;
+        match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
             Ok(mut response) => {
                 if let Ok(address) = HeaderValue::from_str(&self.address) {
-                    response.headers_mut().insert(LEADER, address);
+                    response.headers_mut().insert(LEADER_HEADER, address);
                 }
-                response.map(|body| relayed(Body::new(body), self.retired.clone()))
+                response.map(|body| relay_body(Body::new(body), self.retired.clone()))
             }
-            Err(error) => elsewhere(&lost(&self.address, &error)),
+            Err(error) => try_other_node(&connection_lost(&self.address, &error)),
         }
     }
 }
 
-/// A refusal after which a client should try another node: the leader may be reached from there.
-pub(super) fn elsewhere(refusal: &tonic::Status) -> Response<Body> {
-    let mut response = refusal.clone().into_http();
-    response.headers_mut().insert(LEADER, HeaderValue::from_static(""));
+/// An error response that tells the client to try another node, which may be able to reach the leader.
+pub(super) fn try_other_node(status: &tonic::Status) -> Response<Body> {
+    let mut response = status.clone().into_http();
+    response.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static(""));
     response
 }
 
-fn lost(address: &str, error: &std::io::Error) -> tonic::Status {
+fn connection_lost(address: &str, error: &std::io::Error) -> tonic::Status {
     let address = if address.is_empty() { String::new() } else { format!(" at {address}") };
     leader_lost(format!(
-        "the connection to the leader{address} broke ({error}); the call may have been carried out"
+        "lost the connection to the leader{address} ({error}); the call may have taken effect"
     ))
 }
 
-/// An answer from the leader. If it breaks off, it ends with a status that says so.
-fn relayed(answer: Body, retired: CancellationToken) -> Body {
+/// Relays the leader's response body. If the connection fails, ends it with trailers that say so.
+fn relay_body(upstream: Body, retired: CancellationToken) -> Body {
     let mut retired = Box::pin(retired.cancelled_owned());
-    body::wrap(answer, move |answer, context| {
-        let error = match body::poll(answer, context) {
+    body::wrap(upstream, move |upstream, context| {
+        let error = match body::poll(upstream, context) {
             Poll::Ready(Some(Err(status))) => {
-                *answer = Body::empty();
+                *upstream = Body::empty();
                 std::io::Error::other(status.message().to_owned())
             }
             Poll::Ready(frame) => return Poll::Ready(frame),
             Poll::Pending => {
                 ready!(retired.as_mut().poll(context));
-                // Dropped now, it would tell the leader that the client wants no more. The connection ends first.
-                let answer = std::mem::take(answer);
+                // Dropping the body now would look like a cancellation by the client, and the leader would
+                // requeue its messages. Keep it until the connection has closed.
+                let upstream = std::mem::take(upstream);
                 tokio::spawn(async move {
-                    tokio::time::sleep(FAREWELL).await;
-                    drop(answer);
+                    tokio::time::sleep(RETIRE_GRACE).await;
+                    drop(upstream);
                 });
                 std::io::ErrorKind::ConnectionAborted.into()
             }
         };
         let mut trailers = HeaderMap::new();
-        lost("", &error).add_header(&mut trailers)?;
+        connection_lost("", &error).add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     })
+}
+
+/// The pool's size limit. Beyond it, the least recently used connection is evicted.
+const CONNECTIONS_MAX: usize = 256;
+
+/// The pool's key. Calls without a valid token share `None`, so invalid tokens cannot force handshakes.
+type ForwardedCaller = Option<Owner>;
+
+/// A lazily opened connection.
+type ConnectionSlot = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
+
+/// The connections to the leader, each with the time of its last use.
+#[derive(Default)]
+struct LeaderPool(Mutex<HashMap<ForwardedCaller, (ConnectionSlot, Instant)>>);
+
+/// The pool key for a call. This is not authorization: the leader checks the token again.
+async fn caller(authenticator: &Authenticator, head: &Parts) -> ForwardedCaller {
+    let peer = head.extensions.get::<PeerInfo>()?;
+    let caller = authenticator.caller(&head.headers, peer.certificate.as_ref()).ok()?;
+    Some(authenticator.check(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
+}
+
+impl LeaderPool {
+    fn slot(&self, caller: ForwardedCaller) -> ConnectionSlot {
+        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if !pool.contains_key(&caller)
+            && pool.len() >= CONNECTIONS_MAX
+            && let Some(oldest) =
+                pool.iter().min_by_key(|(_, (_, last_used))| *last_used).map(|(caller, _)| caller.clone())
+        {
+            // The connection stays open until its calls have finished.
+            pool.remove(&oldest);
+        }
+        let (slot, last_used) =
+            pool.entry(caller).or_insert_with(|| (ConnectionSlot::default(), Instant::now()));
+        *last_used = Instant::now();
+        Arc::clone(slot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_token_has_its_own_connection_and_the_pool_is_bounded() {
+        let pool = LeaderPool::default();
+        let slot = |name: u32| pool.slot(Some(Owner::Token(name.to_string().into())));
+        assert!(Arc::ptr_eq(&slot(1), &slot(1)));
+        assert!(!Arc::ptr_eq(&slot(1), &slot(2)));
+        (0..1000).for_each(|name| drop(slot(name)));
+        assert_eq!(pool.0.lock().unwrap().len(), CONNECTIONS_MAX);
+    }
 }

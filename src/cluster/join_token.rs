@@ -1,4 +1,7 @@
-//! Tickets: all that a new node needs to find the cluster and to be let in, as one word.
+//! Join tokens: everything a new node needs to find the cluster and authenticate, in one string.
+//!
+//! The format is `bbq-join-` followed by unpadded base64url of the protobuf encoding of [`JoinToken`] and
+//! its big-endian CRC-32. The checksum catches tokens that were copied incompletely.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,38 +14,39 @@ use rustls::pki_types::pem::PemObject as _;
 
 const PREFIX: &str = "bbq-join-";
 
-/// A ticket.
+/// A decoded join token. It contains a secret with admin rights.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct JoinToken {
-    /// Names the cluster.
+    /// The cluster id.
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
-    /// Where its nodes are.
+    /// The `host:port` of every member.
     #[prost(string, repeated, tag = "2")]
     pub addresses: Vec<String>,
-    /// The certificate of its authority.
+    /// The cluster's CA certificate, as DER.
     #[prost(bytes = "vec", tag = "3")]
     pub ca: Vec<u8>,
-    /// The secret of a token that lets nodes in.
+    /// The secret of the access token that authorizes the join.
     #[prost(string, tag = "4")]
     pub token: String,
 }
 
-/// Why a text is no ticket.
+/// The text is not a complete join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is no whole join token: it begins with {PREFIX} and has no spaces; `bbq cluster invite` prints a new one"
+    "invalid or incomplete join token: it must start with {PREFIX} and contain no spaces; \
+     `bbq cluster invite` prints a new one"
 )]
 pub struct InvalidJoinToken;
 
 impl JoinToken {
-    /// The authority's certificate as a ticket has it; none if the text holds none.
+    /// Converts the first certificate in `pem` to DER; `None` if there is none.
     #[must_use]
-    pub fn authority(pem: &str) -> Option<Vec<u8>> {
+    pub fn ca_from_pem(pem: &str) -> Option<Vec<u8>> {
         CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| certificate.to_vec())
     }
 
-    /// The same as PEM.
+    /// The CA certificate as PEM.
     #[must_use]
     pub fn ca_pem(&self) -> String {
         let text = STANDARD.encode(&self.ca);
@@ -69,9 +73,10 @@ impl FromStr for JoinToken {
         if crc32fast::hash(bytes) != u32::from_be_bytes(*crc) {
             return Err(InvalidJoinToken);
         }
-        let ticket = Self::decode(bytes).map_err(|_| InvalidJoinToken)?;
-        let is_whole = !ticket.addresses.is_empty() && !ticket.ca.is_empty() && !ticket.token.is_empty();
-        is_whole.then_some(ticket).ok_or(InvalidJoinToken)
+        let join_token = Self::decode(bytes).map_err(|_| InvalidJoinToken)?;
+        let is_complete =
+            !join_token.addresses.is_empty() && !join_token.ca.is_empty() && !join_token.token.is_empty();
+        is_complete.then_some(join_token).ok_or(InvalidJoinToken)
     }
 }
 
@@ -80,11 +85,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_reads_back_and_a_torn_one_is_none() {
-        let ticket =
+    fn a_join_token_round_trips_and_a_damaged_one_is_rejected() {
+        let join_token =
             JoinToken { cluster: 7, addresses: vec!["a:1".into()], ca: vec![1; 100], token: "t".into() };
-        let text = ticket.to_string();
-        assert_eq!(text.parse(), Ok(ticket));
+        let text = join_token.to_string();
+        assert_eq!(text.parse(), Ok(join_token));
         for bad in
             ["", "bbq-join-", "bbq-join-%", &text[..text.len() - 9], &text[5..], &text.replace('A', "B")]
         {

@@ -1,116 +1,123 @@
-//! The membership of this server: `node.json` in its data directory. A server that is alone has none.
+//! This node's identity in its cluster, stored as `node.json` in the data directory.
+//!
+//! A standalone server has no such file. It lies outside the journal, so a node can tell that it has lost
+//! its journal and must not vote again.
 
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
+use bbq_store::{self as store, StoreOptions};
 use serde::{Deserialize, Serialize};
+
+use crate::raft;
 
 const FILE: &str = "node.json";
 const VERSION: u32 = 1;
 
-/// This server's identity in its cluster.
+/// The contents of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
     version: u32,
-    /// Names the cluster.
+    /// The cluster id.
     pub cluster: u64,
-    /// This node's number.
+    /// This node's id.
     pub node: u64,
-    /// Where others reach it.
+    /// The `host:port` at which the other nodes reach this one.
     pub address: String,
-    /// Where it listens, unless it is told otherwise.
+    /// The default listen address after a restart.
     pub listen: SocketAddr,
-    /// Where others were when it joined; none if it is the first.
-    pub others: Vec<String>,
-    /// It has had the cluster's state. The others count on what it confirmed since.
-    #[serde(default)]
-    pub is_settled: bool,
-    /// It lost entries that it had confirmed. Its vote could elect a leader that lacks them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_forgotten: bool,
-    /// The cluster that it left to go on alone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    left: Option<u64>,
+    /// The members' addresses when this node joined, used to fetch the first snapshot. Empty on the node that
+    /// created the cluster.
+    #[serde(rename = "others")]
+    pub seeds: Vec<String>,
+    /// Whether the node has had the cluster's state. From then on, the cluster relies on its journal.
+    #[serde(default, rename = "is_settled")]
+    pub is_initialized: bool,
+    /// Whether the node lost acknowledged entries. Its vote could then elect a leader that lacks them.
+    #[serde(default, rename = "has_forgotten", skip_serializing_if = "std::ops::Not::not")]
+    pub lost_entries: bool,
+    /// The id of the cluster that this node left by [`force_new_cluster`].
+    #[serde(default, rename = "left", skip_serializing_if = "Option::is_none")]
+    previous_cluster: Option<u64>,
 }
 
 impl Membership {
-    /// A new one.
     #[must_use]
-    pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr, others: Vec<String>) -> Self {
+    pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr, seeds: Vec<String>) -> Self {
         Self {
             version: VERSION,
             cluster,
             node,
             address,
             listen,
-            others,
-            is_settled: false,
-            has_forgotten: false,
-            left: None,
+            seeds,
+            is_initialized: false,
+            lost_entries: false,
+            previous_cluster: None,
         }
     }
 
-    /// Whether this node joined that cluster. The ticket may still be in its command line.
+    /// Whether this node is or was a member of `cluster`. An old join token may still be on its command line.
     #[must_use]
     pub fn joined(&self, cluster: u64) -> bool {
-        self.cluster == cluster || self.left == Some(cluster)
+        self.cluster == cluster || self.previous_cluster == Some(cluster)
     }
 
-    /// The same node as the only one of another cluster.
+    /// This node as the only member of the new cluster `cluster`.
     #[must_use]
-    pub fn alone(self, cluster: u64) -> Self {
-        Self { cluster, others: Vec::new(), has_forgotten: false, left: Some(self.cluster), ..self }
+    fn into_forced_cluster(self, cluster: u64) -> Self {
+        Self { cluster, seeds: Vec::new(), lost_entries: false, previous_cluster: Some(self.cluster), ..self }
     }
 
-    /// Reads it from a data directory, if there is one. Blocking.
+    /// Reads `node.json`; `None` if it does not exist. Blocks.
     ///
     /// # Errors
-    /// If the file can't be read, or is something else.
+    /// If the file cannot be read, is malformed, or has an unknown version.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
         let path = directory.join(FILE);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("{} can't be read", path.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
-        let found: Self = serde_json::from_slice(&text).with_context(|| {
+        let membership: Self = serde_json::from_slice(&text).with_context(|| {
             format!(
-                "{} is not as it was written; put a copy of it back, or remove this node from the cluster and let it join anew",
+                "{} is damaged; restore it from a copy, or remove this node from the cluster and rejoin",
                 path.display()
             )
         })?;
-        if found.version != VERSION {
-            anyhow::bail!(
-                "{} is of another version of bbq ({}); use that one",
+        if membership.version != VERSION {
+            bail!(
+                "{} has format version {}, which this bbq does not support; use the bbq that wrote it",
                 path.display(),
-                found.version
+                membership.version
             );
         }
-        Ok(Some(found))
+        Ok(Some(membership))
     }
 
-    /// Notes that this node has the cluster's state. Blocking.
+    /// Records that this node has the cluster's state. Blocks.
     ///
     /// # Errors
-    /// If the directory can't be written.
-    pub fn settle(self, directory: &Path) -> io::Result<()> {
-        Self { is_settled: true, ..self }.save(directory)
+    /// If the directory cannot be written.
+    pub fn mark_initialized(self, directory: &Path) -> io::Result<()> {
+        Self { is_initialized: true, ..self }.save(directory)
     }
 
-    /// Notes that this node must not start again. Blocking.
-    pub(super) fn note_forgotten(directory: &Path) -> anyhow::Result<()> {
-        let known = Self::load(directory)?.context("this server is no node")?;
-        Ok(Self { has_forgotten: true, ..known }.save(directory)?)
+    /// Records that this node lost entries and must not start again. Blocks.
+    pub(super) fn mark_lost_entries(directory: &Path) -> anyhow::Result<()> {
+        let membership = Self::load(directory)?.context("this server is not in a cluster")?;
+        Ok(Self { lost_entries: true, ..membership }.save(directory)?)
     }
 
-    /// Writes it, whole or not at all. Blocking.
+    /// Writes `node.json` atomically and durably. Blocks.
     ///
     /// # Errors
-    /// If the directory can't be written.
+    /// If the directory cannot be written.
     pub fn save(&self, directory: &Path) -> io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
@@ -118,4 +125,40 @@ impl Membership {
         file.persist(directory.join(FILE)).map_err(io::Error::from)?;
         fs::File::open(directory)?.sync_all()
     }
+}
+
+/// The result of [`force_new_cluster`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForcedCluster {
+    /// The id of the new cluster's only node.
+    pub node: u64,
+    /// The index of the last entry in its log.
+    pub last_index: u64,
+}
+
+/// Makes a stopped node the only member of a new cluster, to recover from a permanent loss of quorum.
+/// Blocks.
+///
+/// # Errors
+/// If the node is running, was never in a cluster, or its directory cannot be opened or written.
+pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Result<ForcedCluster> {
+    let path = directory.display();
+    let Some(membership) = Membership::load(directory)? else {
+        let problem =
+            if directory.is_dir() { "not the data directory of a cluster node" } else { "no such directory" };
+        bail!("{path}: {problem}; pass the data directory of a stopped node");
+    };
+    if !store::has_charter(directory) {
+        bail!("node {} never received the cluster's state; choose another node", membership.node);
+    }
+    let opened = store::open(directory, options)?;
+    let (node, last_index) = (membership.node, opened.journal.last_index().index);
+    let cluster = super::new_cluster_id();
+    // With a new cluster id, an old member that comes back and this node reject each other.
+    let membership = membership.into_forced_cluster(cluster);
+    membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
+    let member = raft::Node { id: node, address: membership.address };
+    raft::force_new_cluster(&opened.journal, cluster, member)
+        .with_context(|| format!("cannot update the journal in {path}"))?;
+    Ok(ForcedCluster { node, last_index })
 }

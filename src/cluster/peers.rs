@@ -1,7 +1,8 @@
-//! Links: what members of the cluster write to each other, on its way.
+//! The connections that carry Raft messages between nodes.
 //!
-//! Each pair of nodes has two in each direction, so that large letters with entries hold up no heartbeat. What there is no room for is lost, and
-//! so is what a broken connection had under way: the members write again.
+//! A node opens two connections to each peer, one for messages with entries and one for the rest, so that a
+//! large append cannot delay a heartbeat. Each starts with a [`Hello`] frame. Messages are dropped when a
+//! queue is full or a connection breaks; Raft retransmits them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,23 +15,21 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::Transport;
-use crate::raft::{ClusterConfig, RaftMessage};
+use crate::raft::{ClusterConfig, RaftMessage, Transport};
 use crate::transport::nodes::{Dialer, FramedConnection};
 
-/// Letters that may wait for a link.
-const WAITING_MAX: usize = 256;
-/// How long to wait before the next try.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Foreign nodes are told of no more often than this.
-const WARNING: Duration = Duration::from_secs(60);
-/// How long a node may take to say who it is.
-const HELLO_MAX: Duration = Duration::from_secs(5);
+/// The capacity, in messages, of each outbound queue and of the inbox.
+const QUEUE_CAPACITY: usize = 256;
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// The minimum time between two warnings about misdirected connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long to wait for a peer's `Hello`, or for its reply.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answer to a node that was removed from the cluster.
+/// The frame sent to a node that was removed from the cluster.
 pub(super) const REMOVED: &[u8] = b"removed";
 
-/// How each link begins.
+/// The first frame on every connection.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Hello {
     #[prost(uint64, tag = "1")]
@@ -39,26 +38,26 @@ struct Hello {
     from: u64,
     #[prost(uint64, tag = "3")]
     to: u64,
-    /// It wants a copy of the leader's state, and sends no letters.
+    /// The connection is for downloading a snapshot, not for Raft messages.
     #[prost(bool, tag = "4")]
-    copy: bool,
+    wants_snapshot: bool,
 }
 
-/// A node, and whether it is for letters with entries.
-type LinkKey = (u64, bool);
+/// The peer's id, and whether the connection carries entries.
+type ConnectionKey = (u64, bool);
 
-/// All links of this node.
+/// This node's connections to its peers.
 pub struct PeerConnections {
     dialer: OnceLock<Dialer>,
-    /// The cluster id and the number of this node, once it has joined.
-    own: watch::Sender<(u64, u64)>,
-    charter: watch::Sender<ClusterConfig>,
-    lanes: Mutex<HashMap<LinkKey, mpsc::Sender<RaftMessage>>>,
-    /// When somebody was turned away last, and that was told.
-    warned: Mutex<Option<Instant>>,
-    /// Others say that this node is no member any more.
+    /// The cluster id and this node's id; zeros on a standalone server.
+    identity: watch::Sender<(u64, u64)>,
+    config: watch::Sender<ClusterConfig>,
+    outbound: Mutex<HashMap<ConnectionKey, mpsc::Sender<RaftMessage>>>,
+    /// When a misdirected connection was last logged.
+    last_warning: Mutex<Option<Instant>>,
+    /// Cancelled when a peer reports that this node was removed.
     removed: CancellationToken,
-    /// The node that takes letters now.
+    /// Delivers inbound messages to the running node.
     inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
 }
 
@@ -67,21 +66,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl PeerConnections {
-    /// None yet.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             dialer: OnceLock::new(),
-            own: watch::Sender::default(),
-            charter: watch::Sender::default(),
-            lanes: Mutex::default(),
-            warned: Mutex::default(),
+            identity: watch::Sender::default(),
+            config: watch::Sender::default(),
+            outbound: Mutex::default(),
+            last_warning: Mutex::default(),
             removed: CancellationToken::new(),
             inbox: Mutex::default(),
         })
     }
 
-    /// How others are reached. Without it, none are.
+    /// Sets the dialer. Until then, outbound connections fail.
     pub fn set_dialer(&self, dialer: Dialer) {
         _ = self.dialer.set(dialer);
     }
@@ -90,165 +88,166 @@ impl PeerConnections {
         self.dialer.get()
     }
 
-    /// From now on, this node is that member of that cluster.
     pub(super) fn set_identity(&self, cluster: u64, node: u64) {
-        self.own.send_replace((cluster, node));
+        self.identity.send_replace((cluster, node));
     }
 
-    /// Where the others are.
-    pub(super) fn set_config(&self, charter: ClusterConfig) {
-        self.charter.send_replace(charter);
+    /// Updates the peers' addresses.
+    pub(super) fn set_config(&self, config: ClusterConfig) {
+        self.config.send_replace(config);
     }
 
-    /// Others say that this node is no member any more.
     pub(super) fn mark_removed(&self) {
         self.removed.cancel();
     }
 
-    /// Waits until others say that this node is no member any more. Cancel safe.
+    /// Waits until a peer reports that this node was removed. Cancel safe.
     pub(super) async fn until_removed(&self) {
         self.removed.cancelled().await;
     }
 
-    /// A new node takes the letters from now on.
+    /// Creates the inbox for a newly started node, replacing the previous one.
     pub(super) fn inbox(&self) -> mpsc::Receiver<RaftMessage> {
-        let (inbox, letters) = mpsc::channel(WAITING_MAX);
+        let (inbox, messages) = mpsc::channel(QUEUE_CAPACITY);
         *lock(&self.inbox) = Some(inbox);
-        letters
+        messages
     }
 
-    /// Takes the letters that another node sends. If that wants a copy of the state instead, returns the connection.
+    /// Serves an inbound connection until it closes. If the peer wants a snapshot, returns the connection.
     pub(super) async fn receive(&self, mut frames: FramedConnection) -> Option<FramedConnection> {
-        let Ok(Some(Ok(hello))) = timeout(HELLO_MAX, frames.next()).await else { return None };
-        let Hello { cluster, from, to, copy } = Hello::decode(hello).ok()?;
-        let own = *self.own.borrow();
-        // A new node does not know who is where.
-        if (cluster, to) != own && !(copy && (cluster, to) == (own.0, 0)) {
-            let mut warned = lock(&self.warned);
-            if warned.is_some_and(|at| at.elapsed() < WARNING) {
+        let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, frames.next()).await else { return None };
+        let Hello { cluster, from, to, wants_snapshot } = Hello::decode(hello).ok()?;
+        let identity = *self.identity.borrow();
+        // A new node knows only addresses, so it requests its snapshot from node 0.
+        if (cluster, to) != identity && !(wants_snapshot && (cluster, to) == (identity.0, 0)) {
+            let mut last_warning = lock(&self.last_warning);
+            if last_warning.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
                 return None;
             }
-            *warned = Some(Instant::now());
+            *last_warning = Some(Instant::now());
             tracing::warn!(
                 cluster,
                 from,
                 to,
-                "a node of another cluster, or one that takes this server for another, was turned away: two servers may have copies of one \
-                 data directory"
+                "rejected a connection meant for another cluster or node; check that no two servers use \
+                 copies of the same data directory"
             );
             return None;
         }
-        if copy && !self.is_removed(from) {
+        if wants_snapshot && !self.is_removed(from) {
             return Some(frames);
         }
         loop {
             if self.is_removed(from) {
                 _ = frames.send(Bytes::from_static(REMOVED)).await;
-                // If this end closed first, what is unread here would take that answer back.
-                _ = timeout(HELLO_MAX, async { while let Some(Ok(_)) = frames.next().await {} }).await;
+                // Closing with unread data would reset the connection and could discard the reply.
+                _ = timeout(HANDSHAKE_TIMEOUT, async { while let Some(Ok(_)) = frames.next().await {} })
+                    .await;
                 return None;
             }
             let Some(Ok(frame)) = frames.next().await else {
-                // A network that is broken says nothing, so the process has ended, or the node has.
-                self.take(RaftMessage::disconnected(from)).await;
+                // A network failure is usually silent, so this most likely means that the peer stopped.
+                self.deliver(RaftMessage::disconnected(from)).await;
                 return None;
             };
-            let letter = RaftMessage::decode(frame.freeze())
-                .filter(|letter| (letter.from(), letter.to()) == (from, to));
-            let Some(letter) = letter else {
-                tracing::warn!(from, "a node sent something that is no letter: is it of another version?");
+            let message = RaftMessage::decode(frame.freeze())
+                .filter(|message| (message.from(), message.to()) == (from, to));
+            let Some(message) = message else {
+                tracing::warn!(from, "cannot decode a Raft message from a peer; check its version");
                 return None;
             };
-            self.take(letter).await;
+            self.deliver(message).await;
         }
     }
 
-    /// Whether a node was a member. Numbers are never given again.
+    /// Whether `node` is a former member. Ids are never reused.
     fn is_removed(&self, node: u64) -> bool {
-        let charter = self.charter.borrow();
-        charter.address(node).is_none() && node < charter.next_node_id
+        let config = self.config.borrow();
+        config.address(node).is_none() && node < config.next_node_id
     }
 
-    async fn take(&self, letter: RaftMessage) {
+    async fn deliver(&self, message: RaftMessage) {
         let inbox = lock(&self.inbox).clone();
         if let Some(inbox) = inbox {
-            // The task that took letters may be gone; the next one begins without them.
-            _ = inbox.send(letter).await;
+            // While the node restarts from a snapshot, messages are dropped.
+            _ = inbox.send(message).await;
         }
     }
 
-    fn lane(self: &Arc<Self>, lane: LinkKey) -> mpsc::Sender<RaftMessage> {
+    /// The outbound queue for `key`. The first call starts its sender task.
+    fn queue(self: &Arc<Self>, key: ConnectionKey) -> mpsc::Sender<RaftMessage> {
         let open = || {
-            let (sender, letters) = mpsc::channel(WAITING_MAX);
-            tokio::spawn(Arc::clone(self).send_all(lane.0, letters));
+            let (sender, messages) = mpsc::channel(QUEUE_CAPACITY);
+            tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
             sender
         };
-        lock(&self.lanes).entry(lane).or_insert_with(open).clone()
+        lock(&self.outbound).entry(key).or_insert_with(open).clone()
     }
 
-    /// Sends what comes, over one connection after the other.
-    async fn send_all(self: Arc<Self>, to: u64, mut letters: mpsc::Receiver<RaftMessage>) {
-        while let Some(first) = letters.recv().await {
-            if let Err(error) = self.send(to, first, &mut letters).await {
-                tracing::debug!(to, %error, "a link to another node broke");
+    /// Sends queued messages to node `to`, reconnecting after each failure.
+    async fn run_sender(self: Arc<Self>, to: u64, mut messages: mpsc::Receiver<RaftMessage>) {
+        while let Some(first) = messages.recv().await {
+            if let Err(error) = self.send(to, first, &mut messages).await {
+                tracing::debug!(to, %error, "connection to a peer failed");
             }
-            sleep(PAUSE).await;
-            // By now they are old.
-            while letters.try_recv().is_ok() {}
+            sleep(RECONNECT_DELAY).await;
+            // Drop the messages that went stale during the delay.
+            while messages.try_recv().is_ok() {}
         }
     }
 
-    /// Connects to another node, and says who this one is.
-    async fn greet(&self, (to, address): (u64, &str), copy: bool) -> std::io::Result<FramedConnection> {
-        let foreign = || std::io::Error::other("this server's certificate is not of the cluster's authority");
-        let mut frames = self.dialer().ok_or_else(foreign)?.connect_framed(address).await?;
-        let (cluster, from) = *self.own.borrow();
-        frames.send(Bytes::from(Hello { cluster, from, to, copy }.encode_to_vec())).await?;
+    /// Connects to a peer and sends the `Hello`.
+    async fn connect(&self, (to, address): (u64, &str), wants_snapshot: bool) -> std::io::Result<FramedConnection> {
+        let no_dialer = || std::io::Error::other("this server's certificate is not from the cluster's CA");
+        let mut frames = self.dialer().ok_or_else(no_dialer)?.connect_framed(address).await?;
+        let (cluster, from) = *self.identity.borrow();
+        frames.send(Bytes::from(Hello { cluster, from, to, wants_snapshot }.encode_to_vec())).await?;
         Ok(frames)
     }
 
-    /// Asks the other nodes whether this one still belongs to the cluster.
-    /// A node that was removed while it was down hears from nobody, and may have nothing to write.
+    /// Asks each peer whether this node is still a member. A peer replies only if it is not.
     pub(super) async fn check_membership(&self) {
-        let own = self.own.borrow().1;
-        let nodes = self.charter.borrow().nodes.clone();
-        for node in nodes.iter().filter(|node| node.id != own) {
-            let Ok(mut frames) = self.greet((node.id, &node.address), false).await else { continue };
-            if matches!(timeout(HELLO_MAX, frames.next()).await, Ok(Some(Ok(said))) if said == REMOVED) {
+        let identity = self.identity.borrow().1;
+        let nodes = self.config.borrow().nodes.clone();
+        for node in nodes.iter().filter(|node| node.id != identity) {
+            let Ok(mut frames) = self.connect((node.id, &node.address), false).await else { continue };
+            if matches!(timeout(HANDSHAKE_TIMEOUT, frames.next()).await, Ok(Some(Ok(reply))) if reply == REMOVED)
+            {
                 return self.mark_removed();
             }
         }
     }
 
-    /// Asks a node for a copy of its state. Its number is 0 if it is not known.
+    /// Opens a connection to download a snapshot. `node` is 0 if the peer's id is unknown.
     pub(super) async fn request_snapshot(
         &self,
         node: u64,
         address: &str,
     ) -> std::io::Result<FramedConnection> {
-        self.greet((node, address), true).await
+        self.connect((node, address), true).await
     }
 
+    /// Opens one connection, and sends `first` and all following messages until it fails.
     async fn send(
         &self,
         to: u64,
         first: RaftMessage,
-        letters: &mut mpsc::Receiver<RaftMessage>,
+        messages: &mut mpsc::Receiver<RaftMessage>,
     ) -> std::io::Result<()> {
-        let gone = || std::io::Error::other("it is no member any more");
-        let address = self.charter.borrow().address(to).map(str::to_owned).ok_or_else(gone)?;
-        let mut frames = self.greet((to, &address), false).await?;
+        let not_member = || std::io::Error::other("the peer is not a member of the cluster");
+        let address = self.config.borrow().address(to).map(str::to_owned).ok_or_else(not_member)?;
+        let mut frames = self.connect((to, &address), false).await?;
         let mut next = Some(first);
-        while let Some(letter) = next {
-            frames.feed(Bytes::from(letter.encode())).await?;
-            next = match letters.try_recv() {
-                Ok(letter) => Some(letter),
+        while let Some(message) = next {
+            frames.feed(Bytes::from(message.encode())).await?;
+            next = match messages.try_recv() {
+                Ok(message) => Some(message),
                 Err(_) => {
                     SinkExt::<Bytes>::flush(&mut frames).await?;
                     tokio::select! {
-                        letter = letters.recv() => letter,
-                        said = frames.next() => {
-                            if said.is_some_and(|said| said.is_ok_and(|said| said == REMOVED)) {
+                        message = messages.recv() => message,
+                        reply = frames.next() => {
+                            if reply.is_some_and(|reply| reply.is_ok_and(|reply| reply == REMOVED)) {
                                 self.mark_removed();
                             }
                             return Err(std::io::ErrorKind::ConnectionReset.into());
@@ -261,11 +260,11 @@ impl PeerConnections {
     }
 }
 
-/// Sends this node's letters over its links.
-pub(super) struct Sender(pub(super) Arc<PeerConnections>);
+/// The Raft driver's sending side of [`PeerConnections`].
+pub(super) struct PeerTransport(pub(super) Arc<PeerConnections>);
 
-impl Transport for Sender {
-    fn send(&self, letter: RaftMessage) {
-        _ = self.0.lane((letter.to(), letter.has_entries())).try_send(letter);
+impl Transport for PeerTransport {
+    fn send(&self, message: RaftMessage) {
+        _ = self.0.queue((message.to(), message.has_entries())).try_send(message);
     }
 }

@@ -1,4 +1,6 @@
-//! The front: each call goes to where it can be answered.
+//! The outermost service of a node: handles a call locally on the leader, and forwards it on a follower.
+//!
+//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -15,83 +17,83 @@ use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 use super::Cluster;
-use super::forward::{Forwarder, elsewhere};
+use super::forward::{Forwarder, try_other_node};
 use crate::service::status::no_leader;
 use crate::transport::{PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
-const WAIT: Duration = Duration::from_secs(2);
-/// The same on a node that led until now. Mostly it is cut off, and clients do better with another one.
-const WAIT_DEPOSED: Duration = Duration::from_millis(300);
+const LEADER_WAIT: Duration = Duration::from_secs(2);
+/// The wait on a node that has just lost leadership. It is probably partitioned, so clients should move on.
+const LEADER_WAIT_DEPOSED: Duration = Duration::from_millis(300);
 
-/// The response header that says where all nodes are. Clients try these addresses when they lose the one that they use.
-const NODES: HeaderName = HeaderName::from_static("bbq-nodes");
-/// The most addresses in it.
+/// Response header with the addresses of all nodes. Clients fail over to them.
+const NODES_HEADER: HeaderName = HeaderName::from_static("bbq-nodes");
+/// The maximum number of addresses in [`NODES_HEADER`].
 const NODES_MAX: usize = 16;
 
-/// Whatever answers calls on this node.
+/// The middleware and services that handle calls on the leader.
 pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// Where calls are answered.
+/// Where this node sends calls.
 #[derive(Clone)]
 pub enum Route {
-    /// Nowhere, as far as this node knows.
+    /// No leader is known.
     NoLeader,
-    /// Not here any more, and this node does not know who leads now.
+    /// This node was the leader, and does not know its successor yet.
     Deposed,
-    /// By the leader.
+    /// Another node is the leader.
     Forward(Arc<Forwarder>),
-    /// By this node.
+    /// This node is the leader.
     Local(Stack),
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-/// Takes all calls of this node. Clones are the same front.
+/// Routes every call that this node receives. Cheap to clone.
 #[derive(Clone)]
 pub struct Router {
-    place: watch::Receiver<Route>,
-    /// Where the nodes are, if there are several.
+    route: watch::Receiver<Route>,
+    /// The value of [`NODES_HEADER`].
     nodes: watch::Receiver<Option<HeaderValue>>,
     cluster: Arc<Cluster>,
 }
 
 impl Router {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { place: cluster.route(), nodes: cluster.nodes.subscribe(), cluster }
+        Self { route: cluster.route(), nodes: cluster.nodes.subscribe(), cluster }
     }
 
-    async fn answer(mut self, request: Request<Body>) -> Response<Body> {
-        let is_of_node = is_of_node(&request);
-        let begun = Instant::now();
+    async fn respond(mut self, request: Request<Body>) -> Response<Body> {
+        let is_forwarded = is_forwarded(&request);
+        let started = Instant::now();
         loop {
-            let place = self.place.borrow_and_update().clone();
-            let patience = if matches!(place, Route::Deposed) { WAIT_DEPOSED } else { WAIT };
-            match place {
+            let route = self.route.borrow_and_update().clone();
+            let wait = if matches!(route, Route::Deposed) { LEADER_WAIT_DEPOSED } else { LEADER_WAIT };
+            match route {
                 Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
-                // Passed on once already: whoever did it will hear of the new leader, too.
-                Route::Forward(leader) if !is_of_node => {
-                    return leader.send(&self.cluster.callers, request).await;
+                // Never forward twice. The forwarding node will learn of the new leader itself.
+                Route::Forward(leader) if !is_forwarded => {
+                    return leader.send(&self.cluster.authenticator, request).await;
                 }
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
-            if !matches!(timeout_at(begun + patience, self.place.changed()).await, Ok(Ok(()))) {
-                return elsewhere(&no_leader(&self.cluster.leaderless().await));
+            if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
+                return try_other_node(&no_leader(&self.cluster.leaderless().await));
             }
         }
     }
 }
 
-/// The header that tells clients these addresses. `None` if there is only one.
-pub(super) fn named(addresses: &[String]) -> Option<HeaderValue> {
+/// The value of [`NODES_HEADER`] for these addresses; `None` if there is only one.
+pub(super) fn nodes_header(addresses: &[String]) -> Option<HeaderValue> {
     let addresses = &addresses[..addresses.len().min(NODES_MAX)];
     (addresses.len() > 1).then(|| HeaderValue::from_str(&addresses.join(",")).ok()).flatten()
 }
 
-/// Whether another node passes the call on.
-fn is_of_node(request: &Request<Body>) -> bool {
+/// Whether another node forwarded the call.
+fn is_forwarded(request: &Request<Body>) -> bool {
     request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.transport == Transport::Node)
 }
 
@@ -105,25 +107,26 @@ impl Service<Request<Body>> for Router {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        origin::resolve(&mut request, &self.cluster.home.config.auth.proxies);
-        let here = match &*self.place.borrow() {
-            Route::Local(stack) if !is_of_node(&request) => Some(stack.clone()),
+        origin::resolve(&mut request, &self.cluster.context.config.auth.proxies);
+        let local = match &*self.route.borrow() {
+            Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
             Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed => None,
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
-        let answer: ResponseFuture = match here.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
+        let response: ResponseFuture = match local.and_then(|mut stack| is_ready(&mut stack).then_some(stack))
+        {
             Some(mut stack) => stack.call(request),
             None => {
-                let front = self.clone();
-                Box::pin(async move { Ok(front.answer(request).await) })
+                let router = self.clone();
+                Box::pin(async move { Ok(router.respond(request).await) })
             }
         };
-        // A server that is alone pays no more than this.
-        let Some(nodes) = self.nodes.borrow().clone() else { return answer };
+        // Fast path: a single node adds no header, and so needs no further future.
+        let Some(nodes) = self.nodes.borrow().clone() else { return response };
         Box::pin(async move {
-            let mut response = answer.await?;
-            response.headers_mut().insert(NODES, nodes);
+            let mut response = response.await?;
+            response.headers_mut().insert(NODES_HEADER, nodes);
             Ok(response)
         })
     }

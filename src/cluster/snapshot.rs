@@ -1,7 +1,9 @@
-//! Copies: a node that is new, or was away for too long, gets the leader's latest checkpoint, and the journal from there on.
+//! Snapshot transfer (Raft paper, §7): a node that is new or too far behind downloads the leader's latest
+//! checkpoint, and then catches up from the log.
 //!
-//! It votes while it fetches: without it, the others may find no majority. The leader keeps the journal that follows the copy until the
-//! connection over which it went ends, so the node keeps that open until it is level.
+//! The follower pulls the snapshot over its own connection, and keeps voting meanwhile, because the cluster
+//! may need it for a quorum. The leader retains the journal after the snapshot for as long as that connection
+//! is open, so the follower closes it only when it has caught up.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -16,50 +18,51 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::membership::Membership;
-use super::opening::{self, NodeContext, Started};
+use super::open::{self, NodeContext, StartedNode};
 use super::peers::{PeerConnections, REMOVED};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::raft::{ClusterConfig, SyncState};
 use crate::service;
 use crate::transport::nodes::FramedConnection;
 
-/// Where the copy goes until its rows are.
-const FILE: &str = "install.backup";
+/// The temporary file in the data directory that receives the download.
+const DOWNLOAD_FILE: &str = "install.backup";
 
-/// How long to wait before the next try to get one.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The same if this node could not take it. Each try fetches everything, and somebody has to make room first.
-const PAUSE_FOR_ROOM: Duration = Duration::from_secs(15);
-/// A new node that gets none for so long says so.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The delay after the other node failed to provide a snapshot.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a local failure, typically a full disk. Longer, because each attempt downloads everything.
+const RETRY_DELAY_LOCAL_ERROR: Duration = Duration::from_secs(15);
+/// How often a new node warns that it is still waiting for a snapshot.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A copy that lies beside what this node has.
-pub(super) struct Copy {
-    charter: Bytes,
-    /// The last entry that it has.
+/// A downloaded snapshot, staged next to the node's current state.
+pub(super) struct Snapshot {
+    /// The encoded [`ClusterConfig`].
+    cluster_config: Bytes,
+    /// The index of the last entry that the snapshot includes.
     applied: u64,
-    /// Open as long as the leader has to keep what follows.
+    /// The connection to the leader, which retains its journal while this is open.
     source: FramedConnection,
 }
 
-/// Why there is no copy.
-enum NoCopy {
-    /// The other node gives none now. That passes, or another one does.
-    NotGiven(anyhow::Error),
-    /// This node can't take it.
-    NotTaken(anyhow::Error),
+enum FetchError {
+    /// The other node is unreachable, is not the leader, or stopped sending.
+    Remote(anyhow::Error),
+    /// This node cannot store the snapshot, or was removed from the cluster.
+    Local(anyhow::Error),
 }
 
-impl From<anyhow::Error> for NoCopy {
+impl From<anyhow::Error> for FetchError {
     fn from(error: anyhow::Error) -> Self {
-        Self::NotTaken(error)
+        Self::Local(error)
     }
 }
 
-/// Sends another node a copy, if this one leads: the charter, a backup, and an empty frame.
-pub(super) async fn give(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
+/// Sends a snapshot if this node is the leader: the cluster configuration, a backup in chunks, and an empty
+/// frame. Then retains the journal until the follower closes the connection.
+pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
     let journal = Arc::new(());
-    let (reply, copied) = oneshot::channel();
+    let (reply, exported) = oneshot::channel();
     cluster.send_command(NodeCommand::Snapshot(BackupOrder {
         hold: Arc::new(()),
         journal: Some(Arc::clone(&journal)),
@@ -67,13 +70,13 @@ pub(super) async fn give(cluster: &Cluster, mut frames: FramedConnection) -> any
         messages_bytes: 0,
         reply,
     }));
-    let Ok(copied) = copied.await else { return Ok(()) };
-    let mut pieces = Box::pin(service::pieces(copied?, || ()));
-    // Later than the copy, it has all changes of the members that the copy has.
-    let charter = cluster.status().await?.config;
-    frames.send(Bytes::from(prost::Message::encode_to_vec(&charter))).await?;
-    while let Some(piece) = pieces.next().await {
-        frames.send(piece?).await?;
+    let Ok(exported) = exported.await else { return Ok(()) };
+    let mut pieces = Box::pin(service::pieces(exported?, || ()));
+    // Read after the checkpoint was taken, so it includes every configuration change up to that point.
+    let cluster_config = cluster.status().await?.config;
+    frames.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
+    while let Some(chunk) = pieces.next().await {
+        frames.send(chunk?).await?;
     }
     frames.send(Bytes::new()).await?;
     frames.next().await;
@@ -81,142 +84,147 @@ pub(super) async fn give(cluster: &Cluster, mut frames: FramedConnection) -> any
     Ok(())
 }
 
-/// Gets a copy from a node, if that leads. Otherwise the log says why not, and how long to wait before the next try.
+/// Tries to download a snapshot from one node. On failure, logs the reason and returns the retry delay.
 async fn try_fetch(
-    home: &NodeContext,
-    links: &PeerConnections,
+    context: &NodeContext,
+    peers: &PeerConnections,
     (node, address): (u64, &str),
-) -> Result<Copy, Duration> {
-    let path = home.config.data_dir.join(FILE);
-    let fetched = fetch(home, links, (node, address), &path).await;
+) -> Result<Snapshot, Duration> {
+    let path = context.config.data_dir.join(DOWNLOAD_FILE);
+    let fetched = fetch(context, peers, (node, address), &path).await;
     if fetched.is_err() {
-        // Or it takes the room that the next one needs.
+        // Free the space for the next attempt.
         _ = std::fs::remove_file(&path);
     }
     match fetched {
-        Ok(copy) => Ok(copy),
-        Err(NoCopy::NotGiven(error)) => {
-            tracing::info!(address, "no copy of the cluster's state from this node: {error:#}");
-            Err(PAUSE)
+        Ok(snapshot) => Ok(snapshot),
+        Err(FetchError::Remote(error)) => {
+            tracing::info!(address, "this peer did not provide a snapshot: {error:#}");
+            Err(RETRY_DELAY)
         }
-        Err(NoCopy::NotTaken(error)) => {
-            tracing::warn!(address, "no copy of the cluster's state yet: {error:#}");
-            Err(PAUSE_FOR_ROOM)
+        Err(FetchError::Local(error)) => {
+            tracing::warn!(address, "cannot store the snapshot: {error:#}");
+            Err(RETRY_DELAY_LOCAL_ERROR)
         }
     }
 }
 
 async fn fetch(
-    home: &NodeContext,
-    links: &PeerConnections,
+    context: &NodeContext,
+    peers: &PeerConnections,
     (node, address): (u64, &str),
     path: &Path,
-) -> Result<Copy, NoCopy> {
-    let not_given = |why: &'static str| NoCopy::NotGiven(anyhow!(why));
-    let asked = links.request_snapshot(node, address).await;
-    let mut source = asked.map_err(|error| NoCopy::NotGiven(error.into()))?;
-    let charter =
-        source.next().await.and_then(Result::ok).ok_or_else(|| not_given("it does not lead"))?.freeze();
-    if charter == REMOVED {
-        links.mark_removed();
-        return Err(anyhow!("this node is no member any more").into());
+) -> Result<Snapshot, FetchError> {
+    let remote = |reason: &'static str| FetchError::Remote(anyhow!(reason));
+    let requested = peers.request_snapshot(node, address).await;
+    let mut source = requested.map_err(|error| FetchError::Remote(error.into()))?;
+    let cluster_config =
+        source.next().await.and_then(Result::ok).ok_or_else(|| remote("it is not the leader"))?.freeze();
+    if cluster_config == REMOVED {
+        peers.mark_removed();
+        return Err(anyhow!("this node was removed from the cluster").into());
     }
-    let mut file = std::fs::File::create(path).context("this node's disk")?;
+    let mut file = std::fs::File::create(path).context("cannot create the download file")?;
     let mut bytes = 0;
     loop {
-        let piece =
-            source.next().await.and_then(Result::ok).ok_or_else(|| not_given("the copy broke off"))?;
-        if piece.is_empty() {
+        let chunk =
+            source.next().await.and_then(Result::ok).ok_or_else(|| remote("the download was interrupted"))?;
+        if chunk.is_empty() {
             break;
         }
-        bytes += piece.len();
-        file.write_all(&piece).context("this node's disk")?;
+        bytes += chunk.len();
+        file.write_all(&chunk).context("cannot write the download file")?;
     }
     drop(file);
-    let config = Arc::clone(&home.config);
+    let config = Arc::clone(&context.config);
     let path = path.to_owned();
     let built = tokio::task::spawn_blocking(move || {
         let built = store::build_beside(&config.data_dir, &path, &config.store);
         std::fs::remove_file(&path)?;
         anyhow::Ok(built?)
     });
-    let applied = built.await.context("building the state failed")??.applied.index;
-    tracing::info!(bytes, entry = applied, "got a copy of the cluster's state");
-    Ok(Copy { charter, applied, source })
+    let applied = built.await.context("cannot unpack the snapshot")??.applied.index;
+    tracing::info!(bytes, entry = applied, "downloaded a snapshot");
+    Ok(Snapshot { cluster_config, applied, source })
 }
 
-/// Gets a copy for a node that has nothing, however long it takes until somebody leads.
-pub(super) async fn first(home: &NodeContext, links: &PeerConnections, membership: &Membership) -> Copy {
-    let mut told = Instant::now();
+/// Downloads a new node's first snapshot, retrying until one of the seed nodes is the leader.
+pub(super) async fn fetch_initial(
+    context: &NodeContext,
+    peers: &PeerConnections,
+    membership: &Membership,
+) -> Snapshot {
+    let mut last_warning = Instant::now();
     loop {
-        let mut pause = PAUSE;
-        for address in &membership.others {
-            match try_fetch(home, links, (0, address)).await {
-                Ok(copy) => return copy,
-                Err(at_least) => pause = pause.max(at_least),
+        let mut delay = RETRY_DELAY;
+        for address in &membership.seeds {
+            match try_fetch(context, peers, (0, address)).await {
+                Ok(snapshot) => return snapshot,
+                Err(retry_after) => delay = delay.max(retry_after),
             }
         }
-        if told.elapsed() >= PATIENCE {
-            told = Instant::now();
-            let nodes = membership.others.join(", ");
+        if last_warning.elapsed() >= WARNING_INTERVAL {
+            last_warning = Instant::now();
+            let nodes = membership.seeds.join(", ");
             tracing::warn!(
                 nodes,
-                "this node still waits for a copy of the cluster's state: are most of its nodes up?"
+                "still waiting for a snapshot from the leader; is a majority of the nodes up?"
             );
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
-/// Waits until the running node needs a copy, and gets it from whoever leads then.
-pub(super) async fn once_behind(
-    home: &NodeContext,
-    links: &PeerConnections,
-    (mut standing, office, charter): (
+/// Waits until the running node needs a snapshot, and downloads one from the current leader.
+pub(super) async fn fetch_when_needed(
+    context: &NodeContext,
+    peers: &PeerConnections,
+    (mut sync_state, leadership, cluster_config): (
         watch::Receiver<SyncState>,
         watch::Receiver<Leadership>,
         watch::Receiver<ClusterConfig>,
     ),
-) -> Copy {
+) -> Snapshot {
     loop {
-        if standing.wait_for(|standing| *standing == SyncState::NeedsSnapshot).await.is_err() {
+        if sync_state.wait_for(|sync_state| *sync_state == SyncState::NeedsSnapshot).await.is_err() {
             return std::future::pending().await;
         }
-        let leader = if let Leadership::Remote(leader) = *office.borrow() { leader } else { 0 };
-        let address = charter.borrow().address(leader).map(str::to_owned);
-        let mut pause = PAUSE;
+        let leader = if let Leadership::Remote(leader) = *leadership.borrow() { leader } else { 0 };
+        let address = cluster_config.borrow().address(leader).map(str::to_owned);
+        let mut delay = RETRY_DELAY;
         if let Some(address) = address {
-            tracing::info!(
-                "this node was away for so long that it needs a new copy of everything, which it gets now"
-            );
-            match try_fetch(home, links, (leader, &address)).await {
-                Ok(copy) => return copy,
-                Err(at_least) => pause = at_least,
+            tracing::info!("this node is too far behind; downloading a snapshot");
+            match try_fetch(context, peers, (leader, &address)).await {
+                Ok(snapshot) => return snapshot,
+                Err(retry_after) => delay = retry_after,
             }
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
-/// Begins a node with a copy, unless the last one had as much: then it must not lose what it confirmed since.
-pub(super) async fn begin(
-    home: &NodeContext,
-    links: &Arc<PeerConnections>,
-    (copy, last): (Copy, Option<u64>),
-) -> anyhow::Result<Started> {
-    let Copy { charter, applied, source } = copy;
+/// Installs the snapshot and starts a node on it.
+///
+/// `last` is the last index in the stopped node's journal, if it had one. If that is not behind the snapshot,
+/// the snapshot is not installed, because the node would lose entries that it has acknowledged.
+pub(super) async fn install(
+    context: &NodeContext,
+    peers: &Arc<PeerConnections>,
+    (snapshot, last): (Snapshot, Option<u64>),
+) -> anyhow::Result<StartedNode> {
+    let Snapshot { cluster_config, applied, source } = snapshot;
     if last.is_none_or(|last| last < applied) {
-        let config = Arc::clone(&home.config);
-        let taken = tokio::task::spawn_blocking(move || {
-            opening::unlocked(|| store::take_over(&config.data_dir, &charter), true)
+        let config = Arc::clone(&context.config);
+        let installed = tokio::task::spawn_blocking(move || {
+            open::retry_while_locked(|| store::take_over(&config.data_dir, &cluster_config), true)
         });
-        taken.await??;
+        installed.await??;
     }
-    let started = opening::open(home, links, Membership::load(&home.config.data_dir)?).await?;
-    let mut standing = started.1.sync_state.clone();
+    let started = open::open(context, peers, Membership::load(&context.config.data_dir)?).await?;
+    let mut sync_state = started.1.sync_state.clone();
     tokio::spawn(async move {
-        // If the node ends before, it needs another copy.
-        _ = standing.wait_for(|standing| *standing == SyncState::CaughtUp).await;
+        // If the node stops first, release the leader's journal as well.
+        _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
         drop(source);
     });
     Ok(started)

@@ -1,6 +1,8 @@
-//! The charter: who belongs to the cluster, and what else its members agree upon besides the queues.
+//! The replicated cluster configuration: members, access tokens and the feature version.
 //!
-//! It changes when an entry that says so is committed. Each node keeps it beside its journal, as the protobuf message below.
+//! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
+//! as in raft-rs and etcd (the Raft paper, §6, applies it on append). Each node stores the resulting
+//! [`ClusterConfig`] next to its journal, as protobuf.
 
 use std::io;
 
@@ -8,198 +10,199 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState};
 
-use super::log::MEMBERS;
+use super::log::MEMBERS_TAG;
 
-/// The first byte of an entry with all tokens.
-const TOKENS: u8 = 3;
-/// The first byte of an entry with a new level.
-const VERSION: u8 = 4;
+/// First byte of an entry that replaces the token table.
+const TOKENS_TAG: u8 = 3;
+/// First byte of an entry that raises the feature version.
+const FEATURE_VERSION_TAG: u8 = 4;
 
-/// The state that the nodes agree upon besides the queues.
+/// All replicated state other than the queues.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ClusterConfig {
-    /// Names the cluster.
+    /// Random id chosen when the cluster is created; 0 on a standalone server.
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// The entry that changed it last.
+    /// Index of the last log entry that changed the configuration.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// All members.
+    /// All members: voters and learners.
     #[prost(message, repeated, tag = "3")]
     pub nodes: Vec<Node>,
-    /// The number of the next node that joins. None is given twice.
+    /// The id for the next node that joins. Ids are never reused.
     #[prost(uint64, tag = "4")]
     pub next_node_id: u64,
-    /// The numbers of those that vote.
+    /// Ids of the voters.
     #[prost(uint64, repeated, tag = "5")]
     pub voters: Vec<u64>,
-    /// While voters change: who voted before. Both majorities have to agree.
+    /// The old voters during joint consensus (§6), when decisions need a majority of both sets.
     #[prost(uint64, repeated, tag = "6")]
     pub voters_outgoing: Vec<u64>,
-    /// Those that have everything and no vote.
+    /// Ids of the nodes that replicate the log but do not vote.
     #[prost(uint64, repeated, tag = "7")]
     pub learners: Vec<u64>,
-    /// Voters that will be learners once the change is made.
+    /// Outgoing voters that become learners when joint consensus ends.
     #[prost(uint64, repeated, tag = "8")]
     pub learners_next: Vec<u64>,
-    /// The file of tokens.
+    /// The contents of the token file.
     #[prost(bytes = "bytes", tag = "9")]
     pub tokens: Bytes,
-    /// Every member can carry out entries of this level, and leaders write no newer ones.
+    /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) that all members support.
     #[prost(uint32, tag = "10")]
     pub feature_version: u32,
 }
 
-/// A member.
+/// A member of the cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Node {
-    /// Its number.
+    /// The node's id, starting at 1.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Where others reach it: a host and a port.
+    /// The `host:port` at which the other nodes reach it.
     #[prost(string, tag = "2")]
     pub address: String,
 }
 
-/// The part of an entry that describes the nodes, apart from their votes.
+/// The member list after a membership change. Travels in the change's `context`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Nodes {
+pub(super) struct MemberList {
     #[prost(message, repeated, tag = "1")]
     nodes: Vec<Node>,
     #[prost(uint64, tag = "2")]
-    next: u64,
+    next_node_id: u64,
 }
 
-/// How the library has changes of votes.
+/// Wire-compatible with raft-rs's `ConfChangeV2`, but encoded and decoded by prost.
 #[derive(Clone, PartialEq, prost::Message)]
-struct VoterChange {
+struct WireConfChange {
     #[prost(int32, tag = "1")]
     transition: i32,
     #[prost(message, repeated, tag = "2")]
-    changes: Vec<VoteChange>,
+    changes: Vec<WireConfChangeSingle>,
     #[prost(bytes = "vec", tag = "3")]
     context: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct VoteChange {
+struct WireConfChangeSingle {
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
     node: u64,
 }
 
+/// The role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It votes.
+    /// Votes in elections and counts towards the quorum.
     Voter,
-    /// It has everything and does not vote.
+    /// Replicates the log without voting.
     Learner,
 }
 
-/// A change of the charter.
+/// A change to the [`ClusterConfig`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfChange {
-    /// These nodes become voters or learners, or they leave. An empty list completes the last such change.
+    /// Sets the role of each node; `None` removes it. An empty list leaves joint consensus.
     Members(Vec<(Node, Option<Role>)>),
-    /// These are all tokens from now on.
+    /// Replaces the token table.
     Tokens(Bytes),
-    /// Entries may have this level from now on.
+    /// Raises the feature version.
     FeatureVersion(u32),
 }
 
 impl ClusterConfig {
-    /// The charter of a cluster of nodes that all vote.
+    /// A configuration in which all `nodes` are voters.
     #[must_use]
-    pub fn new(cluster: u64, nodes: Vec<Node>) -> Self {
+    pub fn new(cluster_id: u64, nodes: Vec<Node>) -> Self {
         let voters: Vec<u64> = nodes.iter().map(|node| node.id).collect();
-        let next = voters.iter().max().map_or(1, |last| last + 1);
+        let next_node_id = voters.iter().max().map_or(1, |last| last + 1);
         Self {
-            cluster_id: cluster,
+            cluster_id,
             nodes,
-            next_node_id: next,
+            next_node_id,
             voters,
             feature_version: super::FEATURE_VERSION,
             ..Self::default()
         }
     }
 
-    /// Whether voters are being changed.
+    /// Whether the cluster is in joint consensus.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// Where a member is reached.
+    /// The address of node `id`; `None` if it is not a member.
     #[must_use]
-    pub fn address(&self, number: u64) -> Option<&str> {
-        self.nodes.iter().find(|node| node.id == number).map(|node| node.address.as_str())
+    pub fn address(&self, id: u64) -> Option<&str> {
+        self.nodes.iter().find(|node| node.id == id).map(|node| node.address.as_str())
     }
 
-    pub(super) fn votes(&self) -> ConfState {
-        let mut votes = ConfState::from((self.voters.clone(), self.learners.clone()));
-        (votes.voters_outgoing, votes.learners_next) =
+    pub(super) fn conf_state(&self) -> ConfState {
+        let mut conf_state = ConfState::from((self.voters.clone(), self.learners.clone()));
+        (conf_state.voters_outgoing, conf_state.learners_next) =
             (self.voters_outgoing.clone(), self.learners_next.clone());
-        votes
+        conf_state
     }
 
-    /// Members have changed.
-    pub(super) fn decide_members(&mut self, votes: &ConfState, nodes: Option<Nodes>) {
-        (self.voters, self.learners) = (votes.voters.clone(), votes.learners.clone());
+    /// Applies a committed membership change. `nodes` is `None` when the change leaves joint consensus.
+    pub(super) fn apply_members(&mut self, conf_state: &ConfState, nodes: Option<MemberList>) {
+        (self.voters, self.learners) = (conf_state.voters.clone(), conf_state.learners.clone());
         (self.voters_outgoing, self.learners_next) =
-            (votes.voters_outgoing.clone(), votes.learners_next.clone());
-        if let Some(Nodes { nodes, next }) = nodes {
-            (self.nodes, self.next_node_id) = (nodes, next);
+            (conf_state.voters_outgoing.clone(), conf_state.learners_next.clone());
+        if let Some(MemberList { nodes, next_node_id }) = nodes {
+            (self.nodes, self.next_node_id) = (nodes, next_node_id);
         }
     }
 }
 
 impl ConfChange {
-    /// The entry that makes it.
-    pub(super) fn payload(&self, charter: &ClusterConfig) -> Bytes {
+    /// Encodes the change as the payload of a log entry.
+    pub(super) fn payload(&self, config: &ClusterConfig) -> Bytes {
         let (kind, bytes) = match self {
-            Self::Tokens(tokens) => (TOKENS, tokens.to_vec()),
-            Self::FeatureVersion(level) => (VERSION, level.to_be_bytes().to_vec()),
-            Self::Members(changes) if changes.is_empty() => (MEMBERS, Vec::new()),
-            Self::Members(changes) => (MEMBERS, members(charter, changes)),
+            Self::Tokens(tokens) => (TOKENS_TAG, tokens.to_vec()),
+            Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
+            Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
+            Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes)),
         };
         [vec![kind], bytes].concat().into()
     }
 }
 
-fn members(charter: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
-    let ClusterConfig { mut nodes, next_node_id: mut next, .. } = charter.clone();
-    let mut votes = VoterChange::default();
+fn encode_members(config: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> Vec<u8> {
+    let ClusterConfig { mut nodes, mut next_node_id, .. } = config.clone();
+    let mut change = WireConfChange::default();
     for (node, role) in changes {
-        nodes.retain(|known| known.id != node.id);
+        nodes.retain(|member| member.id != node.id);
         if role.is_some() {
             nodes.push(node.clone());
         }
-        next = next.max(node.id + 1);
-        // In the order of the library: a voter, none, a learner.
+        next_node_id = next_node_id.max(node.id + 1);
+        // The values of raft-rs's `ConfChangeType`.
         let kind = match role {
             Some(Role::Voter) => 0,
             None => 1,
             Some(Role::Learner) => 2,
         };
-        votes.changes.push(VoteChange { kind, node: node.id });
+        change.changes.push(WireConfChangeSingle { kind, node: node.id });
     }
     nodes.sort_by_key(|node| node.id);
-    // Several at once need both majorities for a while, until the leader completes it.
-    votes.transition = if changes.len() > 1 { ConfChangeTransition::Explicit as i32 } else { 0 };
-    votes.context = Nodes { nodes, next }.encode_to_vec();
-    votes.encode_to_vec()
+    // Changing several nodes at once needs joint consensus. The leader leaves it on a later tick.
+    change.transition = if changes.len() > 1 { ConfChangeTransition::Explicit as i32 } else { 0 };
+    change.context = MemberList { nodes, next_node_id }.encode_to_vec();
+    change.encode_to_vec()
 }
 
-/// Decodes an entry that changes the nodes: the change of votes for the Raft library, and the [`Nodes`] if it has them.
-pub(super) fn read_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<Nodes>)> {
-    let votes = VoterChange::decode(data.clone()).map_err(io::Error::other)?;
+/// Decodes a membership entry into the change for raft-rs and, if present, the new member list.
+pub(super) fn decode_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<MemberList>)> {
+    let wire = WireConfChange::decode(data.clone()).map_err(io::Error::other)?;
     let mut change = ConfChangeV2::default();
-    change.set_transition(match votes.transition {
+    change.set_transition(match wire.transition {
         0 => ConfChangeTransition::Auto,
         _ => ConfChangeTransition::Explicit,
     });
-    let single = |VoteChange { kind, node }: &VoteChange| {
+    let single = |WireConfChangeSingle { kind, node }: &WireConfChangeSingle| {
         use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
         let mut single = ConfChangeSingle { node_id: *node, ..ConfChangeSingle::default() };
         single.set_change_type(
@@ -207,23 +210,23 @@ pub(super) fn read_members(data: &Bytes) -> io::Result<(ConfChangeV2, Option<Nod
         );
         single
     };
-    change.changes = votes.changes.iter().map(single).collect::<Vec<_>>().into();
-    if votes.context.is_empty() {
+    change.changes = wire.changes.iter().map(single).collect::<Vec<_>>().into();
+    if wire.context.is_empty() {
         return Ok((change, None));
     }
-    let nodes = Nodes::decode(&votes.context[..]).map_err(io::Error::other)?;
+    let nodes = MemberList::decode(&wire.context[..]).map_err(io::Error::other)?;
     Ok((change, Some(nodes)))
 }
 
-/// The level in an entry, if it has one.
-pub(super) fn read_level(payload: &Bytes) -> Option<u32> {
+/// The new feature version, if `payload` is such an entry.
+pub(super) fn decode_feature_version(payload: &Bytes) -> Option<u32> {
     match payload[..] {
-        [VERSION, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
+        [FEATURE_VERSION_TAG, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
         _ => None,
     }
 }
 
-/// The tokens of an entry, if it has any.
-pub(super) fn read_tokens(payload: &Bytes) -> Option<Bytes> {
-    (payload.first() == Some(&TOKENS)).then(|| payload.slice(1..))
+/// The new token table, if `payload` is such an entry.
+pub(super) fn decode_tokens(payload: &Bytes) -> Option<Bytes> {
+    (payload.first() == Some(&TOKENS_TAG)).then(|| payload.slice(1..))
 }

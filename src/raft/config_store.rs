@@ -1,90 +1,114 @@
-//! The charter, which the members agreed upon, and its file beside the journal.
+//! Keeps the committed [`ClusterConfig`] in a file next to the journal.
+//!
+//! Checkpoints do not contain the configuration, so the file must be written before the journal may purge
+//! the entry that changed it.
+//!
+//! Invariant: the file reflects exactly the configuration changes up to [`ClusterConfig::index`].
 
 use std::io;
 
-use bbq_store::{CharterFile, JournalReader};
-use bbq_types::LogId;
+use bbq_store::{CharterFile, Journal, JournalReader};
 use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raft::{Raft, RawNode};
+use raft::RawNode;
+use raft::eraftpb::{Entry, EntryType};
 
+use super::config::{decode_feature_version, decode_members, decode_tokens};
 use super::log::{self, Log};
-use super::{ClusterConfig, RaftError, config};
+use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
-    pub(super) charter: ClusterConfig,
+    pub(super) config: ClusterConfig,
     file: CharterFile,
-    /// The newest entries that this program can carry out.
-    known: u32,
+    /// The feature version of this binary.
+    supported: u32,
 }
 
 impl ConfigStore {
-    /// Reads it. If there is none yet, it is as given.
-    pub(super) fn open(reader: &JournalReader, given: ClusterConfig, known: u32) -> Result<Self, RaftError> {
-        let (file, written) = reader.charter().map_err(RaftError::Disk)?;
-        let is_new = written.is_none();
-        let charter = match written.map(ClusterConfig::decode) {
-            None => given,
-            Some(read) => read.map_err(|error| RaftError::Disk(io::Error::other(error)))?,
+    /// Loads the stored configuration, or stores `initial` if there is none.
+    pub(super) fn open(
+        reader: &JournalReader,
+        initial: ClusterConfig,
+        supported: u32,
+    ) -> Result<Self, RaftError> {
+        let (file, stored) = reader.charter().map_err(RaftError::Disk)?;
+        let is_new = stored.is_none();
+        let config = match stored.map(ClusterConfig::decode) {
+            None => initial,
+            Some(decoded) => decoded.map_err(|error| RaftError::Disk(io::Error::other(error)))?,
         };
-        let mut agreed = Self { charter, file, known };
-        agreed.knows(agreed.charter.feature_version)?;
+        let mut store = Self { config, file, supported };
+        store.check_version(store.config.feature_version)?;
         if is_new {
-            agreed.write()?;
+            store.write()?;
         }
-        Ok(agreed)
+        Ok(store)
     }
 
     fn write(&mut self) -> Result<(), RaftError> {
-        self.file.write(&self.charter.encode_to_vec()).map_err(RaftError::Disk)
+        self.file.write(&self.config.encode_to_vec()).map_err(RaftError::Disk)
     }
 
-    fn knows(&self, level: u32) -> Result<(), RaftError> {
-        let known = self.known;
-        if level > known { Err(RaftError::UnsupportedVersion { agreed: level, known }) } else { Ok(()) }
+    fn check_version(&self, required: u32) -> Result<(), RaftError> {
+        let supported = self.supported;
+        if required > supported { Err(RaftError::UnsupportedVersion { required, supported }) } else { Ok(()) }
     }
 
-    /// These are agreed upon. Most of them are about queues, and were carried out long ago.
-    pub(super) fn decide(&mut self, committed: &[Entry], raft: &mut RawNode<Log>) -> Result<(), RaftError> {
+    /// Applies the configuration changes among `committed`. The other entries were applied on append.
+    pub(super) fn apply(&mut self, committed: &[Entry], raft: &mut RawNode<Log>) -> Result<(), RaftError> {
         let mut changed = false;
-        // A charter that came with a copy may have what these change.
-        let known = self.charter.index;
-        for entry in committed.iter().filter(|entry| entry.index > known) {
+        // A configuration that came with a snapshot may already include some of these entries.
+        let applied = self.config.index;
+        for entry in committed.iter().filter(|entry| entry.index > applied) {
             let malformed = |error| RaftError::Entry { id: log::id(entry), error };
             if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-                let (change, nodes) = config::read_members(&entry.data).map_err(malformed)?;
-                let votes = raft.apply_conf_change(&change)?;
-                self.charter.decide_members(&votes, nodes);
-                raft.mut_store().votes = votes;
-            } else if let Some(tokens) = config::read_tokens(&entry.data) {
-                self.charter.tokens = tokens;
-            } else if let Some(level) = config::read_level(&entry.data) {
-                self.knows(level)?;
-                self.charter.feature_version = level;
+                let (change, nodes) = decode_members(&entry.data).map_err(malformed)?;
+                let conf_state = raft.apply_conf_change(&change)?;
+                self.config.apply_members(&conf_state, nodes);
+                raft.mut_store().conf_state = conf_state;
+            } else if let Some(tokens) = decode_tokens(&entry.data) {
+                self.config.tokens = tokens;
+            } else if let Some(version) = decode_feature_version(&entry.data) {
+                self.check_version(version)?;
+                self.config.feature_version = version;
             } else {
                 continue;
             }
-            self.charter.index = entry.index;
+            self.config.index = entry.index;
             changed = true;
         }
         if changed { self.write() } else { Ok(()) }
     }
 }
 
-/// Finds out by a leader's letter whether some node lost entries that were agreed upon: this one, or the leader.
-pub(super) fn contradiction(raft: &Raft<Log>, letter: &Message) -> Option<RaftError> {
-    let (log, last) = (&raft.raft_log, raft.raft_log.last_index());
-    match letter.get_msg_type() {
-        MessageType::MsgHeartbeat if letter.commit > last => {
-            Some(RaftError::LostEntries { confirmed: letter.commit, last })
+/// Rewrites the stored configuration so that `node` is the only member of the new cluster `cluster_id`, like
+/// etcd's `--force-new-cluster`. Every entry in the journal then counts as committed.
+///
+/// # Errors
+/// If the journal has no stored configuration, or on an I/O error.
+pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::Result<()> {
+    let reader = journal.reader();
+    let (mut file, stored) = reader.charter()?;
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
+    let old = ClusterConfig::decode(stored.ok_or_else(missing)?).map_err(io::Error::other)?;
+    let last = journal.last().index;
+    let mut config = ClusterConfig {
+        index: last,
+        tokens: old.tokens,
+        feature_version: old.feature_version,
+        ..ClusterConfig::new(cluster_id, vec![node])
+    };
+    config.next_node_id = config.next_node_id.max(old.next_node_id);
+    // Purged entries were committed, so the stored configuration already includes them.
+    let first = (old.index + 1).max(journal.first());
+    if first <= last {
+        for record in reader.read(first, last + 1)? {
+            let (_, payload) = record.map_err(io::Error::other)?;
+            if let Some(tokens) = decode_tokens(&payload) {
+                config.tokens = tokens;
+            } else if let Some(version) = decode_feature_version(&payload) {
+                config.feature_version = version;
+            }
         }
-        MessageType::MsgAppend if letter.term >= raft.term => {
-            let index = letter.index;
-            // An agreed entry may not be in the journal yet. Another entry may still be in its place there.
-            let known = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
-            let term = known.filter(|term| *term != letter.log_term)?;
-            Some(RaftError::ConflictingCommit { agreed: LogId { term, index }, last })
-        }
-        _ => None,
     }
+    file.write(&config.encode_to_vec())
 }

@@ -1,5 +1,10 @@
-//! A node's seat: where it hears of its store and of other nodes, and its part in what these agree upon. It keeps the seat whether it leads
-//! or follows.
+//! Connects a [`RaftNode`] to tokio: its timer, the network, the store's events and operator commands.
+//!
+//! The driver has no task of its own. The loop that owns it (the broker on a leader, the node task on a
+//! follower) awaits [`RaftDriver::next`], handles the event, and then calls [`RaftDriver::advance`].
+//!
+//! A standalone server has a driver without a `RaftNode`. It is always the leader, and an entry is committed
+//! as soon as it is durable.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,42 +23,41 @@ use crate::raft::{
     SyncState,
 };
 
-/// How often a member is told that time passes. A leader lets others hear of it each time.
+/// The length of a Raft tick. The leader sends a heartbeat on every tick.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Takes letters to other nodes. It must not wait: what it has no room for is lost, and members can live with that.
+/// Delivers Raft messages to other nodes.
 pub trait Transport: Send + Sync {
-    /// Sends a letter.
-    fn send(&self, letter: RaftMessage);
+    /// Sends `message` without blocking. May drop it: Raft tolerates message loss.
+    fn send(&self, message: RaftMessage);
 }
 
-/// Where letters go, and come from.
+/// A node's outbound and inbound Raft messages.
 pub struct Mailbox {
-    /// To others.
     pub transport: Arc<dyn Transport>,
-    /// From others.
     pub inbound: mpsc::Receiver<RaftMessage>,
 }
 
-/// A command to a node, whether it leads or not.
+/// A command that a node accepts in any role.
 pub enum NodeCommand {
-    /// Begins a cluster, of this node alone.
+    /// Turns a standalone server into a cluster of one node.
     Bootstrap(RaftOptions, oneshot::Sender<Result<(), String>>),
-    /// Changes what the members agree upon besides the queues.
+    /// Proposes a configuration change. Replies when it is committed or has been overwritten.
     ProposeConfChange(ConfChange, oneshot::Sender<Result<(), ProposeError>>),
-    /// Lets another member lead: this one, or the best.
+    /// Transfers leadership to the given node or, with `None`, to the best candidate.
     TransferLeader(Option<u64>),
-    /// Makes a copy of the latest checkpoint for another node, if this one leads. It need not serve callers yet: a cluster may agree on
-    /// nothing before that other node has its copy.
+    /// Exports the latest checkpoint for another node. Only the leader does so, even before it serves
+    /// clients: the cluster may be unable to commit anything until that node has its snapshot.
     Snapshot(BackupOrder),
-    /// Tells how the members are.
+    /// Reports the state of the cluster as this node sees it.
     Status(oneshot::Sender<ClusterStatus>),
-    /// Takes a last checkpoint and ends.
+    /// Shuts the node down.
     Stop,
 }
 
-/// An event that a node receives.
+/// What [`RaftDriver::next`] returns.
 pub(crate) enum DriverEvent {
+    /// `None` if the store's threads have exited.
     Store(Option<StoreEvent>),
     Message(RaftMessage),
     Tick,
@@ -62,19 +66,20 @@ pub(crate) enum DriverEvent {
 
 pub(crate) struct RaftDriver {
     events: mpsc::UnboundedReceiver<StoreEvent>,
-    orders: mpsc::UnboundedReceiver<NodeCommand>,
-    mail: Option<Mailbox>,
-    member: Option<RaftNode>,
+    commands: mpsc::UnboundedReceiver<NodeCommand>,
+    mailbox: Option<Mailbox>,
+    /// `None` on a standalone server.
+    node: Option<RaftNode>,
     ticks: Interval,
-    /// Changes that are not agreed upon yet.
-    changes: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
-    shown: Watchers,
-    /// How late it was at some moment, by the clock of whoever led.
-    time: Option<(Timestamp, Instant)>,
+    /// Proposed configuration changes that are not committed yet.
+    proposals: Vec<(LogId, oneshot::Sender<Result<(), ProposeError>>)>,
+    watchers: Watchers,
+    /// The latest reading of the leader's clock, and when this node saw it.
+    leader_clock: Option<(Timestamp, Instant)>,
     is_stopping: bool,
 }
 
-/// The part of a node's cluster state that the rest of the server sees.
+/// Publishes changes of the Raft state to the rest of the server.
 pub(crate) struct Watchers {
     pub(crate) config: watch::Sender<ClusterConfig>,
     pub(crate) sync_state: watch::Sender<SyncState>,
@@ -87,50 +92,60 @@ impl Default for Watchers {
 }
 
 impl RaftDriver {
-    /// The seat of a node that is alone and stays so.
+    /// A driver for a server that can never join a cluster.
     pub(crate) fn standalone(events: mpsc::UnboundedReceiver<StoreEvent>) -> Self {
         Self::new(events, mpsc::unbounded_channel().1, None, Watchers::default())
     }
 
     pub(crate) fn new(
         events: mpsc::UnboundedReceiver<StoreEvent>,
-        orders: mpsc::UnboundedReceiver<NodeCommand>,
-        mail: Option<Mailbox>,
-        shown: Watchers,
+        commands: mpsc::UnboundedReceiver<NodeCommand>,
+        mailbox: Option<Mailbox>,
+        watchers: Watchers,
     ) -> Self {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let changes = Vec::new();
-        Self { events, orders, mail, member: None, ticks, changes, shown, time: None, is_stopping: false }
+        let proposals = Vec::new();
+        Self {
+            events,
+            commands,
+            mailbox,
+            node: None,
+            ticks,
+            proposals,
+            watchers,
+            leader_clock: None,
+            is_stopping: false,
+        }
     }
 
-    /// From now on, this node is a member.
-    pub(crate) fn join(&mut self, member: RaftNode) {
-        self.shown.config.send_replace(member.config().clone());
-        self.member = Some(member);
+    /// Leaves standalone mode: from now on, entries go through `node`.
+    pub(crate) fn join(&mut self, node: RaftNode) {
+        self.watchers.config.send_replace(node.config().clone());
+        self.node = Some(node);
     }
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn next(&mut self) -> DriverEvent {
-        let Self { events, orders, mail, member, ticks, .. } = self;
-        let is_member = member.is_some();
-        let letter = async {
-            match mail {
-                Some(mail) if is_member => mail.inbound.recv().await,
+        let Self { events, commands, mailbox, node, ticks, .. } = self;
+        let in_cluster = node.is_some();
+        let message = async {
+            match mailbox {
+                Some(mailbox) if in_cluster => mailbox.inbound.recv().await,
                 Some(_) | None => pending().await,
             }
         };
         tokio::select! {
             biased;
             event = events.recv() => DriverEvent::Store(event),
-            Some(order) = orders.recv() => DriverEvent::Command(order),
-            _ = ticks.tick(), if is_member => DriverEvent::Tick,
-            Some(letter) = letter => DriverEvent::Message(letter),
+            Some(command) = commands.recv() => DriverEvent::Command(command),
+            _ = ticks.tick(), if in_cluster => DriverEvent::Tick,
+            Some(message) = message => DriverEvent::Message(message),
             else => pending().await,
         }
     }
 
-    /// The next store event, if one is waiting.
+    /// The next store event, without waiting.
     pub(crate) fn try_store_event(&mut self) -> Option<StoreEvent> {
         self.events.try_recv().ok()
     }
@@ -139,170 +154,166 @@ impl RaftDriver {
         !self.events.is_empty()
     }
 
-    /// Whether this node was told to end.
+    /// Whether [`NodeCommand::Stop`] was received.
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping
     }
 
-    /// This node leads, and it is so late.
+    /// Records this leader's clock. Outgoing messages carry it to the followers.
     pub(crate) fn set_leader_time(&mut self, now: Timestamp) {
-        if self.member.is_some() {
-            self.time = Some((now, Instant::now()));
+        if self.node.is_some() {
+            self.leader_clock = Some((now, Instant::now()));
         }
     }
 
-    /// How late it is, if anybody has led since the start.
+    /// The last leader's clock, extrapolated to now; `None` if no leader was seen since startup.
     pub(crate) fn leader_time(&self) -> Option<Timestamp> {
-        self.time.map(|(told, at)| told.after(at.elapsed().into()))
+        self.leader_clock.map(|(time, at)| time.after(at.elapsed().into()))
     }
 
-    /// Takes in what others say.
-    pub(crate) fn on_message(&mut self, letter: RaftMessage) {
-        let mut next = Some(letter);
-        while let Some(letter) = next {
-            // It may have been on its way for long, so it is no earlier than was told before.
-            if let Some(now) =
-                letter.leader_time().max(self.leader_time()).filter(|_| letter.leader_time().is_some())
-            {
-                self.time = Some((now, Instant::now()));
+    /// Steps Raft with `message` and with every other message that is waiting in the mailbox.
+    pub(crate) fn on_message(&mut self, message: RaftMessage) {
+        let mut next = Some(message);
+        while let Some(message) = next {
+            if let Some(sent_at) = message.leader_time() {
+                // The message may have been delayed, and the clock must not go backwards.
+                let now = self.leader_time().map_or(sent_at, |now| now.max(sent_at));
+                self.leader_clock = Some((now, Instant::now()));
             }
-            if let Some(member) = &mut self.member {
-                member.step(letter);
+            if let Some(node) = &mut self.node {
+                node.step(message);
             }
-            next = self.mail.as_mut().and_then(|mail| mail.inbound.try_recv().ok());
+            next = self.mailbox.as_mut().and_then(|mailbox| mailbox.inbound.try_recv().ok());
         }
     }
 
+    /// Ticks Raft. A leader also finishes joint consensus, promotes learners, raises the feature version,
+    /// and transfers leadership if its disk is nearly full.
     pub(crate) fn on_tick(&mut self, store: &Store) {
-        let Some(member) = &mut self.member else { return };
-        member.tick();
-        member.report_disk(store.disk_room(), store.disk_free_bytes());
-        status::record_metrics(member);
-        if member.leader_term().is_none() {
+        let Some(node) = &mut self.node else { return };
+        node.tick();
+        node.report_disk(store.disk_room(), store.disk_free_bytes());
+        status::record_metrics(node);
+        if node.leader_term().is_none() {
             return;
         }
-        let charter = member.config();
-        let change = if charter.is_joint() { Some(Vec::new()) } else { promotable_learners(member) };
-        // If it can't be now, the next tick tries again.
+        let config = node.config();
+        let change = if config.is_joint() { Some(Vec::new()) } else { promotable_learners(node) };
+        // A rejected proposal is retried on the next tick.
         if let Some(change) = change {
-            _ = member.propose(&ConfChange::Members(change));
+            _ = node.propose(&ConfChange::Members(change));
         }
-        if let Some(level) = member.next_feature_version() {
-            _ = member.propose(&ConfChange::FeatureVersion(level));
+        if let Some(version) = node.next_feature_version() {
+            _ = node.propose(&ConfChange::FeatureVersion(version));
         }
-        if member.is_disk_low(member.id())
-            && let Some(to) = best_transferee(member).filter(|to| !member.is_disk_low(*to))
+        if node.is_disk_low(node.id())
+            && let Some(to) = best_transferee(node).filter(|to| !node.is_disk_low(*to))
         {
-            tracing::warn!(node = to, "this node's disk is nearly full; one with more room takes over");
-            member.transfer_leader(to);
+            tracing::warn!(node = to, "disk is nearly full; transferring leadership to a node with space");
+            node.transfer_leader(to);
         }
     }
 
-    /// The newest entries that all nodes can carry out.
+    /// The feature version that all members support. A leader must not write entries that need a newer one.
     pub(crate) fn feature_version(&self) -> u32 {
-        self.member.as_ref().map_or(FEATURE_VERSION, |member| member.config().feature_version)
+        self.node.as_ref().map_or(FEATURE_VERSION, |node| node.config().feature_version)
     }
 
-    /// Whether the other nodes have room for more messages.
     pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {
-        self.member.as_ref().map_or(PeerDiskSpace::NoAlternative, voters::peer_disk_space)
+        self.node.as_ref().map_or(PeerDiskSpace::NoAlternative, voters::peer_disk_space)
     }
 
-    pub(crate) fn on_command(&mut self, replica: &mut Replica, order: NodeCommand) {
-        match (order, &mut self.member) {
+    pub(crate) fn on_command(&mut self, replica: &mut Replica, command: NodeCommand) {
+        match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,
-            (NodeCommand::Bootstrap(part, reply), None) => {
+            (NodeCommand::Bootstrap(options, reply), None) => {
                 let durable = replica.journal.durable();
-                let founded = RaftNode::new(part, replica, durable);
-                let result = founded.map(|member| self.join(member)).map_err(|error| error.to_string());
-                // The caller may be gone; the cluster stands.
+                let created = RaftNode::new(options, replica, durable);
+                let result = created.map(|node| self.join(node)).map_err(|error| error.to_string());
+                // The cluster exists even if the caller no longer waits for the reply.
                 _ = reply.send(result);
             }
             (NodeCommand::Bootstrap(_, reply), Some(_)) => {
-                _ = reply.send(Err("this node is in a cluster already".into()));
+                _ = reply.send(Err("this node is already in a cluster".into()));
             }
-            (NodeCommand::ProposeConfChange(change, reply), Some(member)) => match member.propose(&change) {
-                Ok(id) => self.changes.push((id, reply)),
-                Err(refused) => _ = reply.send(Err(refused)),
+            (NodeCommand::ProposeConfChange(change, reply), Some(node)) => match node.propose(&change) {
+                Ok(id) => self.proposals.push((id, reply)),
+                Err(error) => _ = reply.send(Err(error)),
             },
             (NodeCommand::ProposeConfChange(_, reply), None) => _ = reply.send(Err(ProposeError::NotLeader)),
-            (NodeCommand::TransferLeader(to), Some(member)) => {
-                if let Some(to) = to.or_else(|| best_transferee(member)) {
-                    member.transfer_leader(to);
+            (NodeCommand::TransferLeader(to), Some(node)) => {
+                if let Some(to) = to.or_else(|| best_transferee(node)) {
+                    node.transfer_leader(to);
                 }
             }
             (NodeCommand::TransferLeader(_), None) => {}
-            // Otherwise whoever asked is told by the end of the way back.
-            (NodeCommand::Snapshot(order), member) => {
-                if member.as_ref().is_some_and(|member| member.leader_term().is_some()) {
-                    replica.store.copy_checkpoint(order);
+            // On a follower, dropping the request closes its reply channel, which tells the requester.
+            (NodeCommand::Snapshot(command), node) => {
+                if node.as_ref().is_some_and(|node| node.leader_term().is_some()) {
+                    replica.store.copy_checkpoint(command);
                 }
             }
-            (NodeCommand::Status(reply), member) => {
-                _ = reply.send(status::cluster_status(replica, member.as_ref()))
+            (NodeCommand::Status(reply), node) => {
+                _ = reply.send(status::cluster_status(replica, node.as_ref()));
             }
         }
     }
 
-    /// Does what follows from all that was heard, and sends what others have to know.
+    /// Processes pending Raft work, sends the resulting messages, and replies to finished proposals.
     pub(crate) fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
-        let Some(member) = &mut self.member else { return Ok(()) };
-        member.advance(replica)?;
-        if let Some(mail) = &self.mail {
-            let now = self.time.filter(|_| member.leader_term().is_some()).map(|(now, _)| now);
-            member
-                .take_messages()
-                .into_iter()
-                .for_each(|letter| mail.transport.send(letter.with_leader_time(now)));
+        let Some(node) = &mut self.node else { return Ok(()) };
+        node.advance(replica)?;
+        if let Some(mailbox) = &self.mailbox {
+            let now = self.leader_clock.filter(|_| node.leader_term().is_some()).map(|(now, _)| now);
+            for message in node.take_messages() {
+                mailbox.transport.send(message.with_leader_time(now));
+            }
         }
-        let charter = member.config();
-        let standing = member.sync_state();
-        self.shown.sync_state.send_if_modified(|known| std::mem::replace(known, standing) != standing);
-        self.shown.config.send_if_modified(|known| {
-            // Its entry tells; the tokens in it may be large, and this runs after every entry.
-            let changed = known.index != charter.index;
+        let config = node.config();
+        let sync_state = node.sync_state();
+        self.watchers
+            .sync_state
+            .send_if_modified(|current| std::mem::replace(current, sync_state) != sync_state);
+        self.watchers.config.send_if_modified(|current| {
+            // Compare only the index: the token table may be large, and this runs after every entry.
+            let changed = current.index != config.index;
             if changed {
-                known.clone_from(charter);
+                current.clone_from(config);
             }
             changed
         });
-        let decided = |(id, reply): &mut (LogId, oneshot::Sender<_>)| {
-            let is_lost = member.log_id(id.index) != Some(*id);
-            (is_lost || id.index <= charter.index || reply.is_closed()).then_some(is_lost)
-        };
-        self.changes.retain_mut(|change| match decided(change) {
-            None => true,
-            Some(is_lost) => {
-                let (_, reply) = std::mem::replace(change, (LogId::default(), oneshot::channel().0));
-                _ = reply.send(if is_lost { Err(ProposeError::NotLeader) } else { Ok(()) });
-                false
-            }
+        let is_overwritten = |id: LogId| node.log_id(id.index) != Some(id);
+        let finished = self.proposals.extract_if(.., |(id, reply)| {
+            is_overwritten(*id) || id.index <= config.index || reply.is_closed()
         });
+        for (id, reply) in finished {
+            _ = reply.send(if is_overwritten(id) { Err(ProposeError::NotLeader) } else { Ok(()) });
+        }
         Ok(())
     }
 
-    /// The place of the next entry, if this node may fill it now.
+    /// The id of the next entry, if this node may append one now. See [`RaftNode::next_log_id`].
     pub(crate) fn next_log_id(&self, replica: &Replica) -> Option<LogId> {
-        match &self.member {
-            Some(member) => member.next_log_id(replica),
+        match &self.node {
+            Some(node) => node.next_log_id(replica),
             None => Some(replica.last().next()),
         }
     }
 
-    /// The election that this node won; the first, if there never was one.
+    /// The current term if this node is the leader. Always `Some(0)` on a standalone server.
     pub(crate) fn leader_term(&self) -> Option<u64> {
-        self.member.as_ref().map_or(Some(0), RaftNode::leader_term)
+        self.node.as_ref().map_or(Some(0), RaftNode::leader_term)
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {
-        self.member.as_ref().and_then(RaftNode::leader)
+        self.node.as_ref().and_then(RaftNode::leader)
     }
 
     pub(crate) fn is_standalone(&self) -> bool {
-        self.member.is_none()
+        self.node.is_none()
     }
 
-    /// Appends an entry whose commands were carried out, at its place.
+    /// Appends an entry whose commands are already applied. `id` comes from [`Self::next_log_id`].
     pub(crate) fn append(
         &mut self,
         replica: &mut Replica,
@@ -310,25 +321,25 @@ impl RaftDriver {
         entry: EntryBuilder,
         awaited: Awaited,
     ) -> Result<(), RaftError> {
-        match &mut self.member {
-            Some(member) => member.append(replica, id, entry, Awaited::Durable)?,
+        match &mut self.node {
+            Some(node) => node.append(replica, id, entry, Awaited::Durable)?,
             None => replica.append(id, entry, awaited).map_err(RaftError::Append)?,
         }
         self.advance(replica)
     }
 
-    /// The last entry of which may leave what follows from it.
+    /// The commit index.
     pub(crate) fn commit_index(&self, replica: &Replica) -> u64 {
-        self.member.as_ref().map_or_else(|| replica.journal.committed(), RaftNode::commit_index)
+        self.node.as_ref().map_or_else(|| replica.journal.committed(), RaftNode::commit_index)
     }
 
-    /// Asks others whether this node still leads: see [`RaftNode::ask`]. Zero if there are none.
+    /// See [`RaftNode::read_index`]. Returns 0 on a standalone server, which needs no confirmation.
     pub(crate) fn read_index(&mut self) -> u64 {
-        self.member.as_mut().map_or(0, RaftNode::read_index)
+        self.node.as_mut().map_or(0, RaftNode::read_index)
     }
 
-    /// The last question that was answered with yes.
+    /// See [`RaftNode::confirmed_read`].
     pub(crate) fn confirmed_read(&self) -> u64 {
-        self.member.as_ref().map_or(0, RaftNode::confirmed_read)
+        self.node.as_ref().map_or(0, RaftNode::confirmed_read)
     }
 }

@@ -1,25 +1,113 @@
-//! How long a node waits for a leader before it wants to lead itself. Not all may wait for the same time, or each votes for itself.
+//! The randomized election timeout (§5.2), derived from a seed.
+//!
+//! raft-rs draws its timeout from the thread's random number generator, which would make simulations
+//! irreproducible. It is therefore configured with the fixed timeout [`ELECTION_TICKS_MAX`]. When this node's
+//! own, shorter timeout expires, the remaining ticks are delivered at once, and raft-rs starts the election.
 
-use raft::{Raft, Storage};
+use raft::{INVALID_ID, RawNode, StateRole, Storage};
 
-/// A node that hears nothing of a leader for so many ticks, and up to as many more, wants to lead.
+/// The shortest election timeout. Also how long a leader may go without hearing from a quorum.
 pub(super) const ELECTION_TICKS: usize = 6;
+/// The longest election timeout.
+pub(super) const ELECTION_TICKS_MAX: usize = 2 * ELECTION_TICKS - 1;
 
-/// Draws the time. The library would take the thread's random numbers, and nothing could be done twice.
-pub(super) struct ElectionTimeout(pub(super) u64);
+pub(super) struct ElectionTimeout {
+    seed: u64,
+}
 
 impl ElectionTimeout {
-    /// The library may have drawn a time of its own.
-    pub(super) fn draw<S: Storage>(&self, raft: &mut Raft<S>) {
-        let drawn =
-            (self.0 ^ raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0x2545_f491_4f6c_dd1d);
-        let more = usize::try_from((drawn >> 33) % 6).unwrap_or_default();
-        raft.set_randomized_election_timeout(ELECTION_TICKS + more);
+    pub(super) fn new(seed: u64) -> Self {
+        Self { seed }
     }
 
-    /// The leader is gone for sure: most of the time is over.
-    pub(super) fn hurry<S: Storage>(&self, raft: &mut Raft<S>) {
-        let left = usize::try_from((self.0 ^ raft.term) % 4).unwrap_or_default();
-        raft.election_elapsed = raft.randomized_election_timeout().saturating_sub(1 + left);
+    /// The timeout during `term`, in `ELECTION_TICKS..=ELECTION_TICKS_MAX`.
+    fn ticks(&self, term: u64) -> usize {
+        let hash = (self.seed ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0x2545_f491_4f6c_dd1d);
+        ELECTION_TICKS + usize::try_from(hash >> 33).unwrap_or_default() % ELECTION_TICKS
+    }
+
+    /// Ticks `node`, and starts an election if the timeout has expired.
+    pub(super) fn tick<S: Storage>(&self, node: &mut RawNode<S>) {
+        node.tick();
+        let elapsed = node.raft.election_elapsed;
+        if node.raft.state != StateRole::Leader && elapsed >= self.ticks(node.raft.term) {
+            for _ in elapsed..ELECTION_TICKS_MAX {
+                node.tick();
+            }
+        }
+    }
+
+    /// Makes a follower forget its leader, so that it grants votes immediately, and shortens the rest of its
+    /// timeout to between 1 and 4 ticks.
+    pub(super) fn on_leader_lost<S: Storage>(&self, node: &mut RawNode<S>) {
+        let term = node.raft.term;
+        // Restarts the election timer. The vote is kept, because the term does not change.
+        node.raft.become_follower(term, INVALID_ID);
+        let remaining = 1 + usize::try_from((self.seed ^ term) % 4).unwrap_or_default();
+        for _ in remaining..self.ticks(term) {
+            node.tick();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use raft::Config;
+    use raft::eraftpb::{Message, MessageType};
+    use raft::storage::MemStorage;
+
+    use super::*;
+
+    /// Node 1 of three, which has voted for node 2 and follows it in term 1.
+    fn follower() -> RawNode<MemStorage> {
+        let config = Config {
+            id: 1,
+            election_tick: ELECTION_TICKS,
+            min_election_tick: ELECTION_TICKS_MAX,
+            max_election_tick: ELECTION_TICKS_MAX + 1,
+            pre_vote: true,
+            ..Config::default()
+        };
+        let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
+        let mut node = RawNode::new(&config, storage, &crate::raft::logger::to_tracing()).unwrap();
+        for kind in [MessageType::MsgRequestVote, MessageType::MsgHeartbeat] {
+            let mut message = Message { from: 2, to: 1, term: 1, ..Message::default() };
+            message.set_msg_type(kind);
+            node.step(message).unwrap();
+        }
+        node
+    }
+
+    fn ticks_until_campaign(timeout: &ElectionTimeout, node: &mut RawNode<MemStorage>) -> usize {
+        let campaigns = |_: &usize| {
+            timeout.tick(node);
+            node.raft.state == StateRole::PreCandidate
+        };
+        (1..100).find(campaigns).expect("the node never campaigned")
+    }
+
+    #[test]
+    fn the_seed_determines_the_timeout() {
+        let mut seen = BTreeSet::new();
+        for timeout in (0..100).map(ElectionTimeout::new) {
+            let ticks = ticks_until_campaign(&timeout, &mut follower());
+            assert_eq!(ticks, timeout.ticks(1));
+            seen.insert(ticks);
+        }
+        assert_eq!(seen, (ELECTION_TICKS..=ELECTION_TICKS_MAX).collect());
+    }
+
+    #[test]
+    fn a_follower_that_loses_its_leader_campaigns_early_and_keeps_its_vote() {
+        let mut seen = BTreeSet::new();
+        for timeout in (0..100).map(ElectionTimeout::new) {
+            let mut node = follower();
+            timeout.on_leader_lost(&mut node);
+            assert_eq!((node.raft.leader_id, node.raft.term, node.raft.vote), (INVALID_ID, 1, 2));
+            seen.insert(ticks_until_campaign(&timeout, &mut node));
+        }
+        assert_eq!(seen, (1..=4).collect());
     }
 }

@@ -1,4 +1,8 @@
-//! The log as the library sees it: the latest entries in memory, older ones in the journal.
+//! The raft-rs [`Storage`]: recent entries from a cache in memory, older ones from the journal.
+//!
+//! This type only reads the journal. The replica writes it when it applies an entry.
+//!
+//! Invariant: the cache holds exactly the entries after `last_uncached`, without gaps.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,38 +16,41 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use super::RaftError;
 
-/// The first byte of an entry that changes who belongs to the cluster.
-pub(super) const MEMBERS: u8 = 2;
+/// First byte of a journal entry that changes the membership.
+pub(super) const MEMBERS_TAG: u8 = 2;
 
-/// Entries that are on disk leave the memory above this.
-const MEMORY_BYTES: usize = 64 << 20;
+/// Above this size, entries that are durable are evicted from the cache.
+const CACHE_BYTES_MAX: usize = 64 << 20;
 
-/// Reads on where the last read ended: a node that catches up takes all entries, in small parts.
+/// A read position in the journal. It is kept between calls, because a follower that catches up reads
+/// consecutive small ranges.
 struct Cursor {
     records: Records,
-    /// A record that was already read.
+    /// The record at the cursor, read ahead.
     next: Option<(LogId, Bytes)>,
 }
 
 pub(super) struct Log {
     journal: JournalReader,
     cursor: RefCell<Option<Cursor>>,
-    unreadable: RefCell<Option<io::Error>>,
-    /// The first entry that the journal has.
-    first: u64,
-    /// The last entry that is on disk only.
-    before: LogId,
-    recent: VecDeque<Entry>,
+    /// See [`Log::defer_error`].
+    read_error: RefCell<Option<io::Error>>,
+    /// The journal's first index at startup.
+    first_index: u64,
+    /// The entry just before the first one in `cache`.
+    last_uncached: LogId,
+    cache: VecDeque<Entry>,
+    /// Total payload size of `cache`.
     bytes: usize,
-    /// The state when this node started.
-    state: HardState,
-    pub(super) votes: ConfState,
+    /// The term, vote and commit index at startup.
+    hard_state: HardState,
+    pub(super) conf_state: ConfState,
 }
 
-/// The entry that the library has of what is in the journal.
+/// Converts a journal record to a raft-rs entry.
 pub(super) fn entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
     let mut entry = Entry { term, index, ..Entry::default() };
-    if payload.first() == Some(&MEMBERS) {
+    if payload.first() == Some(&MEMBERS_TAG) {
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         entry.data = payload.slice(1..);
     } else {
@@ -52,10 +59,10 @@ pub(super) fn entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
     entry
 }
 
-/// The opposite.
+/// The journal payload for `entry`: the inverse of [`entry()`].
 pub(super) fn payload(entry: &Entry) -> Bytes {
     if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-        [&[MEMBERS], &entry.data[..]].concat().into()
+        [&[MEMBERS_TAG], &entry.data[..]].concat().into()
     } else {
         entry.data.clone()
     }
@@ -65,7 +72,7 @@ pub(super) fn id(entry: &Entry) -> LogId {
     LogId { term: entry.term, index: entry.index }
 }
 
-fn refused(error: io::Error) -> Error {
+fn storage_error(error: io::Error) -> Error {
     match error.kind() {
         io::ErrorKind::NotFound => Error::Store(StorageError::Compacted),
         _ => Error::Io(error),
@@ -74,7 +81,7 @@ fn refused(error: io::Error) -> Error {
 
 impl Cursor {
     fn at(journal: &JournalReader, from: u64, until: u64) -> Result<Self> {
-        let records = journal.read(from, until).map_err(refused)?;
+        let records = journal.read(from, until).map_err(storage_error)?;
         let mut cursor = Self { records, next: None };
         cursor.read()?;
         Ok(cursor)
@@ -83,8 +90,8 @@ impl Cursor {
     fn read(&mut self) -> Result<()> {
         let record = self.records.next().transpose();
         self.next = record.map_err(|error| match error {
-            // A checkpoint has purged the segment since the cursor was made.
-            OpenError::Io { error, .. } if error.kind() == io::ErrorKind::NotFound => refused(error),
+            // A checkpoint has purged the segment since the cursor was opened.
+            OpenError::Io { error, .. } if error.kind() == io::ErrorKind::NotFound => storage_error(error),
             OpenError::Corrupt { file, offset, .. } => {
                 Error::Io(io::Error::other(format!("{} is damaged at byte {offset}", file.display())))
             }
@@ -95,78 +102,83 @@ impl Cursor {
 }
 
 impl Log {
-    pub(super) fn new(journal: &Journal, vote: Vote, committed: u64, votes: ConfState) -> Self {
-        let (first, before) = (journal.first(), journal.last());
-        // A node that was alone so far never voted, but its entries have terms.
-        let vote = if vote.term < before.term { Vote { term: before.term, node: 0 } } else { vote };
-        let state = HardState { term: vote.term, vote: vote.node, commit: committed, ..HardState::default() };
+    pub(super) fn new(journal: &Journal, vote: Vote, committed: u64, conf_state: ConfState) -> Self {
+        let (first_index, last_uncached) = (journal.first(), journal.last());
+        // A formerly standalone node has never voted, but its term must not be below that of its log.
+        let vote =
+            if vote.term < last_uncached.term { Vote { term: last_uncached.term, node: 0 } } else { vote };
+        let hard_state =
+            HardState { term: vote.term, vote: vote.node, commit: committed, ..HardState::default() };
         let journal = journal.reader();
         Self {
             journal,
             cursor: RefCell::new(None),
-            unreadable: RefCell::new(None),
-            first,
-            before,
-            recent: VecDeque::new(),
+            read_error: RefCell::new(None),
+            first_index,
+            last_uncached,
+            cache: VecDeque::new(),
             bytes: 0,
-            state,
-            votes,
+            hard_state,
+            conf_state,
         }
     }
 
-    /// The library panics at a read error. It is told that the entry was purged, and `check` reports the error.
-    fn hide(&self, error: Error) -> Error {
+    /// raft-rs panics on a storage I/O error. This reports the entry as compacted instead, and saves the
+    /// error for [`Log::check`].
+    fn defer_error(&self, error: Error) -> Error {
         let Error::Io(error) = error else { return error };
-        self.unreadable.replace(Some(error));
+        self.read_error.replace(Some(error));
         Error::Store(StorageError::Compacted)
     }
 
-    /// Fails after a read error. Then nothing that the library decided since may be stored or sent.
+    /// Returns the deferred read error, if any. In that case raft-rs has acted on a false result, so
+    /// its output must be neither persisted nor sent.
     pub(super) fn check(&self) -> std::result::Result<(), RaftError> {
-        self.unreadable.take().map_or(Ok(()), |error| Err(RaftError::Unreadable(error)))
+        self.read_error.take().map_or(Ok(()), |error| Err(RaftError::Unreadable(error)))
     }
 
     fn last(&self) -> LogId {
-        self.recent.back().map_or(self.before, id)
+        self.cache.back().map_or(self.last_uncached, id)
     }
 
-    /// The place in memory of an entry.
-    fn place(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.before.index + 1)?).ok()
+    /// The position of entry `index` in the cache; `None` if the entry precedes the cache.
+    fn cache_index(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.last_uncached.index + 1)?).ok()
     }
 
-    pub(super) fn id_of(&self, index: u64) -> Result<LogId> {
+    pub(super) fn log_id(&self, index: u64) -> Result<LogId> {
         if index == 0 {
             return Ok(LogId::default());
         }
-        if index == self.before.index {
-            return Ok(self.before);
+        if index == self.last_uncached.index {
+            return Ok(self.last_uncached);
         }
-        let found = match self.place(index) {
-            Some(place) => self.recent.get(place).map(id),
-            None => match self.stored(index, index + 1, 0) {
+        let found = match self.cache_index(index) {
+            Some(position) => self.cache.get(position).map(id),
+            None => match self.read_from_journal(index, index + 1, 0) {
                 Ok(entries) => entries.first().map(id),
-                Err(gone) => {
-                    let before = self.journal.before().map_err(refused)?;
-                    return (before.index == index).then_some(before).ok_or(gone);
+                Err(error) => {
+                    // The journal remembers the id of the last entry that it purged.
+                    let purged = self.journal.before().map_err(storage_error)?;
+                    return (purged.index == index).then_some(purged).ok_or(error);
                 }
             },
         };
         found.ok_or(Error::Store(StorageError::Unavailable))
     }
 
-    /// Entries that are on disk only, until they come to `most` bytes; one at least.
-    fn stored(&self, from: u64, until: u64, most: usize) -> Result<Vec<Entry>> {
+    /// Reads entries `from..until`, up to `max_bytes` of payload, but at least one entry.
+    fn read_from_journal(&self, from: u64, until: u64, max_bytes: usize) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let is_next = |cursor: &Cursor| cursor.next.as_ref().is_some_and(|(id, _)| id.index == from);
         let mut cursor = match self.cursor.take().filter(is_next) {
             Some(cursor) => cursor,
-            None => Cursor::at(&self.journal, from, self.before.index + 1)?,
+            None => Cursor::at(&self.journal, from, self.last_uncached.index + 1)?,
         };
         while let Some((id, payload)) = cursor.next.take_if(|(id, payload)| {
             bytes += payload.len();
-            id.index < until && (entries.is_empty() || bytes <= most)
+            id.index < until && (entries.is_empty() || bytes <= max_bytes)
         }) {
             entries.push(entry(id, &payload));
             cursor.read()?;
@@ -175,35 +187,35 @@ impl Log {
         Ok(entries)
     }
 
-    /// Goes on with these, in place of whatever is there.
+    /// Appends `entries`, replacing any entries at or after the first one's index.
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
         if first.index <= self.last().index {
-            // It may have read what is cut off now.
+            // The cursor may have read ahead into the part that is being replaced.
             self.cursor.take();
         }
-        match self.place(first.index) {
-            Some(place) => {
-                let cut = self.recent.drain(place.min(self.recent.len())..);
-                self.bytes -= cut.map(|entry| entry.data.len()).sum::<usize>();
+        match self.cache_index(first.index) {
+            Some(position) => {
+                let removed = self.cache.drain(position.min(self.cache.len())..);
+                self.bytes -= removed.map(|entry| entry.data.len()).sum::<usize>();
             }
             None => {
-                self.before = self.id_of(first.index - 1)?;
-                self.recent.clear();
+                self.last_uncached = self.log_id(first.index - 1)?;
+                self.cache.clear();
                 self.bytes = 0;
             }
         }
         self.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        self.recent.extend(entries.iter().cloned());
+        self.cache.extend(entries.iter().cloned());
         Ok(())
     }
 
-    /// Lets go of what the journal has, if it is much.
-    pub(super) fn forget(&mut self, durable: u64) {
-        while self.bytes > MEMORY_BYTES
-            && let Some(entry) = self.recent.pop_front_if(|entry| entry.index <= durable)
+    /// Shrinks the cache towards [`CACHE_BYTES_MAX`] by dropping entries up to index `durable`.
+    pub(super) fn evict(&mut self, durable: u64) {
+        while self.bytes > CACHE_BYTES_MAX
+            && let Some(entry) = self.cache.pop_front_if(|entry| entry.index <= durable)
         {
-            self.before = id(&entry);
+            self.last_uncached = id(&entry);
             self.bytes -= entry.data.len();
         }
     }
@@ -211,7 +223,7 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> Result<RaftState> {
-        Ok(RaftState { hard_state: self.state.clone(), conf_state: self.votes.clone() })
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.conf_state.clone() })
     }
 
     fn entries(
@@ -221,19 +233,21 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        let most = max_size.into().and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX);
-        let on_disk = (self.before.index + 1).min(high);
-        let stored = if low < on_disk { self.stored(low, on_disk, most) } else { Ok(Vec::new()) };
-        let mut entries = stored.map_err(|error| self.hide(error))?;
+        let max_bytes =
+            max_size.into().and_then(|max_bytes| usize::try_from(max_bytes).ok()).unwrap_or(usize::MAX);
+        let disk_end = (self.last_uncached.index + 1).min(high);
+        let read_from_journal =
+            if low < disk_end { self.read_from_journal(low, disk_end, max_bytes) } else { Ok(Vec::new()) };
+        let mut entries = read_from_journal.map_err(|error| self.defer_error(error))?;
         let mut next = low + entries.len() as u64;
         let mut bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        // If it stopped before what is in memory, that was enough.
+        // If the journal read stopped at the size limit, `next` precedes the cache and the loop is skipped.
         while next < high
-            && let Some(place) = self.place(next)
+            && let Some(position) = self.cache_index(next)
         {
-            let entry = self.recent.get(place).ok_or(Error::Store(StorageError::Unavailable))?;
+            let entry = self.cache.get(position).ok_or(Error::Store(StorageError::Unavailable))?;
             bytes = bytes.saturating_add(entry.data.len());
-            if !entries.is_empty() && bytes > most {
+            if !entries.is_empty() && bytes > max_bytes {
                 break;
             }
             entries.push(entry.clone());
@@ -243,11 +257,11 @@ impl Storage for Log {
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        self.id_of(index).map(|id| id.term).map_err(|error| self.hide(error))
+        self.log_id(index).map(|id| id.term).map_err(|error| self.defer_error(error))
     }
 
     fn first_index(&self) -> Result<u64> {
-        Ok(self.first)
+        Ok(self.first_index)
     }
 
     fn last_index(&self) -> Result<u64> {
@@ -255,14 +269,15 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> Result<Snapshot> {
-        // Without a state: it says from where on there are entries. Whoever needs more gets it another way.
-        let before = self.journal.before().ok().map(|before| before.min(self.before));
-        let before = before.filter(|before| before.index > 0);
-        let before = before.ok_or(Error::Store(StorageError::SnapshotTemporarilyUnavailable))?;
+        // The snapshot has no data. It only tells the follower where the leader's log starts; the follower
+        // then fetches the state over a separate connection.
+        let purged = self.journal.before().ok().map(|purged| purged.min(self.last_uncached));
+        let purged = purged.filter(|purged| purged.index > 0);
+        let purged = purged.ok_or(Error::Store(StorageError::SnapshotTemporarilyUnavailable))?;
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (before.index, before.term);
-        metadata.set_conf_state(self.votes.clone());
+        (metadata.index, metadata.term) = (purged.index, purged.term);
+        metadata.set_conf_state(self.conf_state.clone());
         Ok(snapshot)
     }
 }

@@ -1,4 +1,8 @@
-//! Letters: what members tell each other, and the bytes that they are on the way.
+//! Messages between Raft nodes, and their wire format.
+//!
+//! A message is a raft-rs `Message` plus the sender's [`NodeReport`] and, from a leader, its clock.
+//! It is encoded with prost: the protobuf 2 decoder that raft-rs uses can be crashed by crafted input
+//! (RUSTSEC-2024-0437), so it must never see bytes from the network.
 
 use bbq_types::{LogId, Timestamp};
 use bytes::Bytes;
@@ -7,29 +11,29 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 
 use super::log;
 
-/// The status that each node reports about itself.
+/// The sender's status, attached to every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// The newest entries that its program can carry out, see [`FEATURE_VERSION`](super::LEVEL).
+    /// The [`FEATURE_VERSION`](super::FEATURE_VERSION) of the sender's binary.
     pub feature_version: u32,
-    /// Its disk is nearly full.
+    /// Whether the sender's disk is nearly full.
     pub disk_low: bool,
-    /// Free bytes on its disk.
+    /// Free bytes on the sender's disk.
     pub disk_free: u64,
 }
 
-/// Something that one member has to tell another. It may be lost, late, or come twice.
+/// A message from one Raft node to another. It may be lost, delayed or duplicated.
 #[derive(Clone, Debug)]
 pub struct RaftMessage {
     pub(super) message: Message,
     pub(super) report: NodeReport,
-    /// How late it is by the leader's clock; zero if another node writes.
+    /// The leader's clock; zero if the sender is not the leader.
     time: Timestamp,
 }
 
-/// A letter as it is sent. The Raft library's own decoder has an exploitable flaw, so it never sees bytes from the network.
+/// The encoding of a [`RaftMessage`]. Tags 1 to 14 hold fields of the raft-rs `Message`.
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireLetter {
+struct WireMessage {
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -43,14 +47,14 @@ struct WireLetter {
     #[prost(uint64, tag = "6")]
     index: u64,
     #[prost(message, repeated, tag = "7")]
-    entries: Vec<SentEntry>,
+    entries: Vec<WireEntry>,
     #[prost(uint64, tag = "8")]
     commit: u64,
     #[prost(uint64, tag = "9")]
     commit_term: u64,
-    /// The term and index before the first entry that the sender has, and who votes.
+    /// The metadata of a `MsgSnapshot`: the entry just before the leader's log, and the membership.
     #[prost(message, optional, tag = "10")]
-    state: Option<SentState>,
+    snapshot: Option<WireSnapshot>,
     #[prost(bool, tag = "11")]
     reject: bool,
     #[prost(uint64, tag = "12")]
@@ -62,15 +66,15 @@ struct WireLetter {
     #[prost(uint64, tag = "15")]
     time: u64,
     #[prost(uint32, tag = "16")]
-    level: u32,
+    feature_version: u32,
     #[prost(bool, tag = "17")]
-    is_full: bool,
+    disk_low: bool,
     #[prost(uint64, tag = "18")]
     disk_free: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct SentEntry {
+struct WireEntry {
     #[prost(uint64, tag = "1")]
     term: u64,
     #[prost(uint64, tag = "2")]
@@ -80,7 +84,7 @@ struct SentEntry {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct SentState {
+struct WireSnapshot {
     #[prost(uint64, tag = "1")]
     term: u64,
     #[prost(uint64, tag = "2")]
@@ -96,7 +100,8 @@ impl RaftMessage {
         Self { message, report, time: Timestamp::default() }
     }
 
-    /// Tells a member that another one closed its connection: mostly its process has ended. It can't come from elsewhere.
+    /// A local notification that node `from` closed its connection, usually because its process exited.
+    /// [`RaftMessage::decode`] rejects this type, so a peer cannot forge it.
     #[must_use]
     pub fn disconnected(from: u64) -> Self {
         let mut message = Message { from, ..Message::default() };
@@ -104,37 +109,37 @@ impl RaftMessage {
         Self::new(message, NodeReport::default())
     }
 
-    /// The same from a leader, whose clock shows this time.
+    /// Attaches the leader's clock. Followers pass `None`.
     #[must_use]
     pub fn with_leader_time(self, time: Option<Timestamp>) -> Self {
         Self { time: time.unwrap_or_default(), ..self }
     }
 
-    /// How late it is by the clock of the leader that wrote it.
+    /// The sender's clock, if the sender was the leader.
     #[must_use]
     pub fn leader_time(&self) -> Option<Timestamp> {
         Some(self.time).filter(|time| *time != Timestamp::default())
     }
 
-    /// The number of the member that has to get it.
+    /// The recipient's node id.
     #[must_use]
     pub fn to(&self) -> u64 {
         self.message.to
     }
 
-    /// The number of the member that wrote it.
+    /// The sender's node id.
     #[must_use]
     pub fn from(&self) -> u64 {
         self.message.from
     }
 
-    /// Whether it brings entries, and may be large.
+    /// Whether the message carries log entries, and may therefore be large.
     #[must_use]
     pub fn has_entries(&self) -> bool {
         !self.message.entries.is_empty()
     }
 
-    /// Its bytes.
+    /// Encodes the message for the wire.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Message {
@@ -152,15 +157,15 @@ impl RaftMessage {
         } = self.message;
         let entry = |entry| {
             let LogId { term, index } = log::id(entry);
-            SentEntry { term, index, payload: log::payload(entry) }
+            WireEntry { term, index, payload: log::payload(entry) }
         };
-        let state = (self.message.get_msg_type() == MessageType::MsgSnapshot).then(|| {
+        let snapshot = (self.message.get_msg_type() == MessageType::MsgSnapshot).then(|| {
             let metadata = self.message.get_snapshot().get_metadata();
-            let votes = metadata.get_conf_state();
-            let (voters, learners) = (votes.voters.clone(), votes.learners.clone());
-            SentState { term: metadata.term, index: metadata.index, voters, learners }
+            let conf_state = metadata.get_conf_state();
+            let (voters, learners) = (conf_state.voters.clone(), conf_state.learners.clone());
+            WireSnapshot { term: metadata.term, index: metadata.index, voters, learners }
         });
-        let sent = WireLetter {
+        let wire = WireMessage {
             kind: self.message.get_msg_type() as i32,
             to,
             from,
@@ -170,44 +175,47 @@ impl RaftMessage {
             entries: self.message.entries.iter().map(entry).collect(),
             commit,
             commit_term,
-            state,
+            snapshot,
             reject,
             reject_hint,
             context: self.message.context.clone(),
             priority,
             time: self.time.0,
-            level: self.report.feature_version,
-            is_full: self.report.disk_low,
+            feature_version: self.report.feature_version,
+            disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
         };
-        sent.encode_to_vec()
+        wire.encode_to_vec()
     }
 
-    /// Reads what another member sent; none if it is no letter.
+    /// Decodes a message from a peer; `None` if it is malformed or has a type that peers never send.
     #[must_use]
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        let sent = WireLetter::decode(bytes).ok()?;
+        let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
-        message.set_msg_type(kind(sent.kind)?);
-        (message.to, message.from, message.term) = (sent.to, sent.from, sent.term);
-        (message.log_term, message.index) = (sent.log_term, sent.index);
-        (message.commit, message.commit_term) = (sent.commit, sent.commit_term);
-        (message.reject, message.reject_hint) = (sent.reject, sent.reject_hint);
-        (message.context, message.priority) = (sent.context, sent.priority);
-        let entry = |SentEntry { term, index, payload }| log::entry(LogId { term, index }, &payload);
-        message.entries = sent.entries.into_iter().map(entry).collect::<Vec<_>>().into();
-        if let Some(SentState { term, index, voters, learners }) = sent.state {
+        message.set_msg_type(kind(wire.kind)?);
+        (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
+        (message.log_term, message.index) = (wire.log_term, wire.index);
+        (message.commit, message.commit_term) = (wire.commit, wire.commit_term);
+        (message.reject, message.reject_hint) = (wire.reject, wire.reject_hint);
+        (message.context, message.priority) = (wire.context, wire.priority);
+        let entry = |WireEntry { term, index, payload }| log::entry(LogId { term, index }, &payload);
+        message.entries = wire.entries.into_iter().map(entry).collect::<Vec<_>>().into();
+        if let Some(WireSnapshot { term, index, voters, learners }) = wire.snapshot {
             let metadata = message.mut_snapshot().mut_metadata();
             (metadata.term, metadata.index) = (term, index);
             metadata.set_conf_state(ConfState::from((voters, learners)));
         }
-        let report =
-            NodeReport { feature_version: sent.level, disk_low: sent.is_full, disk_free: sent.disk_free };
-        Some(Self { message, report, time: Timestamp(sent.time) })
+        let report = NodeReport {
+            feature_version: wire.feature_version,
+            disk_low: wire.disk_low,
+            disk_free: wire.disk_free,
+        };
+        Some(Self { message, report, time: Timestamp(wire.time) })
     }
 }
 
-/// Only what members send each other: the others are what a node tells itself.
+/// Accepts only the message types that nodes exchange, not the local ones such as `MsgHup`.
 fn kind(number: i32) -> Option<MessageType> {
     const KINDS: [MessageType; 13] = [
         MessageType::MsgAppend,
@@ -234,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_letter_arrives_as_it_was_written() {
+    fn messages_survive_encoding_and_decoding() {
         let mut members = Entry { term: 3, index: 8, data: Bytes::from_static(b"who"), ..Entry::default() };
         members.set_entry_type(EntryType::EntryConfChangeV2);
         let commands = Entry { term: 3, index: 9, data: Bytes::from_static(b"\x01what"), ..Entry::default() };
@@ -244,8 +252,8 @@ mod tests {
         message.entries = vec![members, commands].into();
         message.context = Bytes::from_static(b"why");
         let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
-        let read = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
-        assert_eq!((read.message, read.report), (message, report));
+        let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
+        assert_eq!((decoded.message, decoded.report), (message, report));
 
         let mut message = Message { to: 1, from: 2, reject: true, reject_hint: 4, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
@@ -253,12 +261,12 @@ mod tests {
         (metadata.term, metadata.index) = (5, 6);
         metadata.set_conf_state(ConfState::from((vec![1, 2], vec![3])));
         let report = NodeReport { feature_version: 3, disk_low: true, disk_free: 9 };
-        let read = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
-        assert_eq!((read.message, read.report), (message, report));
+        let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
+        assert_eq!((decoded.message, decoded.report), (message, report));
     }
 
     #[test]
-    fn what_a_node_tells_itself_is_no_letter() {
+    fn local_message_types_and_garbage_are_rejected() {
         for kind in [MessageType::MsgHup, MessageType::MsgBeat, MessageType::MsgPropose] {
             let mut message = Message::default();
             message.set_msg_type(kind);

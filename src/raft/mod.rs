@@ -1,34 +1,34 @@
-//! Consensus: a replica that agrees with others on what happened.
+//! Replication with Raft, built on the `raft` crate (raft-rs). The journal is the Raft log.
 //!
-//! An entry is carried out where it is appended: by the leader before the others have it, by the others before it is agreed upon. That it
-//! is *committed* decides two things only: what may leave, and what a checkpoint may take. If the others agree on something else, the
-//! journal is cut off, and the state is built anew.
+//! [`RaftNode`] is the deterministic core, with no task, clock or network. `RaftDriver` connects it to tokio.
+//! [`Replica`](replica::Replica) is the replicated state machine with its storage.
 //!
-//! It has no task, no clock and no network. Whoever owns a [`RaftNode`] says when time passes, hands it what the others and the store's
-//! threads say, and sends its letters. The same calls in the same order do the same.
+//! Unlike in the Raft paper (Ongaro and Ousterhout, 2014; "§" refers to its sections), entries are applied
+//! when they are appended, before they are committed. The commit index only decides which responses may be
+//! sent and what a checkpoint may contain. If a new leader overwrites uncommitted entries, the node truncates
+//! its journal and rebuilds its state from the last checkpoint.
 
 mod config;
 mod config_store;
 mod driver;
 mod election;
-mod force_new;
 mod log;
+mod logger;
 mod message;
 mod node;
-mod outgoing;
 mod peers;
+mod pending;
 pub mod replica;
 mod status;
-mod steps;
 mod voters;
 
 use std::io;
 
 use bbq_types::LogId;
 pub use config::{ClusterConfig, ConfChange, Node, Role};
+pub use config_store::force_new_cluster;
 pub(crate) use driver::{DriverEvent, RaftDriver, Watchers};
 pub use driver::{Mailbox, NodeCommand, Transport};
-pub use force_new::force_new_cluster;
 pub use message::{NodeReport, RaftMessage};
 pub use node::RaftNode;
 pub use peers::SyncState;
@@ -37,84 +37,76 @@ pub(crate) use voters::PeerDiskSpace;
 
 use crate::raft::replica::RecoveryError;
 
-/// The newest entries that this program can carry out. Raise it with each command, setting or field that older programs don't know, and write
-/// that only once [`ClusterConfig::level`] has come to it: until then a node of the cluster may still run an older program.
+/// The newest version of the log's contents that this binary can apply.
+///
+/// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
+/// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached it.
 pub const FEATURE_VERSION: u32 = 3;
 
-/// A node that takes part in consensus.
+/// The parameters of a [`RaftNode`].
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// This node's number, from 1.
+    /// This node's id, starting at 1.
     pub id: u64,
-    /// The charter to use as long as the journal has none.
+    /// The configuration to use if none is stored yet.
     pub initial_config: ClusterConfig,
-    /// Draws how long it waits for a leader. Nodes must not have the same.
+    /// Seeds the randomized election timeout. Must differ between nodes.
     pub seed: u64,
-    /// The newest entries that its program can carry out: [`FEATURE_VERSION`].
+    /// The feature version that this node supports: [`FEATURE_VERSION`], except in tests.
     pub feature_version: u32,
 }
 
-/// Why a member can't go on.
+/// A fatal error: the node must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// Its vote could not be written, or its journal not be read.
-    #[error("cannot take part in elections: {0}")]
+    /// The vote or the cluster configuration could not be read or written.
+    #[error("cannot access the stored vote or cluster configuration: {0}")]
     Disk(io::Error),
+    /// Reading entries from the journal failed.
     #[error(
-        "cannot read old entries of the journal: {0}. Check the disk. If the node does not start again, remove it from the cluster \
-         (`bbq cluster remove`), and let it join anew with an empty data directory"
+        "cannot read old entries of the journal: {0}. Check the disk. If the node does not start again, \
+         remove it from the cluster (`bbq cluster remove`) and rejoin with an empty data directory"
     )]
     Unreadable(io::Error),
-    /// The leader knows something that this program does not.
-    #[error("cannot carry out entry {id} of the leader: {error}; update this node")]
+    /// An entry could not be applied, usually because a newer binary wrote it.
+    #[error("cannot apply the leader's entry {id}: {error}; upgrade this node")]
     Entry { id: LogId, error: io::Error },
-    /// The cluster has agreed on entries that this program does not know.
+    /// The cluster's feature version is newer than this binary's.
     #[error(
-        "the cluster has entries of level {agreed}, and this program knows those up to {known}; update this node"
+        "the cluster uses feature version {required}, but this binary supports only up to {supported}; \
+         upgrade this node"
     )]
-    UnsupportedVersion {
-        /// The level that all other nodes know.
-        agreed: u32,
-        /// The level that this program knows.
-        known: u32,
-    },
+    UnsupportedVersion { required: u32, supported: u32 },
     /// A standalone node could not append an entry.
     #[error(transparent)]
     Append(io::Error),
-    /// Its state could not be built anew.
+    /// The state could not be rebuilt after a truncation.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
+    /// This node's log ends at index `last`, although it had acknowledged entries up to `acknowledged`.
     #[error(
-        "this node had entry {confirmed} and has only {last}: its disk lost what it said was stored. Remove the node from the cluster \
-         (`bbq cluster remove`), and let it join anew with an empty data directory"
+        "this node acknowledged entry {acknowledged}, but its log ends at {last}: its disk lost synced \
+         data. Remove the node from the cluster (`bbq cluster remove`) and rejoin with an empty data \
+         directory"
     )]
-    LostEntries {
-        /// The entry that this node confirmed to the leader.
-        confirmed: u64,
-        /// The last entry that this node has.
-        last: u64,
-    },
-    /// The leader has another entry in a place where this node knows what was agreed upon.
+    LostEntries { acknowledged: u64, last: u64 },
+    /// The leader has a different entry at an index that this node knows to be committed.
     #[error(
-        "the cluster had agreed on entry {agreed}, and its leader has another one there: another node lost what it had confirmed (was an old \
-         copy of its data directory put back?). This node still has everything up to entry {last}. To look at the messages in it, copy its \
-         directory, let the copy go on alone (`bbq cluster force-new DIR`), and start a server with it"
+        "entry {committed} was committed, but the leader has a different entry at that index: another \
+         node lost acknowledged entries (was its data directory restored from an old copy?). This node \
+         still has all entries up to {last}. To inspect its messages, copy its data directory, run \
+         `bbq cluster force-new DIR` on the copy, and start a server on it"
     )]
-    ConflictingCommit {
-        /// The agreed entry, as this node has it.
-        agreed: LogId,
-        /// The last entry that it has.
-        last: u64,
-    },
-    #[error("consensus: {0}")]
+    ConflictingCommit { committed: LogId, last: u64 },
+    #[error("raft: {0}")]
     Library(#[from] raft::Error),
 }
 
-/// Why a change of the members, or of what they share, can't be made now.
+/// Why a [`ConfChange`] was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("this node does not lead the cluster")]
+    #[error("this node is not the leader")]
     NotLeader,
-    #[error("another change of the cluster's members is under way; try again in a moment")]
+    #[error("another membership change is in progress; try again in a moment")]
     Pending,
 }

@@ -1,4 +1,10 @@
-//! A member: drives the library with what it is told, and its replica with what the library decides.
+//! One Raft node: feeds ticks and messages to raft-rs, and applies its `Ready` output to the replica.
+//!
+//! It is deterministic: the same calls in the same order give the same results. The simulation relies on it.
+//!
+//! Invariants:
+//! - The term and vote are durable before any message that depends on them is sent (figure 2).
+//! - A follower acknowledges entries only once they are durable in its journal.
 
 use bbq_store::{Awaited, DiskRoom, EntryBuilder, Vote, Votes};
 use bbq_types::LogId;
@@ -6,189 +12,213 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
-use super::config_store::{self, ConfigStore};
-use super::election::{ELECTION_TICKS, ElectionTimeout};
+use super::config_store::ConfigStore;
+use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::log::{self, Log};
+use super::logger;
 use super::message::{NodeReport, RaftMessage};
-use super::outgoing::OutgoingLetters;
-use super::peers::{PeerTracker, SILENT_TICKS, SyncState, VOTING_TICKS};
-use super::steps::ApplyQueue;
+use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
+use super::pending::{ApplyQueue, OutgoingMessages};
 use super::{ClusterConfig, ConfChange, Node, ProposeError, RaftError, RaftOptions};
 use crate::raft::replica::Replica;
 
-/// A leader lets others hear of it at each tick.
+/// The leader sends a heartbeat on every tick.
 const HEARTBEAT_TICKS: usize = 1;
-/// Entries go to others in letters of this size, and so many before the first is answered. For a node that catches up, all of them may be
-/// read from disk at once, while callers wait.
-const LETTER_BYTES_MAX: u64 = 256 << 10;
-const LETTERS_MAX: usize = 16;
+/// The size limit of one append message.
+const APPEND_BYTES_MAX: u64 = 256 << 10;
+/// Unacknowledged append messages per follower. Kept small: for a follower that is catching up, all of them
+/// may be read from disk in one blocking step.
+const INFLIGHT_APPENDS_MAX: usize = 16;
 
-/// One of the nodes that agree.
+/// A member of a Raft cluster.
 ///
-/// Its replica is not its own, but must always be the same: the leader changes it, see [`RaftNode::next`], and all others follow.
+/// The node does not own its [`Replica`], because the leader's broker applies commands to it directly (see
+/// [`RaftNode::next_log_id`]). Every call must pass the same replica.
 pub struct RaftNode {
     raft: RawNode<Log>,
     votes: Votes,
-    agreed: ConfigStore,
-    others: PeerTracker,
-    forgot: Option<RaftError>,
+    config_store: ConfigStore,
+    peers: PeerTracker,
+    /// An error that `step` detected and the next `advance` returns.
+    fatal: Option<RaftError>,
     report: NodeReport,
-    patience: ElectionTimeout,
-    steps: ApplyQueue,
-    outgoing: OutgoingLetters,
-    /// How many questions were asked, and answered.
-    asked: u64,
-    confirmed: u64,
+    election: ElectionTimeout,
+    apply_queue: ApplyQueue,
+    outgoing: OutgoingMessages,
+    /// The id of the latest ReadIndex request.
+    last_read_id: u64,
+    /// The id of the latest ReadIndex request that a quorum confirmed.
+    confirmed_read_id: u64,
 }
 
 impl RaftNode {
-    /// Lets a replica take part that has just been recovered. `checkpoint` is the last entry that the state files had.
+    /// Starts a node on a freshly recovered replica. `checkpoint` is the last index in its checkpoint.
     ///
     /// # Errors
-    /// If its votes or its charter can't be read.
-    pub fn new(part: RaftOptions, replica: &mut Replica, checkpoint: u64) -> Result<Self, RaftError> {
-        let RaftOptions { id: node, initial_config: charter, seed: luck, feature_version: level } = part;
+    /// If the stored vote or configuration cannot be read, or the cluster's feature version is too new.
+    pub fn new(options: RaftOptions, replica: &mut Replica, checkpoint: u64) -> Result<Self, RaftError> {
+        let RaftOptions { id, initial_config, seed, feature_version } = options;
         let reader = replica.journal.reader();
         let votes = reader.votes().map_err(RaftError::Disk)?;
-        let agreed = ConfigStore::open(&reader, charter, level)?;
-        // Nothing that was not agreed upon is in a checkpoint, or in the charter. With a copy of the leader's state comes a charter that may
-        // be newer.
-        let committed = checkpoint.max(agreed.charter.index.min(replica.last().index));
+        let config_store = ConfigStore::open(&reader, initial_config, feature_version)?;
+        // The checkpoint and the stored configuration reflect only committed entries. A configuration that
+        // came with a snapshot may be ahead of the log, hence the `min`.
+        let committed = checkpoint.max(config_store.config.index.min(replica.last().index));
         replica.journal.commit(committed);
-        let log = Log::new(&replica.journal, votes.latest(), committed, agreed.charter.votes());
+        let log = Log::new(&replica.journal, votes.latest(), committed, config_store.config.conf_state());
         let config = Config {
-            id: node,
+            id,
             applied: committed,
             election_tick: ELECTION_TICKS,
+            // A range of one value disables raft-rs's own randomization; see `ElectionTimeout`.
+            min_election_tick: ELECTION_TICKS_MAX,
+            max_election_tick: ELECTION_TICKS_MAX + 1,
             heartbeat_tick: HEARTBEAT_TICKS,
-            max_size_per_msg: LETTER_BYTES_MAX,
-            max_inflight_msgs: LETTERS_MAX,
+            max_size_per_msg: APPEND_BYTES_MAX,
+            max_inflight_msgs: INFLIGHT_APPENDS_MAX,
             pre_vote: true,
             check_quorum: true,
             ..Config::default()
         };
-        // Its own notes are for those who mend it.
-        let silent = slog::Logger::root(slog::Discard, slog::o!());
-        let mut member = Self {
-            raft: RawNode::new(&config, log, &silent)?,
+        let mut node = Self {
+            raft: RawNode::new(&config, log, &logger::to_tracing())?,
             votes,
-            agreed,
-            others: PeerTracker::new(replica.journal.torn()),
-            forgot: None,
-            report: NodeReport { feature_version: level, ..NodeReport::default() },
-            patience: ElectionTimeout(luck),
-            steps: ApplyQueue::default(),
-            outgoing: OutgoingLetters::default(),
-            asked: 0,
-            confirmed: 0,
+            config_store,
+            peers: PeerTracker::new(replica.journal.torn()),
+            fatal: None,
+            report: NodeReport { feature_version, ..NodeReport::default() },
+            election: ElectionTimeout::new(seed),
+            apply_queue: ApplyQueue::default(),
+            outgoing: OutgoingMessages::default(),
+            last_read_id: 0,
+            confirmed_read_id: 0,
         };
-        if member.agreed.charter.voters == [node] {
-            // There is nobody to wait for.
-            member.raft.campaign()?;
+        if node.config().voters == [id] {
+            // The only voter need not wait for an election timeout.
+            node.raft.campaign()?;
         }
-        member.patience.draw(&mut member.raft.raft);
-        Ok(member)
+        Ok(node)
     }
 
-    /// Time passes: a tenth of a second.
+    /// Advances the node's logical clock by one tick (100 ms in production).
     pub fn tick(&mut self) {
-        self.others.tick();
-        if !self.others.must_abstain() {
-            self.raft.tick();
-            self.patience.draw(&mut self.raft.raft);
+        self.peers.tick();
+        if !self.peers.must_abstain() {
+            self.election.tick(&mut self.raft);
         }
     }
 
-    /// A letter came.
-    pub fn step(&mut self, letter: RaftMessage) {
-        let message = letter.message;
+    /// Handles a message from another node. Call [`RaftNode::advance`] afterwards.
+    pub fn step(&mut self, RaftMessage { message, report, .. }: RaftMessage) {
         let log = &self.raft.raft.raft_log;
-        if let Some(lost) = config_store::contradiction(&self.raft.raft, &message) {
-            self.forgot = Some(lost);
+        if let Some(error) = self.detect_data_loss(&message) {
+            self.fatal = Some(error);
             return;
         }
-        let mut sent = None;
+        let mut append = None;
         match message.get_msg_type() {
             MessageType::MsgUnreachable => return self.on_disconnect(message.from),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
-                if self.others.must_abstain() =>
+                if self.peers.must_abstain() =>
             {
                 return;
             }
             MessageType::MsgSnapshot => {
-                let from = message.get_snapshot().get_metadata();
-                if from.index > log.committed && !log.match_term(from.index, from.term) {
-                    return self.others.fall_behind();
+                let snapshot = message.get_snapshot().get_metadata();
+                if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
+                    // It has no data, so raft-rs must not restore it. The state is fetched separately.
+                    return self.peers.on_snapshot();
                 }
             }
-            MessageType::MsgAppend => sent = Some((message.index, message.log_term, message.commit)),
-            MessageType::MsgHeartbeat => self.others.heartbeat(),
+            MessageType::MsgAppend => append = Some((message.index, message.log_term, message.commit)),
+            MessageType::MsgHeartbeat => self.peers.on_heartbeat(),
             _ => {}
         }
-        self.others.hear(message.from, letter.report);
-        // The library refuses letters of strangers, and letters that came too late.
+        self.peers.on_message(message.from, report);
+        // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
-        self.patience.draw(&mut self.raft.raft);
         let log = &self.raft.raft.raft_log;
-        if let Some((_, _, committed)) = sent.filter(|&(index, term, _)| log.match_term(index, term)) {
-            self.others.catch_up(committed.saturating_sub(log.last_index()));
+        if let Some((_, _, committed)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
+            self.peers.on_append(committed.saturating_sub(log.last_index()));
         }
     }
 
-    /// A node closed its connection. If it led, the others need not wait until it has been silent for long; if it lives, it says so at once.
+    /// Checks a leader's message for proof that this node or the leader has lost committed entries. Raft
+    /// assumes that this cannot happen, so raft-rs would panic or diverge.
+    fn detect_data_loss(&self, message: &Message) -> Option<RaftError> {
+        let raft = &self.raft.raft;
+        let (log, last) = (&raft.raft_log, raft.raft_log.last_index());
+        match message.get_msg_type() {
+            // A heartbeat's commit index never exceeds what the follower has acknowledged.
+            MessageType::MsgHeartbeat if message.commit > last => {
+                Some(RaftError::LostEntries { acknowledged: message.commit, last })
+            }
+            MessageType::MsgAppend if message.term >= raft.term => {
+                let index = message.index;
+                // Ask raft-rs, not the journal, which may still hold an overwritten entry at this index.
+                let committed = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
+                let term = committed.filter(|term| *term != message.log_term)?;
+                Some(RaftError::ConflictingCommit { committed: LogId { term, index }, last })
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a closed connection. If it was the leader's, the election starts early. A leader that is
+    /// still alive reconnects and cancels it with its next heartbeat.
     fn on_disconnect(&mut self, node: u64) {
-        self.others.lose(node);
+        self.peers.on_disconnect(node);
         self.raft.report_unreachable(node);
-        let raft = &mut self.raft.raft;
-        if raft.leader_id == node && raft.state == StateRole::Follower {
-            raft.leader_id = 0;
-            self.patience.hurry(raft);
+        if self.raft.raft.leader_id == node && self.raft.raft.state == StateRole::Follower {
+            self.election.on_leader_lost(&mut self.raft);
         }
     }
 
     /// How far this node is behind the leader.
     #[must_use]
     pub fn sync_state(&self) -> SyncState {
-        if self.leader_term().is_some() { SyncState::CaughtUp } else { self.others.standing() }
+        if self.leader_term().is_some() { SyncState::CaughtUp } else { self.peers.sync_state() }
     }
 
-    /// The place of the next entry, if this node leads and may fill one. Whoever fills it carries its commands out on the replica, and
-    /// then appends it; nothing may come between.
+    /// The id of the next entry, if this node is the leader and ready to append.
+    ///
+    /// The caller applies the entry's commands to the replica and then calls [`RaftNode::append`], without
+    /// ticking or stepping the node in between.
     #[must_use]
     pub fn next_log_id(&self, replica: &Replica) -> Option<LogId> {
         let raft = &self.raft.raft;
         let index = raft.raft_log.last_index();
-        let leads = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
-        // Until something of its own term is agreed upon, it does not know what else is.
-        let may = leads && raft.commit_to_current_term() && self.is_up_to_date(replica);
-        may.then_some(LogId { term: raft.term, index: index + 1 })
+        let is_leader = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
+        // A new leader does not know the commit index until it has committed an entry of its term (§8).
+        let can_append = is_leader && raft.commit_to_current_term() && self.is_up_to_date(replica);
+        can_append.then_some(LogId { term: raft.term, index: index + 1 })
     }
 
-    /// Whether the state is that of the last entry of the log.
+    /// Whether the replica has applied the whole log.
     #[must_use]
     pub fn is_up_to_date(&self, replica: &Replica) -> bool {
         replica.is_ready()
-            && self.steps.are_done()
+            && self.apply_queue.is_drained()
             && replica.last().index == self.raft.raft.raft_log.last_index()
     }
 
-    /// This node's number.
+    /// This node's id.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.raft.raft.id
     }
 
-    /// The election that this node won, while it leads.
+    /// The current term, if this node is the leader.
     #[must_use]
     pub fn leader_term(&self) -> Option<u64> {
         let raft = &self.raft.raft;
         (raft.state == StateRole::Leader).then_some(raft.term)
     }
 
-    /// Appends the entry whose place was [`RaftNode::next`], and whose commands were carried out.
+    /// Appends an entry whose commands are already applied. `id` comes from [`RaftNode::next_log_id`].
     ///
     /// # Errors
-    /// If this node does not lead, or the file for state hashes could not be written.
+    /// If this node is not the leader, or the state hash file cannot be written.
     pub fn append(
         &mut self,
         replica: &mut Replica,
@@ -198,14 +228,14 @@ impl RaftNode {
     ) -> Result<(), RaftError> {
         let data = Bytes::copy_from_slice(entry.payload());
         self.propose_entry(Entry { data, ..Entry::default() })?;
-        self.steps.lead(id);
+        self.apply_queue.push_proposed(id);
         replica.append(id, entry, awaited).map_err(|error| RaftError::Entry { id, error })
     }
 
-    /// Proposes a change of what the members agree upon besides the queues. It is made once the entry that this returns is committed.
+    /// Proposes a configuration change, which takes effect when the returned entry is committed.
     ///
     /// # Errors
-    /// If this node may not propose it now.
+    /// If this node is not the leader, is transferring leadership, or has a membership change in progress.
     pub fn propose(&mut self, change: &ConfChange) -> Result<LogId, ProposeError> {
         let raft = &self.raft.raft;
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
@@ -215,192 +245,199 @@ impl RaftNode {
             return Err(ProposeError::Pending);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
-        self.propose_entry(log::entry(id, &change.payload(&self.agreed.charter)))
+        self.propose_entry(log::entry(id, &change.payload(&self.config_store.config)))
             .map_err(|_| ProposeError::Pending)?;
         Ok(id)
     }
 
-    /// Gives the log its next entry.
+    /// Like `RawNode::propose`, but for an already encoded entry of either type.
     fn propose_entry(&mut self, entry: Entry) -> raft::Result<()> {
         let mut proposal = Message::default();
         proposal.set_msg_type(MessageType::MsgPropose);
         proposal.from = self.id();
         proposal.entries = vec![entry].into();
-        self.raft.raft.step(proposal)
+        self.raft.step(proposal)
     }
 
+    /// The committed cluster configuration.
     #[must_use]
     pub fn config(&self) -> &ClusterConfig {
-        &self.agreed.charter
+        &self.config_store.config
     }
 
-    /// Up to which entry another member has everything, if this node leads, and whether that is heard of.
+    /// The match index of `node` and whether it is reachable; `None` unless this node is the leader.
     #[must_use]
     pub fn progress(&self, node: u64) -> Option<(u64, bool)> {
         let progress = self.raft.raft.prs().get(node).filter(|_| self.leader_term().is_some())?;
         Some((progress.matched, self.is_reachable(node)))
     }
 
-    /// Whether this node hears of another one. Only leaders hear of all the time; others do when there is nobody who leads.
+    /// Whether `node` has sent a message recently. Followers do not talk to each other, so the result is
+    /// meaningful only on the leader or during an election.
     #[must_use]
     pub fn is_reachable(&self, node: u64) -> bool {
-        let silence = if self.leader_term().is_some() { SILENT_TICKS } else { VOTING_TICKS };
-        node == self.id() || self.others.is_heard_of(node, silence)
+        let ticks =
+            if self.leader_term().is_some() { UNREACHABLE_TICKS } else { UNREACHABLE_TICKS_NOT_LEADER };
+        node == self.id() || self.peers.heard_within(node, ticks)
     }
 
-    /// Says how this node's disk is. The others hear of it.
-    pub fn report_disk(&mut self, room: DiskRoom, disk_free: u64) {
-        self.report = NodeReport { disk_low: matches!(room, DiskRoom::Low { .. }), disk_free, ..self.report };
+    /// Updates the disk status that this node attaches to its messages.
+    pub fn report_disk(&mut self, disk_space: DiskRoom, disk_free: u64) {
+        self.report =
+            NodeReport { disk_low: matches!(disk_space, DiskRoom::Low { .. }), disk_free, ..self.report };
     }
 
+    /// The latest report of `node`, which may be this node.
     #[must_use]
     pub fn peer_report(&self, node: u64) -> Option<NodeReport> {
-        if node == self.id() { Some(self.report) } else { self.others.report(node) }
+        if node == self.id() { Some(self.report) } else { self.peers.report(node) }
     }
 
-    /// A higher level of entries, once all members know it.
+    /// The feature version that all members support, if it is higher than the cluster's current one.
     #[must_use]
     pub fn next_feature_version(&self) -> Option<u32> {
-        let known = |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
-        self.agreed
-            .charter
-            .nodes
-            .iter()
-            .map(known)
-            .min()
-            .filter(|known| *known > self.agreed.charter.feature_version)
+        let supported = |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
+        let config = self.config();
+        config.nodes.iter().map(supported).min().filter(|version| *version > config.feature_version)
     }
 
-    /// Asks the others whether this node still leads, and numbers the question. If somebody else does, what this node knows is old. So what
-    /// was read before may leave once [`RaftNode::confirmed`] has come to that number, and what was read is committed. A question may get
-    /// lost; a later one stands for it.
+    /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.
+    ///
+    /// The result of an earlier read may be sent once [`RaftNode::confirmed_read`] reaches that id and the
+    /// entries that it saw are committed. A request can get lost; confirming a later one covers it.
     pub fn read_index(&mut self) -> u64 {
-        self.asked += 1;
-        self.raft.read_index(self.asked.to_be_bytes().to_vec());
-        self.asked
+        self.last_read_id += 1;
+        self.raft.read_index(self.last_read_id.to_be_bytes().to_vec());
+        self.last_read_id
     }
 
-    /// The last question that was answered with yes.
+    /// The highest read id that a quorum has confirmed.
     #[must_use]
     pub fn confirmed_read(&self) -> u64 {
-        self.confirmed
+        self.confirmed_read_id
     }
 
-    /// Does what follows from all that it was told since.
+    /// Processes everything that raft-rs has pending: persists the vote, applies and appends entries, and
+    /// queues messages for [`RaftNode::take_messages`].
     ///
     /// # Errors
-    /// As of the store. Then this node may not go on.
+    /// Any error is fatal.
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         self.raft.store().check()?;
-        self.forgot.take().map_or(Ok(()), Err)?;
+        self.fatal.take().map_or(Ok(()), Err)?;
         loop {
             while self.raft.has_ready() {
                 self.handle_ready(replica)?;
             }
-            self.steps.follow(replica)?;
-            // A committed entry that is not on this disk yet may still change the charter, which has to be written first.
+            self.apply_queue.apply_to(replica)?;
+            // Use raft-rs's applied index, not its commit index: a committed configuration change must be
+            // stored before a checkpoint may cover its entry.
             replica.journal.commit(self.raft.raft.raft_log.applied);
-            for saved in self.outgoing.release(replica.journal.durable()) {
-                self.raft.on_persist_ready(saved);
+            for ready_number in self.outgoing.release(replica.journal.durable()) {
+                self.raft.on_persist_ready(ready_number);
             }
             if !self.raft.has_ready() {
-                self.raft.mut_store().forget(replica.journal.durable());
-                self.patience.draw(&mut self.raft.raft);
+                self.raft.mut_store().evict(replica.journal.durable());
                 return Ok(());
             }
         }
     }
 
-    /// The log has changed, or there is something to say.
+    /// Handles one `Ready`. Its entries are persisted asynchronously; `advance` reports the completion.
     fn handle_ready(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         let mut ready = self.raft.ready();
         self.raft.store().check()?;
         let committed = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
-            // Before anybody hears of it.
+            // The term and vote must be durable before any message is sent.
             let vote = Vote { term: state.term, node: state.vote };
             self.votes.cast(vote).map_err(RaftError::Disk)?;
         }
-        let letters = ready.take_messages();
-        let states = letters.iter().filter(|letter| letter.get_msg_type() == MessageType::MsgSnapshot);
-        let without_entries: Vec<u64> = states.map(|letter| letter.to).collect();
-        self.outgoing.send(letters);
-        for answer in ready.take_read_states() {
-            let question = answer.request_ctx.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
-            self.confirmed = self.confirmed.max(question);
+        let messages = ready.take_messages();
+        let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
+        let needs_snapshot: Vec<u64> = snapshots.map(|message| message.to).collect();
+        self.outgoing.send(messages);
+        for read_state in ready.take_read_states() {
+            let read_id = read_state.request_ctx.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            self.confirmed_read_id = self.confirmed_read_id.max(read_id);
         }
         let entries = ready.take_entries();
         let last = entries.last().map_or(0, |entry| entry.index);
         self.raft.mut_store().append(&entries)?;
-        let missing = self.steps.missing(entries);
-        if let Some(first) = missing.first() {
-            self.outgoing.take_back(first.index);
+        let unapplied = self.apply_queue.unapplied(entries);
+        if let Some(first) = unapplied.first() {
+            self.outgoing.discard_from(first.index);
             if first.index <= replica.last().index {
-                // The log goes on with another's entry: whatever else this node has from there on never happened.
-                replica.truncate(self.raft.store().id_of(first.index - 1)?);
+                // The entry conflicts with this node's log: delete it and all that follow (§5.3).
+                replica.truncate(self.raft.store().log_id(first.index - 1)?);
             }
         }
-        self.steps.replace(missing);
+        self.apply_queue.replace(unapplied);
         self.outgoing.send_after(ready.number(), last, ready.take_persisted_messages());
         self.raft.advance_append_async(ready);
-        self.agreed.decide(&committed, &mut self.raft)?;
+        self.config_store.apply(&committed, &mut self.raft)?;
         self.raft.advance_apply();
-        for node in without_entries {
-            // Nobody sends it: the letter only says that it is needed, and is repeated until the node has it.
+        for node in needs_snapshot {
+            // The message has no data. Reporting a failure makes raft-rs repeat it until the follower has
+            // fetched a snapshot.
             self.raft.report_snapshot(node, SnapshotStatus::Failure);
         }
         Ok(())
     }
 
-    /// Whether a member said that its disk is nearly full.
+    /// Whether `node` last reported a nearly full disk.
     #[must_use]
     pub fn is_disk_low(&self, node: u64) -> bool {
         self.peer_report(node).is_some_and(|report| report.disk_low)
     }
 
-    /// Whether a majority is there and has room on its disks.
+    /// Whether a majority of the voters is reachable and has disk space.
     #[must_use]
     pub fn quorum_has_disk_space(&self) -> bool {
-        let voters = &self.agreed.charter.voters;
-        let has_room = |node: &&u64| self.is_reachable(**node) && !self.is_disk_low(**node);
-        voters.iter().filter(has_room).count() > voters.len() / 2
+        let voters = &self.config_store.config.voters;
+        let can_store = |node: &&u64| self.is_reachable(**node) && !self.is_disk_low(**node);
+        voters.iter().filter(can_store).count() > voters.len() / 2
     }
 
-    /// Letters to the others. A node whose disk is nearly full gets no entries as long as others can store them: it would end.
+    /// Takes the messages that are ready to send.
+    ///
+    /// Entries for a node with a nearly full disk are dropped while a quorum can store them without it,
+    /// because that node would exit if its disk filled up.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let report = self.report;
-        let mut letters: Vec<_> =
+        let mut messages: Vec<_> =
             self.outgoing.take().map(|message| RaftMessage::new(message, report)).collect();
-        letters.retain(|letter| {
-            !(letter.has_entries() && self.is_disk_low(letter.to()) && self.quorum_has_disk_space())
+        messages.retain(|message| {
+            !(message.has_entries() && self.is_disk_low(message.to()) && self.quorum_has_disk_space())
         });
-        letters
+        messages
     }
 
-    /// The last entry that is agreed upon, as far as this node knows. What follows from later ones must not leave.
+    /// The commit index, as far as this node knows.
     #[must_use]
     pub fn commit_index(&self) -> u64 {
         self.raft.raft.raft_log.committed
     }
 
-    /// `None` if the journal has no entry there, or it can't be read.
+    /// The id of the entry at `index`; `None` if there is no such entry or it cannot be read.
     #[must_use]
     pub fn log_id(&self, index: u64) -> Option<LogId> {
-        self.raft.store().id_of(index).ok()
+        self.raft.store().log_id(index).ok()
     }
 
-    /// The last entry of the log.
+    /// The index of the last entry in the log.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.raft.raft.raft_log.last_index()
     }
 
+    /// The leader's id, if known.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         Some(self.raft.raft.leader_id).filter(|&leader| leader != 0)
     }
 
-    /// Lets another one lead.
+    /// Starts transferring leadership to node `to` (Ongaro's dissertation, section 3.10).
     pub fn transfer_leader(&mut self, to: u64) {
         self.raft.transfer_leader(to);
     }

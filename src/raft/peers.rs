@@ -1,4 +1,7 @@
-//! A node's view of the others: which ones it hears from, their reports, and how far it is behind the leader.
+//! What a node has learned from its peers' messages: who is reachable, their latest reports, and how far
+//! this node is behind the leader.
+//!
+//! Time is counted in Raft ticks, which keeps it deterministic.
 
 use std::collections::BTreeMap;
 
@@ -6,52 +9,53 @@ use bbq_store::TornTail;
 
 use super::message::NodeReport;
 
-/// How many ticks a node does not vote whose journal had a torn tail. Mostly nobody was told of what was there. But a disk may have damaged
-/// entries that this node had confirmed, and then those that still have them must choose the leader.
-const TORN_TICKS: u64 = 100;
-/// A node that was not heard of for so many ticks can't be reached.
-pub(super) const SILENT_TICKS: u64 = 5;
-/// The same while nobody leads: nodes only write to each other when one of them wants to.
-pub(super) const VOTING_TICKS: u64 = 25;
-/// A node with no more entries to get than this has all, as far as that matters.
-const LACKS_MAX: u64 = 1000;
+/// How long a node stays out of elections after finding a torn tail in its journal. Usually the tail was
+/// never acknowledged. If the disk damaged acknowledged entries instead, this node's vote could elect a
+/// leader that lacks them (§5.4.1).
+const ABSTAIN_TICKS: u64 = 100;
+/// The leader considers a peer unreachable after this many ticks without a message.
+pub(super) const UNREACHABLE_TICKS: u64 = 5;
+/// The same limit on other nodes. It is longer because they exchange messages only during elections.
+pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
+/// A node at most this many entries behind the commit index counts as caught up.
+const CAUGHT_UP_LAG_MAX: u64 = 1000;
 
-/// After hearing of the leader so often without getting entries, a node has all.
-const QUIET_MIN: u32 = 5;
+/// A node also counts as caught up after more than this many heartbeats without an append.
+const IDLE_HEARTBEATS_MIN: u32 = 5;
 
 /// How far a node is behind the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// It has all entries, or nearly.
+    /// The node has all or nearly all committed entries.
     CaughtUp,
-    /// It gets those that it lacks.
+    /// The node is receiving missing entries.
     CatchingUp,
-    /// The leader does not have them any more, so this node needs a copy of the leader's state.
+    /// The leader has purged entries that the node needs.
     NeedsSnapshot,
 }
 
 pub(super) struct PeerTracker {
-    /// How often time has passed, and when each of them was heard of last.
+    /// Ticks since startup.
     ticks: u64,
-    heard: BTreeMap<u64, u64>,
+    /// The tick of each peer's latest message.
+    last_contact: BTreeMap<u64, u64>,
     reports: BTreeMap<u64, NodeReport>,
-    standing: SyncState,
-    /// How often the leader was heard of since it sent entries last.
-    quiet: u32,
-    /// Until this tick the member does not vote, unless a leader has brought it up to date.
+    sync_state: SyncState,
+    /// Heartbeats since the last append from the leader.
+    idle_heartbeats: u32,
+    /// The node stays out of elections until this tick, or until it has caught up.
     abstains_until: u64,
 }
 
 impl PeerTracker {
-    /// Nobody was heard of yet.
     pub(super) fn new(torn: Option<&TornTail>) -> Self {
         Self {
             ticks: 0,
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             reports: BTreeMap::new(),
-            standing: SyncState::CatchingUp,
-            quiet: 0,
-            abstains_until: if torn.is_some() { TORN_TICKS } else { 0 },
+            sync_state: SyncState::CatchingUp,
+            idle_heartbeats: 0,
+            abstains_until: if torn.is_some() { ABSTAIN_TICKS } else { 0 },
         }
     }
 
@@ -59,48 +63,46 @@ impl PeerTracker {
         self.ticks += 1;
     }
 
-    pub(super) fn hear(&mut self, node: u64, report: NodeReport) {
-        self.heard.insert(node, self.ticks);
+    pub(super) fn on_message(&mut self, node: u64, report: NodeReport) {
+        self.last_contact.insert(node, self.ticks);
         self.reports.insert(node, report);
     }
 
-    /// It closed its connection.
-    pub(super) fn lose(&mut self, node: u64) {
-        self.heard.remove(&node);
+    pub(super) fn on_disconnect(&mut self, node: u64) {
+        self.last_contact.remove(&node);
     }
 
-    /// The leader wrote, and sent no entries.
-    pub(super) fn heartbeat(&mut self) {
-        self.quiet += 1;
-        // It would have sent what the member lacks.
-        if self.quiet > QUIET_MIN && self.standing == SyncState::CatchingUp {
-            self.standing = SyncState::CaughtUp;
+    pub(super) fn on_heartbeat(&mut self) {
+        self.idle_heartbeats += 1;
+        // The leader would have sent any missing entries by now.
+        if self.idle_heartbeats > IDLE_HEARTBEATS_MIN && self.sync_state == SyncState::CatchingUp {
+            self.sync_state = SyncState::CaughtUp;
         }
     }
 
-    /// The leader sent entries, and the member lacks so many more.
-    pub(super) fn catch_up(&mut self, lacks: u64) {
-        self.quiet = 0;
-        self.standing = if lacks <= LACKS_MAX { SyncState::CaughtUp } else { SyncState::CatchingUp };
+    /// Records an accepted append, after which the log is `lag` entries short of the leader's commit index.
+    pub(super) fn on_append(&mut self, lag: u64) {
+        self.idle_heartbeats = 0;
+        self.sync_state = if lag <= CAUGHT_UP_LAG_MAX { SyncState::CaughtUp } else { SyncState::CatchingUp };
     }
 
-    /// The leader can't send what the member lacks.
-    pub(super) fn fall_behind(&mut self) {
-        self.standing = SyncState::NeedsSnapshot;
+    /// Records that the leader offered a snapshot instead of entries.
+    pub(super) fn on_snapshot(&mut self) {
+        self.sync_state = SyncState::NeedsSnapshot;
     }
 
-    pub(super) fn standing(&self) -> SyncState {
-        self.standing
+    pub(super) fn sync_state(&self) -> SyncState {
+        self.sync_state
     }
 
-    /// Whether the member must take no part in elections.
+    /// Whether the node must neither vote nor campaign; see [`ABSTAIN_TICKS`].
     pub(super) fn must_abstain(&self) -> bool {
-        self.ticks < self.abstains_until && self.standing != SyncState::CaughtUp
+        self.ticks < self.abstains_until && self.sync_state != SyncState::CaughtUp
     }
 
-    /// Whether a node was heard of in the last `silence` ticks.
-    pub(super) fn is_heard_of(&self, node: u64, silence: u64) -> bool {
-        self.heard.get(&node).is_some_and(|heard| heard + silence > self.ticks)
+    /// Whether `node` sent a message in the last `window` ticks.
+    pub(super) fn heard_within(&self, node: u64, window: u64) -> bool {
+        self.last_contact.get(&node).is_some_and(|tick| tick + window > self.ticks)
     }
 
     pub(super) fn report(&self, node: u64) -> Option<NodeReport> {

@@ -1,4 +1,6 @@
-//! The cluster as one node sees it: for `bbq cluster status`, and for metrics.
+//! A node's view of the cluster, for `bbq cluster status` and the `bbq_cluster_*` metrics.
+//!
+//! Only the leader knows every member's progress. A follower reports the configuration and its own log.
 
 use crate::raft::replica::Replica;
 use crate::raft::{ClusterConfig, NodeReport, RaftNode};
@@ -6,14 +8,14 @@ use crate::raft::{ClusterConfig, NodeReport, RaftNode};
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// Its members, and who votes.
+    /// The default value on a standalone server.
     pub config: ClusterConfig,
     pub leader: Option<u64>,
-    /// The last entry.
+    /// The index of this node's last entry.
     pub last_index: u64,
-    /// The last entry that is agreed upon.
     pub commit_index: u64,
-    /// All nodes, unless another one leads: nodes that follow don't write to each other.
+    /// The status of every member. Empty on a follower that has a leader: followers do not talk to each
+    /// other.
     pub nodes: Vec<NodeStatus>,
 }
 
@@ -21,42 +23,43 @@ pub struct ClusterStatus {
 #[derive(Clone, Copy, Debug)]
 pub struct NodeStatus {
     pub id: u64,
-    /// It has everything up to this entry; 0 unless this node leads.
+    /// The highest index known to be replicated on the node; 0 unless this node is the leader.
     pub match_index: u64,
-    /// Whether this node hears of it.
+    /// Whether the node has sent a message recently.
     pub is_reachable: bool,
-    /// The last that it told of itself.
+    /// The node's latest report.
     pub report: NodeReport,
 }
 
 impl ClusterStatus {
+    /// The status of the member with id `node`, if known.
     #[must_use]
     pub fn node(&self, node: u64) -> Option<&NodeStatus> {
-        self.nodes.iter().find(|known| known.id == node)
+        self.nodes.iter().find(|status| status.id == node)
     }
 }
 
-/// Sets the gauges of the cluster. Each needs somebody if it stays so.
-pub(super) fn record_metrics(member: &RaftNode) {
-    let last = member.last_index();
-    let (silent, behind) = progress(member).fold((0, 0), |(silent, behind), node| {
-        (silent + u64::from(!node.is_reachable), last.saturating_sub(node.match_index).max(behind))
+/// Updates the `bbq_cluster_*` gauges.
+pub(super) fn record_metrics(raft: &RaftNode) {
+    let last = raft.last_index();
+    let (unreachable, max_lag) = progress(raft).fold((0, 0), |(unreachable, max_lag), node| {
+        (unreachable + u64::from(!node.is_reachable), last.saturating_sub(node.match_index).max(max_lag))
     });
     let gauges = [
-        ("bbq_cluster_is_leader", member.leader_term().is_some().into()),
-        ("bbq_cluster_has_leader", member.leader().is_some().into()),
-        ("bbq_cluster_nodes", member.config().nodes.len() as u64),
-        ("bbq_cluster_unreachable_nodes", silent),
-        ("bbq_cluster_entries_behind", behind),
+        ("bbq_cluster_is_leader", raft.leader_term().is_some().into()),
+        ("bbq_cluster_has_leader", raft.leader().is_some().into()),
+        ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
+        ("bbq_cluster_unreachable_nodes", unreachable),
+        ("bbq_cluster_entries_behind", max_lag),
     ];
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);
     }
 }
 
-pub(super) fn cluster_status(replica: &Replica, member: Option<&RaftNode>) -> ClusterStatus {
+pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
     let last = replica.last().index;
-    let Some(member) = member else {
+    let Some(raft) = raft else {
         let committed = replica.journal.committed();
         return ClusterStatus {
             config: ClusterConfig::default(),
@@ -66,26 +69,21 @@ pub(super) fn cluster_status(replica: &Replica, member: Option<&RaftNode>) -> Cl
             nodes: Vec::new(),
         };
     };
-    let (charter, nodes) = (member.config().clone(), progress(member).collect());
+    let (config, nodes) = (raft.config().clone(), progress(raft).collect());
     ClusterStatus {
-        leader: member.leader(),
+        leader: raft.leader(),
         last_index: last,
-        commit_index: member.commit_index(),
+        commit_index: raft.commit_index(),
         nodes,
-        config: charter,
+        config,
     }
 }
 
-fn progress(member: &RaftNode) -> impl Iterator<Item = NodeStatus> {
-    let follows = member.leader().is_some() && member.leader_term().is_none();
-    let nodes = member.config().nodes.iter().map(|node| node.id).filter(move |_| !follows);
+fn progress(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
+    let is_follower = raft.leader().is_some() && raft.leader_term().is_none();
+    let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
     nodes.map(|node| {
-        let (entry, is_heard_of) = member.progress(node).unwrap_or_else(|| (0, member.is_reachable(node)));
-        NodeStatus {
-            id: node,
-            match_index: entry,
-            is_reachable: is_heard_of,
-            report: member.peer_report(node).unwrap_or_default(),
-        }
+        let (match_index, is_reachable) = raft.progress(node).unwrap_or_else(|| (0, raft.is_reachable(node)));
+        NodeStatus { id: node, match_index, is_reachable, report: raft.peer_report(node).unwrap_or_default() }
     })
 }

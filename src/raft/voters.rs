@@ -1,52 +1,58 @@
-//! Decides which nodes of a cluster should vote, and which should lead.
+//! The leader's policies: which learners to promote, and to which voter to transfer leadership.
+//!
+//! Both depend on the peers' replication progress, which only the leader knows.
 
 use crate::raft::{Node, RaftNode, Role};
 
+/// Whether the other nodes have disk space. The leader uses it to decide how to reject publishes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PeerDiskSpace {
+    /// No other voter with free space could take over, for example on a standalone server.
     #[default]
     NoAlternative,
+    /// Another voter has free space and could become the leader.
     Available,
+    /// A disk is nearly full, and the reachable voters with free space are not a majority.
     Exhausted,
 }
 
-/// A learner may vote when it lacks no more entries than this.
-const LEARNER_LACKS_MAX: u64 = 1000;
+/// A learner can be promoted when it is at most this many entries behind.
+const LEARNER_LAG_MAX: u64 = 1000;
 
-/// The best next leader: it is alive, has disk space, and lacks the fewest entries.
-pub(super) fn best_transferee(member: &RaftNode) -> Option<u64> {
-    let others = member.config().voters.iter().copied().filter(|&node| node != member.id());
-    let known = others.filter_map(|node| {
-        member.progress(node).map(|(has, lives)| ((lives, !member.is_disk_low(node), has), node))
+/// The best voter to take over: prefers reachable nodes, then those with disk space, then the longest log.
+pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
+    let peers = raft.config().voters.iter().copied().filter(|&node| node != raft.id());
+    let ranked = peers.filter_map(|node| {
+        raft.progress(node).map(|(matched, reachable)| ((reachable, !raft.is_disk_low(node), matched), node))
     });
-    known.max().map(|(_, node)| node)
+    ranked.max().map(|(_, node)| node)
 }
 
-/// Learners that should vote from now on, so that an odd number does. Two voters are worse than one: both must live.
-pub(super) fn promotable_learners(member: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
-    let charter = member.config();
-    let last = member.last_index();
-    // A learner that has nothing yet is still getting its copy, however short the journal is.
-    let has_all = |node: &&Node| {
-        charter.learners.contains(&node.id)
-            && member
-                .progress(node.id)
-                .is_some_and(|(has, lives)| lives && has > 0 && has + LEARNER_LACKS_MAX >= last)
+/// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
+/// available than one, because both must be up.
+pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
+    let config = raft.config();
+    let last = raft.last_index();
+    // A learner with match index 0 is still fetching its snapshot, however short the log is.
+    let is_caught_up = |node: &&Node| {
+        config.learners.contains(&node.id)
+            && raft.progress(node.id).is_some_and(|(matched, reachable)| {
+                reachable && matched > 0 && matched + LEARNER_LAG_MAX >= last
+            })
     };
-    let mut ready: Vec<_> = charter.nodes.iter().filter(has_all).cloned().collect();
-    if (charter.voters.len() + ready.len()).is_multiple_of(2) {
+    let mut ready: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
+    if (config.voters.len() + ready.len()).is_multiple_of(2) {
         ready.pop();
     }
     (!ready.is_empty()).then(|| ready.into_iter().map(|node| (node, Some(Role::Voter))).collect())
 }
 
-/// Whether the other nodes have room for more messages.
-pub(super) fn peer_disk_space(member: &RaftNode) -> PeerDiskSpace {
-    // Without a full disk it is a matter of connections, and passes.
-    let is_any_full = member.config().voters.iter().any(|node| member.is_disk_low(*node));
-    if is_any_full && !member.quorum_has_disk_space() {
+pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {
+    // If no disk is full, a missing quorum is a connectivity problem and not reported here.
+    let any_disk_low = raft.config().voters.iter().any(|node| raft.is_disk_low(*node));
+    if any_disk_low && !raft.quorum_has_disk_space() {
         PeerDiskSpace::Exhausted
-    } else if best_transferee(member).is_some_and(|node| !member.is_disk_low(node)) {
+    } else if best_transferee(raft).is_some_and(|node| !raft.is_disk_low(node)) {
         PeerDiskSpace::Available
     } else {
         PeerDiskSpace::NoAlternative

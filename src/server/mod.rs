@@ -32,7 +32,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::broker::{self, QueueMetrics};
 use crate::cluster::{
-    self, Administration, BuildStack, Cluster, Hooks, Membership, NodeContext, PeerConnections, Route, Router,
+    self, BuildStack, Cluster, ClusterAdmin, Hooks, Membership, NodeContext, PeerConnections, Route, Router,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, PlaintextAddress};
@@ -241,7 +241,7 @@ fn build(
         *locked(&health) = Some(reporter);
         stack::build(
             &config,
-            (&services, ClusterServer::new(Arc::new(Administration(cluster)))),
+            (&services, ClusterServer::new(Arc::new(ClusterAdmin(cluster)))),
             health_service,
             Arc::clone(&authenticator),
             follow.clone(),
@@ -299,7 +299,7 @@ async fn stop(
     if cluster.handle().is_some() && cluster.config().voters.len() > 1 {
         tracing::info!("another node takes over");
         if let Err(error) =
-            service::ClusterControl::transfer_leader(&Administration(Arc::clone(cluster)), 0).await
+            service::ClusterControl::transfer_leader(&ClusterAdmin(Arc::clone(cluster)), 0).await
         {
             tracing::warn!(%error, "no other node took over; one will once this one is gone");
         }

@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 
 use super::{stack, tokens};
 use crate::broker::{self, Handle};
-use crate::cluster::{Administration, Cluster, Hooks, NodeContext, PeerConnections, Stack};
+use crate::cluster::{Cluster, ClusterAdmin, Hooks, NodeContext, PeerConnections, Stack};
 use crate::config::Config;
 use crate::middleware::identity::{Grant, Permission, QueuePattern};
 use crate::middleware::tokens::TokenTable;
@@ -46,7 +46,7 @@ impl Rig {
             build_stack: Box::new(|_, _| unreachable!("it is no node")),
             on_addresses: Box::new(|_| ()),
         };
-        let cluster = ClusterServer::new(Arc::new(Administration(Cluster::new(
+        let cluster = ClusterServer::new(Arc::new(ClusterAdmin(Cluster::new(
             home,
             PeerConnections::new(),
             Arc::clone(&authenticator),

@@ -227,7 +227,7 @@ async fn newer_entries_wait_until_all_nodes_know_them() {
     cluster.level = FEATURE_VERSION;
     let refused = cluster.try_start(1, Some(ClusterConfig::default())).unwrap_err();
     assert!(
-        matches!(refused, NodeError::Raft(RaftError::UnsupportedVersion { agreed, known: FEATURE_VERSION }) if agreed == FEATURE_VERSION + 1),
+        matches!(refused, NodeError::Raft(RaftError::UnsupportedVersion { required, supported: FEATURE_VERSION }) if required == FEATURE_VERSION + 1),
         "{refused}"
     );
     cluster.stop().await;
@@ -373,6 +373,6 @@ async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
     let contradicted = &mut cluster.members[usize::try_from(leader).unwrap() - 1];
     let ended = tokio::time::timeout(StdDuration::from_secs(60), contradicted.take().unwrap().task);
     let why = ended.await.expect("it ends").unwrap().unwrap_err().to_string();
-    assert!(why.contains("another node lost what it had confirmed"), "{why}");
+    assert!(why.contains("another node lost acknowledged entries"), "{why}");
     cluster.stop().await;
 }

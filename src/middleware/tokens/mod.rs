@@ -83,8 +83,8 @@ pub struct TokenTable {
 /// Tells others of what the file will say, before it does. Blocks.
 pub struct Replicate(pub Tell);
 
-/// Takes all that the file will say, and its version.
-pub type Tell = Box<dyn Fn(&[u8], u32) -> io::Result<()> + Send + Sync>;
+/// Takes all that the file will say.
+pub type Tell = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
 impl fmt::Debug for Replicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -282,7 +282,7 @@ impl TokenTable {
 
     fn commit(&self, tokens: TokensById) -> io::Result<()> {
         if let Some(Replicate(share)) = self.share.get() {
-            share(&file::contents(&tokens)?, file::version(&tokens))?;
+            share(&file::contents(&tokens)?)?;
         }
         file::write(&self.path, &tokens)?;
         self.set(tokens);

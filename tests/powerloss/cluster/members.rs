@@ -58,7 +58,7 @@ async fn nodes_are_updated_one_after_the_other_while_clients_work() {
         cluster.server(2).signal(Signal::TERM);
         cluster.until_ended(2).await;
         let why = cluster.refused(2).await;
-        assert!(why.contains("update this node"), "{why}");
+        assert!(why.contains("upgrade this node"), "{why}");
     }
 }
 
@@ -203,7 +203,7 @@ async fn a_node_that_was_away_for_long_gets_a_copy_and_a_removed_one_ends() {
         cluster.until_it_has_all(away).await;
     });
     assert!(
-        cluster.server(away).log().contains("a new copy of everything"),
+        cluster.server(away).log().contains("too far behind; downloading a snapshot"),
         "{}",
         cluster.server(away).log()
     );
@@ -214,7 +214,7 @@ async fn a_node_that_was_away_for_long_gets_a_copy_and_a_removed_one_ends() {
     cluster.remove(removed).await;
     cluster.until_ended(removed).await;
     let log = cluster.server(removed).log();
-    assert!(log.lines().last().unwrap().contains("taken out of its cluster"), "{log}");
+    assert!(log.lines().last().unwrap().contains("removed from its cluster"), "{log}");
     client.publish("q", "it goes on").await.unwrap();
 }
 
@@ -227,7 +227,7 @@ async fn a_learner_that_was_removed_while_it_was_down_ends() {
     learner.kill().await;
     first.run(&["cluster", "remove", "2"]).await.ok();
     let output = learner.again().run().await;
-    assert!(output.stderr.contains("taken out of its cluster"), "{}", output.stderr);
+    assert!(output.stderr.contains("removed from its cluster"), "{}", output.stderr);
 }
 
 /// Whichever node is asked, only a token counts, whatever else a caller says.
@@ -335,7 +335,7 @@ async fn a_node_that_found_out_that_it_lost_entries_does_not_start_again() {
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&old, &data).unwrap();
     let why = node.again().run().await.stderr;
-    assert!(why.contains("its disk lost what it said") && !why.contains("start again"), "{why}");
+    assert!(why.contains("its disk lost synced data") && !why.contains("start again"), "{why}");
     drop(leader);
     let why = node.again().run().await.stderr;
     assert!(why.contains("its vote could make the cluster lose them"), "{why}");

@@ -1,11 +1,14 @@
-//! A replica: the engine, and the store that keeps what the engine knows. Every node has one.
+//! The replicated state machine: the engine, its journal and its store. Every node has one, even a
+//! standalone server.
 //!
-//! The leader appends entries that it has carried out. All others follow: they carry out the entries of a leader. Both come to the
-//! same state, bit for bit, and a start does no more than follow the journal from the last checkpoint on.
+//! The leader applies commands and then appends them as an entry. Followers apply and append the leader's
+//! entries. Recovery replays the journal over the last checkpoint.
+//!
+//! Invariant: all three paths produce the same state, bit for bit.
 
-mod hashes;
-
-use std::io;
+use std::fs::{File, OpenOptions};
+use std::hash::Hasher;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use bbq_store::{
 };
 use bbq_types::{Change, LogId, Timestamp};
 use bytes::Bytes;
-use hashes::Hashes;
+use xxhash_rust::xxh3::Xxh3;
 
 /// Why the state could not be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -24,10 +27,10 @@ pub enum RecoveryError {
     /// The journal could not be read.
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// The rest of the journal could not be read.
-    #[error("cannot read the journal again: {0}")]
+    /// The journal could not be replayed after a truncation.
+    #[error("cannot replay the journal: {0}")]
     Journal(io::Error),
-    /// The file for state hashes could not be written.
+    /// The state hash file could not be written.
     #[error("cannot write state hashes to {path} (broker.state_hashes): {error}")]
     Hashes { path: PathBuf, error: io::Error },
 }
@@ -35,20 +38,19 @@ pub enum RecoveryError {
 /// The state of all queues, in memory and on disk.
 pub struct Replica {
     pub engine: Engine,
-    // Dropped before the store, whose checkpoints wait for it.
+    // Declared before `store` so that it is dropped first: a running checkpoint waits for the journal.
     pub journal: Journal,
     pub store: Store,
-    hashes: Option<Hashes>,
-    /// When the last entry happened.
+    hashes: Option<HashLog>,
+    /// The engine's time after the last entry.
     time: Timestamp,
-    /// The last entry whose changes a checkpoint has, or is taking.
+    /// The last index covered by the latest checkpoint, finished or running.
     checkpointed: u64,
-    /// Where to begin anew, while the journal is being cut off.
-    back: Option<Arc<Recovered>>,
+    /// The reloaded checkpoint, held until the journal has finished truncating.
+    rebuild_from: Option<Arc<Recovered>>,
 }
 
-/// The engine that a checkpoint holds.
-fn restored(snapshot: Snapshot) -> Engine {
+fn restore_engine(snapshot: Snapshot) -> Engine {
     let mut engine = Engine::restore(snapshot.engine, snapshot.queues, snapshot.tracked)
         .with_topics(snapshot.topics, snapshot.bindings)
         .with_transactions(snapshot.transactions)
@@ -60,10 +62,10 @@ fn restored(snapshot: Snapshot) -> Engine {
 }
 
 impl Replica {
-    /// Follows the journal from a checkpoint on. Also tells how many entries that were.
+    /// Restores the checkpoint and replays the journal over it. Also returns the number of replayed entries.
     ///
     /// # Errors
-    /// If the journal is damaged.
+    /// If the journal is damaged, or the state hash file cannot be written.
     pub fn recover(
         journal: Journal,
         store: Store,
@@ -72,24 +74,24 @@ impl Replica {
     ) -> Result<(Self, u64), RecoveryError> {
         let failed =
             |error| RecoveryError::Hashes { path: hashes.map(Path::to_owned).unwrap_or_default(), error };
-        let engine = restored(snapshot);
-        let hashes = hashes.map(Hashes::open).transpose().map_err(failed)?;
+        let engine = restore_engine(snapshot);
+        let hashes = hashes.map(HashLog::open).transpose().map_err(failed)?;
         let time = engine.record().now;
-        let mut replica = Self { engine, journal, store, hashes, time, checkpointed: 0, back: None };
-        let mut followed = 0;
+        let mut replica = Self { engine, journal, store, hashes, time, checkpointed: 0, rebuild_from: None };
+        let mut replayed = 0;
         for entry in replay {
             replica.replay(entry?).map_err(failed)?;
-            followed += 1;
+            replayed += 1;
         }
-        Ok((replica, followed))
+        Ok((replica, replayed))
     }
 
-    /// Carries out an entry that is in the journal.
+    /// Applies an entry that is already in the journal.
     fn replay(&mut self, entry: ReplayEntry) -> io::Result<()> {
         let id = entry.id;
         self.apply(entry);
         self.time = self.engine.record().now;
-        self.note_hash(id)
+        self.record_hash(id)
     }
 
     fn apply(&mut self, entry: ReplayEntry) {
@@ -100,7 +102,7 @@ impl Replica {
         }
     }
 
-    /// Keeps what a command changed.
+    /// Passes a command's changes to the store, and frees the engine's discarded data in the background.
     pub fn store_changes(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.store.apply(changes);
         for remains in self.engine.take_garbage() {
@@ -108,51 +110,51 @@ impl Replica {
         }
     }
 
-    /// Appends an entry whose commands were carried out.
+    /// Appends an entry whose commands are already applied.
     ///
     /// # Errors
-    /// If the file for state hashes could not be written.
+    /// If the state hash file cannot be written.
     pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: Awaited) -> io::Result<()> {
         let bytes = self.journal.append(id, entry, awaited);
         self.store.appended(bytes);
         self.time = self.engine.record().now;
-        self.note_hash(id)
+        self.record_hash(id)
     }
 
-    /// Carries out the next entry, as another node filled it, and appends it. An empty one says that there is a new leader.
+    /// Applies and appends an entry from the Raft log. An empty payload is a new leader's no-op entry (§8).
     ///
     /// # Errors
-    /// If this program does not know what is in it.
+    /// If the payload cannot be decoded, or the state hash file cannot be written.
     pub fn apply_and_append(&mut self, id: LogId, payload: &Bytes) -> io::Result<()> {
-        let filled = if payload.is_empty() {
+        let builder = if payload.is_empty() {
             EntryBuilder::new(self.engine.record().now)
         } else {
             let entry = ReplayEntry::decode(id, payload)?;
             self.apply(entry);
             EntryBuilder::of(payload)
         };
-        self.append(id, filled, Awaited::Durable)
+        self.append(id, builder, Awaited::Durable)
     }
 
-    /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest checkpoint and the journal,
-    /// as at a start. Nothing may be applied until [`Replica::is_back`].
+    /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest
+    /// checkpoint and the journal. Nothing may be applied until [`Replica::is_ready`] returns true.
     pub fn truncate(&mut self, last: LogId) {
-        self.back = None;
+        self.rebuild_from = None;
         self.journal.cut(last);
         self.store.go_back();
     }
 
-    /// Whether the state is that of the last entry.
+    /// Whether the state matches the journal. False while a truncation is in progress.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.back.is_none() && !self.journal.is_cutting() && !self.store.is_going_back()
+        self.rebuild_from.is_none() && !self.journal.is_cutting() && !self.store.is_going_back()
     }
 
-    /// Carries out again what is left of the journal.
+    /// Restores the checkpoint and replays the truncated journal.
     fn rebuild(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
         let applied = snapshot.applied.index;
-        dispose(std::mem::replace(&mut self.engine, restored(snapshot)));
+        dispose(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
         self.time = self.engine.record().now;
         self.checkpointed = applied;
         for entry in self.journal.replay(applied + 1).map_err(RecoveryError::Journal)? {
@@ -162,59 +164,76 @@ impl Replica {
         Ok(())
     }
 
-    fn note_hash(&mut self, entry: LogId) -> io::Result<()> {
-        self.hashes.as_mut().map_or(Ok(()), |hashes| hashes.note(entry.index, &self.engine))
+    fn record_hash(&mut self, entry: LogId) -> io::Result<()> {
+        self.hashes.as_mut().map_or(Ok(()), |hashes| hashes.record(entry.index, &self.engine))
     }
 
-    /// The last entry.
+    /// The id of the last entry in the journal.
     #[must_use]
     pub fn last(&self) -> LogId {
         self.journal.last()
     }
 
-    /// Takes note of what the store's threads reported.
+    /// Handles an event from the store's threads.
     ///
     /// # Errors
-    /// If the state has to be built anew, and can't be.
+    /// If the state must be rebuilt after a truncation and that fails.
     pub fn handle(&mut self, event: &StoreEvent) -> Result<(), RecoveryError> {
         self.journal.handle(event);
         self.store.handle(event);
-        // If it was cut off again meanwhile, the next one counts.
+        // If another truncation has started since, wait for its checkpoint instead.
         if let StoreEvent::WentBack(recovered) = event
             && !self.store.is_going_back()
         {
-            self.back = Some(Arc::clone(recovered));
+            self.rebuild_from = Some(Arc::clone(recovered));
         }
-        match self.back.take_if(|_| !self.journal.is_cutting()) {
+        match self.rebuild_from.take_if(|_| !self.journal.is_cutting()) {
             Some(recovered) => self.rebuild(recovered),
             None => Ok(()),
         }
     }
 
-    /// How many entries are not yet durable, or may still be cut off.
+    /// The number of entries that are not yet both durable and committed.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
-        let settled = self.journal.committed().min(self.journal.durable());
-        self.last().index.saturating_sub(settled)
+        let stable = self.journal.committed().min(self.journal.durable());
+        self.last().index.saturating_sub(stable)
     }
 
-    /// Begins a checkpoint of all that was appended so far, unless one is running, nothing has changed, or the state is being built anew.
-    /// Whether it did.
+    /// Starts a checkpoint of all appended entries. Returns false if one is already running, nothing has
+    /// changed, or the state is being rebuilt.
     pub fn begin_checkpoint(&mut self) -> bool {
         let unchanged = self.last().index == self.checkpointed && !self.store.backup_ordered();
         if self.store.checkpoint_running() || unchanged || !self.is_ready() {
             return false;
         }
-        debug_assert_eq!(self.engine.record().now, self.time, "a checkpoint has whole entries alone");
+        debug_assert_eq!(self.engine.record().now, self.time, "checkpoint in the middle of an entry");
         self.checkpointed = self.last().index;
         let dirty = self.engine.take_dirty();
         self.store.begin_checkpoint(self.last(), self.engine.record(), dirty);
         true
     }
 
-    /// Whether a checkpoint has everything.
+    /// Whether a finished checkpoint covers every entry.
     #[must_use]
     pub fn is_checkpointed(&self) -> bool {
         self.checkpointed == self.last().index && !self.store.checkpoint_running() && self.in_flight() == 0
+    }
+}
+
+/// A testing aid (`broker.state_hashes`): writes a line `index hash` with the state's hash after each entry,
+/// including replayed ones. Lines with the same index must have the same hash.
+struct HashLog(File);
+
+impl HashLog {
+    fn open(path: &Path) -> io::Result<Self> {
+        OpenOptions::new().create(true).append(true).open(path).map(Self)
+    }
+
+    fn record(&mut self, index: u64, engine: &Engine) -> io::Result<()> {
+        let mut hasher = Xxh3::new();
+        engine.digest(&mut hasher);
+        let line = format!("{index} {:016x}\n", hasher.finish());
+        self.0.write_all(line.as_bytes())
     }
 }

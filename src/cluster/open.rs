@@ -1,0 +1,112 @@
+//! Opens the data directory and builds a node from it.
+//!
+//! This happens at startup, and again in the same process after a snapshot has been installed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use bbq_store::{self as store, OpenError};
+
+use super::membership::Membership;
+use super::peers::{PeerConnections, PeerTransport};
+use crate::broker::{NodeHandle, NodeTask};
+use crate::config::Config;
+use crate::raft::{self, ClusterConfig, Mailbox, RaftOptions};
+
+/// How long to wait for the previous node in this process to release the data directory's lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A recovered node that is ready to run, and its handle.
+pub type StartedNode = (NodeTask, NodeHandle);
+
+/// The server's configuration and the address it is bound to.
+#[derive(Clone)]
+pub struct NodeContext {
+    pub config: Arc<Config>,
+    pub listen: SocketAddr,
+}
+
+impl NodeContext {
+    /// The `host:port` at which the other nodes reach this one.
+    pub(super) fn address(&self) -> anyhow::Result<String> {
+        if !self.config.advertise.is_empty() {
+            return Ok(self.config.advertise.clone());
+        }
+        if self.listen.ip().is_unspecified() {
+            bail!(
+                "this server listens on all interfaces ({}); set the address at which the other nodes reach \
+                 it: --set advertise=HOST:PORT",
+                self.listen
+            );
+        }
+        Ok(self.listen.to_string())
+    }
+}
+
+/// This node's [`RaftOptions`]. `tokens` becomes the token table if the node is creating the cluster.
+pub(super) fn raft_options(membership: &Membership, tokens: Vec<u8>) -> RaftOptions {
+    let Membership { cluster, node, address, .. } = membership.clone();
+    let config = ClusterConfig::new(cluster, vec![raft::Node { id: node, address }]);
+    RaftOptions {
+        id: node,
+        initial_config: ClusterConfig { tokens: tokens.into(), ..config },
+        seed: rand::random(),
+        feature_version: raft::FEATURE_VERSION,
+    }
+}
+
+/// Opens the store and recovers the node. Without a `membership`, the node is standalone.
+pub(super) async fn open(
+    context: &NodeContext,
+    peers: &Arc<PeerConnections>,
+    membership: Option<Membership>,
+) -> anyhow::Result<StartedNode> {
+    let config = Arc::clone(&context.config);
+    let mailbox = Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.inbox() };
+    let options = match &membership {
+        Some(membership) => {
+            peers.set_identity(membership.cluster, membership.node);
+            let tokens = std::fs::read(config.data_dir.join("tokens.json")).unwrap_or_default();
+            Some(raft_options(membership, tokens))
+        }
+        None => None,
+    };
+    let opened = tokio::task::spawn_blocking(move || {
+        let opened = retry_while_locked(|| store::open(&config.data_dir, &config.store), options.is_some());
+        let opened = match (opened, &options) {
+            (Err(damage @ OpenError::Corrupt { .. }), Some(RaftOptions { id: node, .. })) => bail!(
+                "{damage}. This is node {node} of a cluster, so do not restore an old copy of its directory: \
+                 the cluster relies on its entries. Remove it (`bbq cluster remove {node}`) and rejoin with \
+                 an empty data directory"
+            ),
+            (opened, _) => opened?,
+        };
+        let settings = crate::broker::BrokerSettings {
+            quotas: config.quotas.namespaces.clone(),
+            ..config.broker.clone()
+        };
+        anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)
+    });
+    opened.await.context("cannot open the data directory")?
+}
+
+/// Calls `open`. If `wait` is set, retries while this process itself holds the lock: readers of the previous
+/// node may still be using its files.
+pub(super) fn retry_while_locked<T>(
+    mut open: impl FnMut() -> Result<T, OpenError>,
+    wait: bool,
+) -> Result<T, OpenError> {
+    let started = tokio::time::Instant::now();
+    loop {
+        match open() {
+            Err(OpenError::Locked { pid, .. })
+                if wait && pid == std::process::id().to_string() && started.elapsed() < LOCK_TIMEOUT =>
+            {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            opened => return opened,
+        }
+    }
+}

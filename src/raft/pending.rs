@@ -1,0 +1,118 @@
+//! Work from raft-rs's `Ready`s that cannot be finished immediately.
+//!
+//! Entries wait in the [`ApplyQueue`] while the replica is being rebuilt. Acknowledgements wait in
+//! [`OutgoingMessages`] until the journal has synced.
+
+use std::collections::VecDeque;
+
+use bbq_types::LogId;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::{RaftError, log};
+use crate::raft::replica::Replica;
+
+/// The difference between the Raft log and the replica. A leader applies an entry before raft-rs returns it
+/// in a `Ready`, a follower afterwards.
+#[derive(Default)]
+pub(super) struct ApplyQueue {
+    /// Entries that this leader has applied and proposed, but not yet seen in a `Ready`.
+    proposed: VecDeque<LogId>,
+    /// Entries that are in the log but not applied yet.
+    to_apply: VecDeque<Entry>,
+}
+
+impl ApplyQueue {
+    /// Records that the leader has already applied entry `id`.
+    pub(super) fn push_proposed(&mut self, id: LogId) {
+        self.proposed.push_back(id);
+    }
+
+    /// Whether no entry is waiting to be applied.
+    pub(super) fn is_drained(&self) -> bool {
+        self.to_apply.is_empty()
+    }
+
+    /// Removes from `entries` those that this leader has already applied.
+    pub(super) fn unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
+        let is_own = |entry: &Entry| self.proposed.pop_front_if(|own| *own == log::id(entry)).is_some();
+        entries.into_iter().skip_while(is_own).collect()
+    }
+
+    /// Queues `entries`, replacing any queued entries at or after the first one's index.
+    pub(super) fn replace(&mut self, entries: Vec<Entry>) {
+        if let Some(first) = entries.first() {
+            self.proposed.clear();
+            self.to_apply.retain(|entry| entry.index < first.index);
+        }
+        self.to_apply.extend(entries);
+    }
+
+    /// Applies the queued entries, unless the replica is being rebuilt.
+    pub(super) fn apply_to(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        while replica.is_ready()
+            && let Some(entry) = self.to_apply.pop_front()
+        {
+            let id = log::id(&entry);
+            replica
+                .apply_and_append(id, &log::payload(&entry))
+                .map_err(|error| RaftError::Entry { id, error })?;
+        }
+        Ok(())
+    }
+}
+
+/// Outgoing messages, including those that must wait until the entries they acknowledge are durable.
+#[derive(Default)]
+pub(super) struct OutgoingMessages {
+    sendable: Vec<Message>,
+    unpersisted: VecDeque<UnpersistedReady>,
+}
+
+/// The messages of one `Ready` whose entries are not durable yet.
+struct UnpersistedReady {
+    /// The value of `Ready::number`.
+    number: u64,
+    /// The index that must be durable before `messages` are sent.
+    last_index: u64,
+    messages: Vec<Message>,
+}
+
+impl OutgoingMessages {
+    /// Queues messages that need not wait for the disk.
+    pub(super) fn send(&mut self, messages: Vec<Message>) {
+        self.sendable.extend(messages);
+    }
+
+    /// Holds `messages` until the journal is durable up to `last_index`.
+    pub(super) fn send_after(&mut self, number: u64, last_index: u64, messages: Vec<Message>) {
+        // Heartbeat responses skip the wait. Otherwise slow disks would make the leader lose its quorum.
+        let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+        let (now, messages): (Vec<_>, _) = messages.into_iter().partition(is_heartbeat);
+        self.send(now);
+        self.unpersisted.push_back(UnpersistedReady { number, last_index, messages });
+    }
+
+    /// Drops held messages that acknowledge entries from `index` on, which are being overwritten.
+    pub(super) fn discard_from(&mut self, index: u64) {
+        for unpersisted in self.unpersisted.iter_mut().filter(|unpersisted| unpersisted.last_index >= index) {
+            unpersisted.messages.clear();
+            unpersisted.last_index = index - 1;
+        }
+    }
+
+    /// Releases the messages that waited for entries up to `durable`, and returns their `Ready` numbers.
+    pub(super) fn release(&mut self, durable: u64) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        while let Some(persisted) =
+            self.unpersisted.pop_front_if(|unpersisted| unpersisted.last_index <= durable)
+        {
+            self.sendable.extend(persisted.messages);
+            numbers.push(persisted.number);
+        }
+        numbers
+    }
+
+    pub(super) fn take(&mut self) -> std::vec::Drain<'_, Message> {
+        self.sendable.drain(..)
+    }
+}
