@@ -114,7 +114,7 @@ impl NodeTask {
         }
     }
 
-    /// Runs as a follower. Returns `None` when this node is the leader and can append, or `Some` when stopped.
+    /// Runs as a follower. Returns `None` once this node can append as the leader, `Some` when stopped.
     async fn follow(&mut self) -> Result<Option<ExitRole>, Stopped> {
         let period = Duration::from_millis(self.replica.store.options().checkpoint_interval_ms.max(1));
         let mut checkpoints = interval(period);

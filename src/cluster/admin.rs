@@ -135,10 +135,7 @@ impl ClusterAdmin {
             return Err(invalid("clock", problem));
         }
         let Some((host, _)) = address.rsplit_once(':') else {
-            return Err(invalid(
-                "{address:?} is not of the form host:port",
-                format!("{address:?} is no host and port"),
-            ));
+            return Err(invalid("address", format!("{address:?} is not of the form host:port")));
         };
         let _guard = cluster.joins.mutex.lock().await;
         let config = cluster.config();

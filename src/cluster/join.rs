@@ -114,7 +114,8 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
         {
             bail!(
                 "the cluster knows this node ({node}) at {address}, but its address is now {}; start it at \
-                 the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and rejoin",
+                 the old address (--listen, advertise), or remove it (`bbq cluster remove {node}`) and \
+                 rejoin",
                 context.address()?
             )
         }

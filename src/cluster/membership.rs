@@ -152,7 +152,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
         bail!("node {} never received the cluster's state; choose another node", membership.node);
     }
     let opened = store::open(directory, options)?;
-    let (node, last_index) = (membership.node, opened.journal.last_index().index);
+    let (node, last_index) = (membership.node, opened.journal.last().index);
     let cluster = super::new_cluster_id();
     // With a new cluster id, an old member that comes back and this node reject each other.
     let membership = membership.into_forced_cluster(cluster);

@@ -197,7 +197,11 @@ impl PeerConnections {
     }
 
     /// Connects to a peer and sends the `Hello`.
-    async fn connect(&self, (to, address): (u64, &str), wants_snapshot: bool) -> std::io::Result<FramedConnection> {
+    async fn connect(
+        &self,
+        (to, address): (u64, &str),
+        wants_snapshot: bool,
+    ) -> std::io::Result<FramedConnection> {
         let no_dialer = || std::io::Error::other("this server's certificate is not from the cluster's CA");
         let mut frames = self.dialer().ok_or_else(no_dialer)?.connect_framed(address).await?;
         let (cluster, from) = *self.identity.borrow();
@@ -211,8 +215,8 @@ impl PeerConnections {
         let nodes = self.config.borrow().nodes.clone();
         for node in nodes.iter().filter(|node| node.id != identity) {
             let Ok(mut frames) = self.connect((node.id, &node.address), false).await else { continue };
-            if matches!(timeout(HANDSHAKE_TIMEOUT, frames.next()).await, Ok(Some(Ok(reply))) if reply == REMOVED)
-            {
+            let reply = timeout(HANDSHAKE_TIMEOUT, frames.next()).await;
+            if matches!(reply, Ok(Some(Ok(reply))) if reply == REMOVED) {
                 return self.mark_removed();
             }
         }

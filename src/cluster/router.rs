@@ -80,7 +80,7 @@ impl Router {
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
-                return try_other_node(&no_leader(&self.cluster.leaderless().await));
+                return try_other_node(&no_leader(&self.cluster.no_leader_message().await));
             }
         }
     }

@@ -1,7 +1,7 @@
-//! A disk whose power can go: files and directories in memory, as they are seen and as they would be found again.
+//! An in-memory file system that can lose power. It tracks both the visible and the durable state.
 //!
-//! Always true: only what was synced is certain to be found, a file's data by an fsync of the file, a name by an fsync of its
-//! directory. All else is found or not by chance, and one seed always gives the same chance.
+//! Invariant: only synced changes are certain to survive: file data after an fsync of the file, a directory
+//! entry after an fsync of the directory. A seeded random generator decides about everything else.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -10,40 +10,40 @@ use fuser::Errno;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use super::fault::{Call, Fault, Plant, Which};
+use super::fault::{Bug, Call, Fault, FileKind};
 use super::file::File;
 
-/// The directory that everything is in.
+/// The root directory's inode.
 pub const ROOT: u64 = 1;
-/// How much later than asked the state files are synced by [`Plant::PurgedTooEarly`], in operations.
-const LATE: u64 = 40;
+/// By how many operations [`Bug::PurgedTooEarly`] delays syncs of the state files.
+const SYNC_DELAY: u64 = 40;
 
-/// See above.
+/// The file system's state.
 #[derive(Debug)]
 pub struct Disk {
     nodes: HashMap<u64, Node>,
     last_node: u64,
-    /// Operations that changed or synced something.
+    /// The number of mutating and sync operations so far.
     operations: u64,
     off: bool,
     cut_at: Option<u64>,
     pub faults: Vec<Fault>,
-    pub plant: Plant,
-    /// Syncs that were promised and not made: when to make them, of what, how far.
-    late: Vec<(u64, u64, u64)>,
-    /// What happened, for whoever asks why.
-    pub tally: Tally,
+    pub bug: Bug,
+    /// Delayed syncs: when each is due, its inode, and the last operation that it covers.
+    delayed_syncs: Vec<(u64, u64, u64)>,
+    pub counters: Counters,
 }
 
-/// How often what was done.
+/// Operation counters.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct Counters {
     pub writes: u64,
     pub syncs: u64,
     pub names: u64,
     pub faults: u64,
-    /// Bytes of sled's log: all that were written, and the most that a power cut could have taken at any time.
+    /// Bytes written to sled's log.
     pub state_bytes: usize,
+    /// The largest amount of those that was unsynced at any time.
     pub state_at_risk: usize,
 }
 
@@ -55,33 +55,32 @@ pub struct Node {
     pub kind: Kind,
 }
 
-/// See [`Node`].
 #[derive(Clone, Debug)]
 pub enum Kind {
     File(File),
     Directory(Directory),
 }
 
-type Names = BTreeMap<OsString, u64>;
+type Entries = BTreeMap<OsString, u64>;
 
-/// Names, as they are seen and as they would be found.
+/// A directory's visible and durable entries, and the changes between them.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
-    pub seen: Names,
-    kept: Names,
-    pending: Vec<Naming>,
+    pub visible: Entries,
+    durable: Entries,
+    pending: Vec<DirChange>,
 }
 
-/// A change of names that is not yet certain to last.
+/// A directory change that is not synced yet.
 #[derive(Clone, Debug)]
-enum Naming {
+enum DirChange {
     Add(OsString, u64),
     Remove(OsString),
     Rename(OsString, OsString, u64),
 }
 
-impl Naming {
-    fn apply(&self, names: &mut Names) {
+impl DirChange {
+    fn apply(&self, names: &mut Entries) {
         match self {
             Self::Add(name, node) => _ = names.insert(name.clone(), *node),
             Self::Remove(name) => _ = names.remove(name),
@@ -94,32 +93,32 @@ impl Naming {
 }
 
 impl Directory {
-    fn change(&mut self, naming: Naming) {
-        naming.apply(&mut self.seen);
-        self.pending.push(naming);
+    fn change(&mut self, change: DirChange) {
+        change.apply(&mut self.visible);
+        self.pending.push(change);
     }
 
     fn sync(&mut self) {
-        self.kept.clone_from(&self.seen);
+        self.durable.clone_from(&self.visible);
         self.pending.clear();
     }
 
-    fn remains(&self, rng: &mut StdRng) -> Names {
-        let mut left = self.kept.clone();
+    fn after_power_cut(&self, rng: &mut StdRng) -> Entries {
+        let mut survivors = self.durable.clone();
         let count = self.pending.len();
         let kind = rng.random_range(0..4);
         let until = if kind == 1 { count } else { rng.random_range(0..=count) };
-        for (number, naming) in self.pending.iter().enumerate() {
-            let kept = match kind {
+        for (position, change) in self.pending.iter().enumerate() {
+            let survives = match kind {
                 0 => false,
-                1 | 2 => number < until,
+                1 | 2 => position < until,
                 _ => rng.random(),
             };
-            if kept {
-                naming.apply(&mut left);
+            if survives {
+                change.apply(&mut survivors);
             }
         }
-        left
+        survivors
     }
 }
 
@@ -133,20 +132,20 @@ impl Default for Disk {
             off: false,
             cut_at: None,
             faults: Vec::new(),
-            plant: Plant::Nothing,
-            late: Vec::new(),
-            tally: Tally::default(),
+            bug: Bug::None,
+            delayed_syncs: Vec::new(),
+            counters: Counters::default(),
         }
     }
 }
 
 impl Disk {
-    /// The power goes after so many more operations.
+    /// Cuts the power after this many more operations.
     pub fn cut_after(&mut self, operations: u64) {
         self.cut_at = Some(self.operations + operations);
     }
 
-    /// The power goes now.
+    /// Cuts the power now.
     pub fn cut(&mut self) {
         self.off = true;
     }
@@ -155,76 +154,76 @@ impl Disk {
         self.off
     }
 
-    /// What is found when the power is back.
-    pub fn remains(&self, rng: &mut StdRng) -> Self {
-        let mut left = Self { last_node: self.last_node, ..Self::default() };
-        left.nodes.clear();
+    /// A possible state of the disk after a power cut.
+    pub fn after_power_cut(&self, rng: &mut StdRng) -> Self {
+        let mut survivors = Self { last_node: self.last_node, ..Self::default() };
+        survivors.nodes.clear();
         let mut found = HashSet::from([ROOT]);
         let mut open = vec![ROOT];
-        while let Some(number) = open.pop() {
-            let Node { mode, name, kind } = &self.nodes[&number];
+        while let Some(inode) = open.pop() {
+            let Node { mode, name, kind } = &self.nodes[&inode];
             let kind = match kind {
-                Kind::File(file) => Kind::File(File::old(file.remains(rng))),
+                Kind::File(file) => Kind::File(File::durable(file.after_power_cut(rng))),
                 Kind::Directory(directory) => {
-                    let names = directory.remains(rng);
-                    // What has two names after a rename that was cut in half has one node.
+                    let names = directory.after_power_cut(rng);
+                    // After a partly persisted rename, an inode can have two names. Visit it once.
                     open.extend(names.values().filter(|node| found.insert(**node)));
-                    Kind::Directory(Directory { seen: names.clone(), kept: names, pending: Vec::new() })
+                    Kind::Directory(Directory { visible: names.clone(), durable: names, pending: Vec::new() })
                 }
             };
-            left.nodes.insert(number, Node { mode: *mode, name: name.clone(), kind });
+            survivors.nodes.insert(inode, Node { mode: *mode, name: name.clone(), kind });
         }
-        left
+        survivors
     }
 
-    pub fn node(&self, number: u64) -> Result<&Node, Errno> {
-        self.nodes.get(&number).ok_or(Errno::ENOENT)
+    pub fn node(&self, inode: u64) -> Result<&Node, Errno> {
+        self.nodes.get(&inode).ok_or(Errno::ENOENT)
     }
 
     pub fn lookup(&self, parent: u64, name: &OsStr) -> Result<u64, Errno> {
-        self.directory(parent)?.seen.get(name).copied().ok_or(Errno::ENOENT)
+        self.directory(parent)?.visible.get(name).copied().ok_or(Errno::ENOENT)
     }
 
-    pub fn directory(&self, number: u64) -> Result<&Directory, Errno> {
-        match &self.node(number)?.kind {
+    pub fn directory(&self, inode: u64) -> Result<&Directory, Errno> {
+        match &self.node(inode)?.kind {
             Kind::Directory(directory) => Ok(directory),
             Kind::File(_) => Err(Errno::ENOTDIR),
         }
     }
 
-    pub fn file(&self, number: u64) -> Result<&File, Errno> {
-        match &self.node(number)?.kind {
+    pub fn file(&self, inode: u64) -> Result<&File, Errno> {
+        match &self.node(inode)?.kind {
             Kind::File(file) => Ok(file),
             Kind::Directory(_) => Err(Errno::EISDIR),
         }
     }
 
-    fn directory_mut(&mut self, number: u64) -> Result<&mut Directory, Errno> {
-        match self.nodes.get_mut(&number).map(|node| &mut node.kind) {
+    fn directory_mut(&mut self, inode: u64) -> Result<&mut Directory, Errno> {
+        match self.nodes.get_mut(&inode).map(|node| &mut node.kind) {
             Some(Kind::Directory(directory)) => Ok(directory),
             Some(Kind::File(_)) => Err(Errno::ENOTDIR),
             None => Err(Errno::ENOENT),
         }
     }
 
-    fn file_mut(&mut self, number: u64) -> Result<&mut File, Errno> {
-        match self.nodes.get_mut(&number).map(|node| &mut node.kind) {
+    fn file_mut(&mut self, inode: u64) -> Result<&mut File, Errno> {
+        match self.nodes.get_mut(&inode).map(|node| &mut node.kind) {
             Some(Kind::File(file)) => Ok(file),
             Some(Kind::Directory(_)) => Err(Errno::EISDIR),
             None => Err(Errno::ENOENT),
         }
     }
 
-    /// Counts an operation, which may be the one that the power goes in, or one that fails.
-    fn begin(&mut self, call: Call, number: u64) -> Result<u64, Errno> {
-        let which = match self.node(number)? {
-            Node { kind: Kind::Directory(_), .. } => Which::Directory,
-            Node { name, .. } => Which::of(name),
+    /// Counts an operation, and applies any power cut or fault that is due. Returns its number.
+    fn begin(&mut self, call: Call, inode: u64) -> Result<u64, Errno> {
+        let file_kind = match self.node(inode)? {
+            Node { kind: Kind::Directory(_), .. } => FileKind::Directory,
+            Node { name, .. } => FileKind::of(name),
         };
-        self.begin_with(call, which, number)
+        self.begin_with(call, file_kind, inode)
     }
 
-    fn begin_with(&mut self, call: Call, which: Which, number: u64) -> Result<u64, Errno> {
+    fn begin_with(&mut self, call: Call, file_kind: FileKind, inode: u64) -> Result<u64, Errno> {
         if self.off {
             return Err(Errno::EIO);
         }
@@ -234,18 +233,18 @@ impl Disk {
             return Err(Errno::EIO);
         }
         let due = |(at, ..): &mut (u64, u64, u64)| *at <= self.operations;
-        for (_, file, until) in self.late.extract_if(.., due).collect::<Vec<_>>() {
+        for (_, file, until) in self.delayed_syncs.extract_if(.., due).collect::<Vec<_>>() {
             if let Ok(file) = self.file_mut(file) {
                 file.sync(until);
             }
         }
         for fault in &mut self.faults {
-            if let Some(error) = fault.strikes(call, which) {
-                self.tally.faults += 1;
+            if let Some(error) = fault.triggers(call, file_kind) {
+                self.counters.faults += 1;
                 if call == Call::Sync
-                    && let Ok(file) = self.file_mut(number)
+                    && let Ok(file) = self.file_mut(inode)
                 {
-                    file.forget();
+                    file.fail_sync();
                 }
                 return Err(error);
             }
@@ -253,52 +252,52 @@ impl Disk {
         Ok(self.operations)
     }
 
-    pub fn write(&mut self, number: u64, at: usize, bytes: &[u8]) -> Result<(), Errno> {
+    pub fn write(&mut self, inode: u64, at: usize, bytes: &[u8]) -> Result<(), Errno> {
         let torn = self.cut_at.is_some_and(|at| self.operations + 1 == at);
-        let begun = self.begin(Call::Write, number);
+        let started = self.begin(Call::Write, inode);
         if torn && self.off {
-            // The last thing that the disk heard of; chance decides how much of it was in time.
+            // The power failed during this write, so any part of it may survive.
             let operation = self.operations;
-            self.file_mut(number)?.write(operation, at, bytes);
+            self.file_mut(inode)?.write(operation, at, bytes);
         }
-        let operation = begun?;
-        self.tally.writes += 1;
-        let file = self.file_mut(number)?;
+        let operation = started?;
+        self.counters.writes += 1;
+        let file = self.file_mut(inode)?;
         file.write(operation, at, bytes);
         let unsynced = file.unsynced();
-        if Which::of(&self.node(number)?.name) == Which::State {
-            self.tally.state_bytes += bytes.len();
-            self.tally.state_at_risk = self.tally.state_at_risk.max(unsynced);
+        if FileKind::of(&self.node(inode)?.name) == FileKind::State {
+            self.counters.state_bytes += bytes.len();
+            self.counters.state_at_risk = self.counters.state_at_risk.max(unsynced);
         }
         Ok(())
     }
 
-    pub fn resize(&mut self, number: u64, size: usize) -> Result<(), Errno> {
-        let operation = self.begin(Call::Resize, number)?;
-        self.file_mut(number)?.resize(operation, size);
+    pub fn resize(&mut self, inode: u64, size: usize) -> Result<(), Errno> {
+        let operation = self.begin(Call::Resize, inode)?;
+        self.file_mut(inode)?.resize(operation, size);
         Ok(())
     }
 
-    /// The operation up to which a sync that begins now will store, to be given to [`Self::synced`].
-    pub fn sync(&mut self, number: u64) -> Result<u64, Errno> {
-        let operation = self.begin(Call::Sync, number)?;
-        self.tally.syncs += 1;
+    /// Starts a sync. Returns the last operation that it covers, to be passed to [`Self::synced`].
+    pub fn sync(&mut self, inode: u64) -> Result<u64, Errno> {
+        let operation = self.begin(Call::Sync, inode)?;
+        self.counters.syncs += 1;
         Ok(operation)
     }
 
-    /// A sync has done its work.
-    pub fn synced(&mut self, number: u64, operation: u64) -> Result<(), Errno> {
+    /// Completes a sync.
+    pub fn synced(&mut self, inode: u64, operation: u64) -> Result<(), Errno> {
         if self.off {
             return Err(Errno::EIO);
         }
-        let which = Which::of(&self.node(number)?.name);
-        match (self.plant, which) {
-            (Plant::JournalNotSynced, Which::Journal) | (Plant::StateNotSynced, Which::State) => Ok(()),
-            (Plant::PurgedTooEarly, Which::State) => {
-                self.late.push((self.operations + LATE, number, operation));
+        let file_kind = FileKind::of(&self.node(inode)?.name);
+        match (self.bug, file_kind) {
+            (Bug::JournalNotSynced, FileKind::Journal) | (Bug::StateNotSynced, FileKind::State) => Ok(()),
+            (Bug::PurgedTooEarly, FileKind::State) => {
+                self.delayed_syncs.push((self.operations + SYNC_DELAY, inode, operation));
                 Ok(())
             }
-            _ => match self.nodes.get_mut(&number).map(|node| &mut node.kind) {
+            _ => match self.nodes.get_mut(&inode).map(|node| &mut node.kind) {
                 Some(Kind::File(file)) => {
                     file.sync(operation);
                     Ok(())
@@ -312,50 +311,55 @@ impl Disk {
         }
     }
 
-    fn rename_begins(&mut self, call: Call, parent: u64, name: &OsStr) -> Result<&mut Directory, Errno> {
-        self.begin_with(call, Which::of(name), parent)?;
-        self.tally.names += 1;
+    fn begin_directory_change(
+        &mut self,
+        call: Call,
+        parent: u64,
+        name: &OsStr,
+    ) -> Result<&mut Directory, Errno> {
+        self.begin_with(call, FileKind::of(name), parent)?;
+        self.counters.names += 1;
         self.directory_mut(parent)
     }
 
     pub fn add(&mut self, parent: u64, name: &OsStr, mode: u16, kind: Kind) -> Result<u64, Errno> {
-        let number = self.last_node + 1;
-        let directory = self.rename_begins(Call::Create, parent, name)?;
-        if directory.seen.contains_key(name) {
+        let inode = self.last_node + 1;
+        let directory = self.begin_directory_change(Call::Create, parent, name)?;
+        if directory.visible.contains_key(name) {
             return Err(Errno::EEXIST);
         }
-        directory.change(Naming::Add(name.to_owned(), number));
-        self.nodes.insert(number, Node { mode, name: name.to_owned(), kind });
-        self.last_node = number;
-        Ok(number)
+        directory.change(DirChange::Add(name.to_owned(), inode));
+        self.nodes.insert(inode, Node { mode, name: name.to_owned(), kind });
+        self.last_node = inode;
+        Ok(inode)
     }
 
     pub fn remove(&mut self, parent: u64, name: &OsStr) -> Result<(), Errno> {
-        let number = self.lookup(parent, name)?;
-        if matches!(&self.node(number)?.kind, Kind::Directory(directory) if !directory.seen.is_empty()) {
+        let inode = self.lookup(parent, name)?;
+        if matches!(&self.node(inode)?.kind, Kind::Directory(directory) if !directory.visible.is_empty()) {
             return Err(Errno::ENOTEMPTY);
         }
-        let at_once = self.plant == Plant::PurgedTooEarly;
-        let directory = self.rename_begins(Call::Remove, parent, name)?;
-        directory.change(Naming::Remove(name.to_owned()));
-        if at_once {
+        let sync_now = self.bug == Bug::PurgedTooEarly;
+        let directory = self.begin_directory_change(Call::Remove, parent, name)?;
+        directory.change(DirChange::Remove(name.to_owned()));
+        if sync_now {
             directory.sync();
         }
         Ok(())
     }
 
     pub fn rename(&mut self, parent: u64, from: &OsStr, to: &OsStr) -> Result<(), Errno> {
-        let number = self.lookup(parent, from)?;
-        let directory = self.rename_begins(Call::Rename, parent, to)?;
-        directory.change(Naming::Rename(from.to_owned(), to.to_owned(), number));
-        if let Some(node) = self.nodes.get_mut(&number) {
+        let inode = self.lookup(parent, from)?;
+        let directory = self.begin_directory_change(Call::Rename, parent, to)?;
+        directory.change(DirChange::Rename(from.to_owned(), to.to_owned(), inode));
+        if let Some(node) = self.nodes.get_mut(&inode) {
             node.name = to.to_owned();
         }
         Ok(())
     }
 
-    pub fn chmod(&mut self, number: u64, mode: u16) -> Result<(), Errno> {
-        self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?.mode = mode;
+    pub fn chmod(&mut self, inode: u64, mode: u16) -> Result<(), Errno> {
+        self.nodes.get_mut(&inode).ok_or(Errno::ENOENT)?.mode = mode;
         Ok(())
     }
 }

@@ -1,14 +1,16 @@
-//! What can be wrong with a disk, beside its power.
+//! Disk faults other than power loss: injected I/O errors, and deliberately broken syncs.
+//!
+//! A fault selects its victims by system call and by the kind of file, which is recognized by name.
 
 use std::ffi::OsStr;
 
 use fuser::Errno;
 
-/// What the server asks of it.
+/// The type of a file system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     Write,
-    /// Growth ahead of writing, or the opposite.
+    /// `fallocate` or `ftruncate`.
     Resize,
     Sync,
     Create,
@@ -16,21 +18,21 @@ pub enum Call {
     Remove,
 }
 
-/// Which files.
+/// The kinds of file in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum FileKind {
     /// The journal's segments.
     Journal,
     /// sled's log.
     State,
     Bodies,
-    /// What sled makes beside it, to start sooner.
+    /// sled's snapshot files, which speed up its recovery.
     Snapshot,
     Directory,
     Other,
 }
 
-impl Which {
+impl FileKind {
     pub fn of(name: &OsStr) -> Self {
         match name.to_str() {
             Some("db") => Self::State,
@@ -42,35 +44,35 @@ impl Which {
     }
 }
 
-/// From a certain call on, calls of a kind fail.
+/// Makes matching calls fail, after letting some succeed.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     pub calls: &'static [Call],
-    pub which: Which,
-    /// How many more of them go well.
+    pub file_kind: FileKind,
+    /// The number of matching calls that still succeed.
     pub after: u64,
     pub error: Errno,
 }
 
 impl Fault {
-    pub fn strikes(&mut self, call: Call, which: Which) -> Option<Errno> {
-        if !self.calls.contains(&call) || self.which != which {
+    pub fn triggers(&mut self, call: Call, file_kind: FileKind) -> Option<Errno> {
+        if !self.calls.contains(&call) || self.file_kind != file_kind {
             return None;
         }
-        let strikes = self.after == 0;
+        let triggers = self.after == 0;
         self.after = self.after.saturating_sub(1);
-        strikes.then_some(self.error)
+        triggers.then_some(self.error)
     }
 }
 
-/// A promise that the disk breaks, as a server without some fsync of its own would.
+/// A deliberate bug, equivalent to a missing fsync in the server, to show that the tests catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plant {
-    Nothing,
+pub enum Bug {
+    None,
     /// Segments are never synced.
     JournalNotSynced,
-    /// sled's `flush` alone: its log is never synced.
+    /// sled's log is flushed but never synced.
     StateNotSynced,
-    /// What a checkpoint replaces goes before the checkpoint is on disk.
+    /// Segments are deleted before the checkpoint that replaces them is durable.
     PurgedTooEarly,
 }

@@ -1,83 +1,84 @@
-//! The power goes at random moments, under load, again and again; what was told must stay true.
+//! Power cuts and disk errors under a real server with load. Everything confirmed must stay true.
 //!
-//! The data directory is on a disk of our own below a real server: it forgets what was not synced, by seed. `BBQ_POWERLOSS_ROUNDS`
-//! is how often, `BBQ_POWERLOSS_SEED` repeats a run as far as chance allows.
+//! The data directory is on a FUSE file system that loses unsynced data at random.
+//! `BBQ_POWERLOSS_ROUNDS` sets the number of power cuts. `BBQ_POWERLOSS_SEED` repeats a run, as far as timing
+//! allows.
 
-mod bulk;
 mod cluster;
 mod disk;
 mod fault;
 mod file;
 mod mount;
 mod run;
+mod sled_sync;
 
 use std::os::unix::fs::FileExt as _;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use disk::Disk;
-use fault::{Call, Fault, Plant, Which};
+use fault::{Bug, Call, Fault, FileKind};
 use fuser::Errno;
 use futures_util::FutureExt as _;
 use mount::Mounted;
-use run::{ROUNDS_A_RUN, Run, is_a_finding, mounting_is_allowed};
+use run::{ROUNDS_PER_RUN, Run, is_a_finding, mounting_is_allowed};
 
 use crate::support::process::has_panicked;
 use crate::support::{Setup, variable};
 use crate::workload::Tally;
 
-/// Seeds that found something once. They found it in the checker; what was found in the server needed a broken disk too.
-const BITTEN: [u64; 1] = [1031];
+/// Seeds that once exposed a bug in the checker.
+const REGRESSION_SEEDS: [u64; 1] = [1031];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_told_stays_true_however_often_the_power_goes() {
+async fn confirmed_results_survive_power_cuts() {
     if !mounting_is_allowed() {
         return;
     }
-    for seed in BITTEN {
-        Run::new(seed, Plant::Nothing).rounds(2).await;
+    for seed in REGRESSION_SEEDS {
+        Run::new(seed, Bug::None).rounds(2).await;
     }
-    let mut rounds = variable("BBQ_POWERLOSS_ROUNDS").unwrap_or(ROUNDS_A_RUN);
+    let mut rounds = variable("BBQ_POWERLOSS_ROUNDS").unwrap_or(ROUNDS_PER_RUN);
     let seed = variable("BBQ_POWERLOSS_SEED");
     let mut seed = seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut tally = Tally::default();
     while rounds > 0 {
-        let these = rounds.min(ROUNDS_A_RUN);
-        eprintln!("BBQ_POWERLOSS_SEED={seed} BBQ_POWERLOSS_ROUNDS={these}");
-        let mut run = Run::new(seed, Plant::Nothing);
-        run.rounds(these).await;
+        let count = rounds.min(ROUNDS_PER_RUN);
+        eprintln!("BBQ_POWERLOSS_SEED={seed} BBQ_POWERLOSS_ROUNDS={count}");
+        let mut run = Run::new(seed, Bug::None);
+        run.rounds(count).await;
         run.rig.add_to(&mut tally);
-        rounds -= these;
+        rounds -= count;
         seed += 1;
     }
 }
 
-/// How many runs of a few rounds a broken promise may get through.
-const UNBITTEN_MAX: u64 = 20;
+/// A planted bug must be caught within this many runs.
+const RUNS_MAX: u64 = 20;
 
-/// A rig that never fails shows nothing: without an fsync of its own, the server fails here.
-async fn bites(plant: Plant) {
+/// Asserts that some run fails with `bug`, which shows that the harness can detect a missing fsync.
+async fn assert_caught(bug: Bug) {
     if !mounting_is_allowed() {
         return;
     }
-    for seed in 0..UNBITTEN_MAX {
-        let run = async move { Run::new(seed, plant).rounds(3).await };
+    for seed in 0..RUNS_MAX {
+        let run = async move { Run::new(seed, bug).rounds(3).await };
         let Err(panic) = AssertUnwindSafe(run).catch_unwind().await else { continue };
         let text = panic.downcast_ref::<String>().map_or("", String::as_str);
         let shown: String = text.lines().take(2).collect();
-        // A run that fails by itself, as when a server reads damage under the load's hands, has shown nothing.
+        // A failure for another reason, such as a server reading damaged data under load, proves nothing.
         if is_a_finding(text) {
-            eprintln!("{plant:?} was found by run {seed}: {shown}");
+            eprintln!("{bug:?} was found by run {seed}: {shown}");
             return;
         }
-        eprintln!("run {seed} with {plant:?} ended without a finding: {shown}");
+        eprintln!("run {seed} with {bug:?} ended without a finding: {shown}");
     }
-    panic!("{UNBITTEN_MAX} runs found nothing wrong with {plant:?}");
+    panic!("{RUNS_MAX} runs found nothing wrong with {bug:?}");
 }
 
-/// What is told of a broken rig, a slow machine or a server that panicked is not taken for what it was to find.
+/// A broken harness, a slow machine or a server panic must not count as catching the planted bug.
 #[test]
-fn a_failure_of_the_rig_is_no_finding() {
+fn a_harness_failure_is_not_a_finding() {
     let damaged = "error: /a/journal is damaged at byte 0: it begins with entry 171";
     let found = [
         format!("the server does not start: {damaged}"),
@@ -98,109 +99,120 @@ fn a_failure_of_the_rig_is_no_finding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_that_is_not_synced_is_found_out() {
-    bites(Plant::JournalNotSynced).await;
+async fn a_missing_journal_sync_is_caught() {
+    assert_caught(Bug::JournalNotSynced).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn state_files_that_are_only_flushed_are_found_out() {
-    bites(Plant::StateNotSynced).await;
+async fn a_missing_state_file_sync_is_caught() {
+    assert_caught(Bug::StateNotSynced).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_that_is_purged_too_early_is_found_out() {
-    bites(Plant::PurgedTooEarly).await;
+async fn purging_the_journal_too_early_is_caught() {
+    assert_caught(Bug::PurgedTooEarly).await;
 }
 
-/// A journal under even load only renames its files. It may never make, allocate or remove another one.
+/// Under steady load the journal recycles segments by renaming, and may never create or remove one.
 const REUSE: Call = Call::Rename;
 
-/// Under load, the server ends, says where and why, loses nothing, and starts again when the cause is gone.
-async fn a_fault_ends_the_server(calls: &'static [Call], which: Which, error: Errno, says: &str) {
+/// Asserts that under this fault the server exits with a clear error, loses nothing, and can restart.
+async fn assert_fault_stops_server(
+    calls: &'static [Call],
+    file_kind: FileKind,
+    error: Errno,
+    expected: &str,
+) {
     if !mounting_is_allowed() {
         return;
     }
-    let mut run = Run::new(u64::from(rand::random::<u32>()), Plant::Nothing);
+    let mut run = Run::new(u64::from(rand::random::<u32>()), Bug::None);
     for after in [0, 20] {
-        run.broken(Fault { calls, which, after, error }, says).await;
+        run.round_with_fault(Fault { calls, file_kind, after, error }, expected).await;
     }
     run.rounds(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_that_cannot_be_written_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Write], Which::Journal, Errno::EIO, "Input/output error").await;
+async fn a_journal_write_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Write], FileKind::Journal, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_that_cannot_be_synced_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Sync], Which::Journal, Errno::EIO, "Input/output error").await;
+async fn a_journal_sync_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Sync], FileKind::Journal, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_without_room_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Resize, REUSE], Which::Journal, Errno::ENOSPC, "No space left").await;
+async fn a_full_disk_for_the_journal_stops_the_server() {
+    assert_fault_stops_server(&[Call::Resize, REUSE], FileKind::Journal, Errno::ENOSPC, "No space left")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn state_files_that_cannot_be_written_end_the_server() {
-    a_fault_ends_the_server(&[Call::Write], Which::State, Errno::EIO, "Input/output error").await;
+async fn a_state_file_write_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Write], FileKind::State, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn state_files_that_cannot_be_synced_end_the_server() {
-    a_fault_ends_the_server(&[Call::Sync], Which::State, Errno::EIO, "Input/output error").await;
+async fn a_state_file_sync_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Sync], FileKind::State, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn state_files_without_room_end_the_server() {
-    a_fault_ends_the_server(&[Call::Write, Call::Resize], Which::State, Errno::ENOSPC, "No space left").await;
+async fn a_full_disk_for_the_state_files_stops_the_server() {
+    assert_fault_stops_server(&[Call::Write, Call::Resize], FileKind::State, Errno::ENOSPC, "No space left")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn body_files_that_cannot_be_synced_end_the_server() {
-    a_fault_ends_the_server(&[Call::Sync], Which::Bodies, Errno::EIO, "Input/output error").await;
+async fn a_body_file_sync_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Sync], FileKind::Bodies, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn body_files_without_room_end_the_server() {
-    a_fault_ends_the_server(&[Call::Write], Which::Bodies, Errno::ENOSPC, "No space left").await;
+async fn a_full_disk_for_body_files_stops_the_server() {
+    assert_fault_stops_server(&[Call::Write], FileKind::Bodies, Errno::ENOSPC, "No space left").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_cannot_be_synced_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Sync], Which::Directory, Errno::EIO, "Input/output error").await;
+async fn a_directory_sync_error_stops_the_server() {
+    assert_fault_stops_server(&[Call::Sync], FileKind::Directory, Errno::EIO, "Input/output error").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_file_that_cannot_be_made_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Create, REUSE], Which::Journal, Errno::ENOSPC, "No space left").await;
+async fn an_error_creating_a_segment_stops_the_server() {
+    assert_fault_stops_server(&[Call::Create, REUSE], FileKind::Journal, Errno::ENOSPC, "No space left")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_file_that_cannot_be_removed_ends_the_server() {
-    a_fault_ends_the_server(&[Call::Remove, REUSE], Which::Journal, Errno::EIO, "Input/output error").await;
+async fn an_error_removing_a_segment_stops_the_server() {
+    assert_fault_stops_server(&[Call::Remove, REUSE], FileKind::Journal, Errno::EIO, "Input/output error")
+        .await;
 }
 
 const EACH_CALL: [&[Call]; 6] =
     [&[Call::Write], &[Call::Resize], &[Call::Sync], &[Call::Create], &[Call::Rename], &[Call::Remove]];
 
-/// Whatever fails in a start, the server says so, and the next one has everything.
+/// The server reports any I/O error during startup, and the next startup finds all data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fault_in_a_start_costs_the_start_and_nothing_else() {
+async fn an_error_during_startup_loses_no_data() {
     if !mounting_is_allowed() {
         return;
     }
-    let mut run = Run::new(u64::from(rand::random::<u32>()), Plant::Nothing);
+    let mut run = Run::new(u64::from(rand::random::<u32>()), Bug::None);
     run.round().await;
-    let mut struck = 0;
-    for which in [Which::Journal, Which::State, Which::Snapshot, Which::Directory, Which::Other] {
+    let mut triggered = 0;
+    for file_kind in
+        [FileKind::Journal, FileKind::State, FileKind::Snapshot, FileKind::Directory, FileKind::Other]
+    {
         for calls in EACH_CALL {
-            let fault = Fault { calls, which, after: 0, error: Errno::EIO };
-            struck += u32::from(run.broken_at_start(fault).await);
+            let fault = Fault { calls, file_kind, after: 0, error: Errno::EIO };
+            triggered += u32::from(run.start_with_fault(fault).await);
         }
     }
-    assert!(struck >= 5, "{struck} faults struck");
+    assert!(triggered >= 5, "only {triggered} faults were triggered");
     run.rounds(1).await;
 }
 
@@ -216,22 +228,22 @@ async fn no_failed_fsync_makes_a_stopping_server_panic() {
         let mut server = Setup::at(&directory.path().join("data")).start().await;
         mounted.disk().faults.push(Fault {
             calls: &[Call::Sync],
-            which: Which::State,
+            file_kind: FileKind::State,
             after,
             error: Errno::EIO,
         });
         server.stop().await;
         assert!(!has_panicked(&server.log()), "after {after} fsyncs: {}", server.log());
-        if mounted.disk().tally.faults == 0 {
-            return assert!(after > 0, "a stop syncs the state files");
+        if mounted.disk().counters.faults == 0 {
+            return assert!(after > 0, "shutdown must sync the state files");
         }
     }
-    panic!("a stop takes over 100 fsyncs");
+    panic!("shutdown takes over 100 fsyncs");
 }
 
-/// The rig's own promise: after an fsync that failed, the kernel shows what was written, until it is asked to forget that.
+/// Tests the harness: after a failed fsync, the page cache returns the lost data until it is dropped.
 #[test]
-fn what_the_kernel_remembers_is_not_always_on_the_disk() {
+fn the_page_cache_can_hold_data_that_is_not_on_disk() {
     if !mounting_is_allowed() {
         return;
     }
@@ -242,8 +254,8 @@ fn what_the_kernel_remembers_is_not_always_on_the_disk() {
     file.write_all_at(&[1; 12_288], 0).unwrap();
     file.sync_data().unwrap();
     file.write_all_at(&[2; 8192], 0).unwrap();
-    let (which, error) = (Which::State, Errno::EIO);
-    mounted.disk().faults.push(Fault { calls: &[Call::Sync], which, after: 0, error });
+    let (file_kind, error) = (FileKind::State, Errno::EIO);
+    mounted.disk().faults.push(Fault { calls: &[Call::Sync], file_kind, after: 0, error });
     file.sync_data().unwrap_err();
     mounted.disk().faults.clear();
     drop(file);
@@ -257,11 +269,11 @@ fn what_the_kernel_remembers_is_not_always_on_the_disk() {
 
 /// A slow disk slows everything down and breaks nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_syncs_are_waited_for() {
+async fn slow_syncs_cause_no_errors() {
     if !mounting_is_allowed() {
         return;
     }
-    let mut run = Run::new(1, Plant::Nothing);
+    let mut run = Run::new(1, Bug::None);
     run.slow = Duration::from_millis(150);
     run.undisturbed(5).await;
 }

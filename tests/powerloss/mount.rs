@@ -1,7 +1,7 @@
-//! The disk as a file system of the kernel, by way of `/dev/fuse`.
+//! Mounts a [`Disk`] through FUSE.
 //!
-//! While the power is off, no call returns: whoever made it is killed, and sees nothing any more. So nobody can mistake a
-//! power cut for an error.
+//! While the power is off, calls block until the caller has been killed. The server therefore never sees a
+//! power cut as an I/O error.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::disk::{Disk, Kind};
 use super::file::File;
 
-/// The kernel may keep what it knows: nobody else changes it.
+/// How long the kernel may cache attributes. All changes go through this mount.
 const TTL: Duration = Duration::from_secs(3600);
 const PUNCH_HOLE: i32 = 3;
 const KEEP_SIZE: i32 = 1;
@@ -35,7 +35,7 @@ pub struct Mounted {
 
 struct Shared {
     disk: Mutex<Disk>,
-    /// Calls that came while the power was off.
+    /// Calls blocked by the power cut; `None` once they were released.
     waiting: Mutex<Option<Vec<Fail>>>,
     off: watch::Sender<bool>,
     slow: Mutex<Duration>,
@@ -43,10 +43,10 @@ struct Shared {
 
 type Fail = Box<dyn FnOnce() + Send>;
 
-struct Driver(Arc<Shared>);
+struct FuseDriver(Arc<Shared>);
 
 impl Mounted {
-    /// Mounts a disk, if that is allowed here.
+    /// Mounts `disk` at `at`. Fails without permission to use FUSE.
     pub fn new(disk: Disk, at: &Path) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             disk: Mutex::new(disk),
@@ -56,7 +56,7 @@ impl Mounted {
         });
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("bbq-powerloss".to_owned())];
-        let session = Session::new(Driver(Arc::clone(&shared)), at, &config)?.spawn()?;
+        let session = Session::new(FuseDriver(Arc::clone(&shared)), at, &config)?.spawn()?;
         Ok(Self { shared, session: Some(session), at: at.to_owned() })
     }
 
@@ -64,39 +64,39 @@ impl Mounted {
         self.shared.disk.lock().unwrap()
     }
 
-    /// Every sync takes so long from now on.
+    /// Delays every sync by `by`.
     pub fn slow(&self, by: Duration) {
         *self.shared.slow.lock().unwrap() = by;
     }
 
-    /// Ends all that goes on.
+    /// Cuts the power.
     pub fn cut(&self) {
         self.disk().cut();
         self.shared.off.send_replace(true);
     }
 
-    /// Waits for the power cut that the disk makes by itself.
+    /// Waits for the power cut planned with [`Disk::cut_after`].
     pub async fn until_cut(&self) {
-        self.shared.off.subscribe().wait_for(|off| *off).await.expect("it is held here");
+        self.shared.off.subscribe().wait_for(|off| *off).await.expect("the sender is alive");
     }
 
-    /// Lets go the calls that wait: whoever made them has been killed.
-    pub fn let_go(&self) {
+    /// Fails the blocked calls. Their process must have been killed first.
+    pub fn release_blocked(&self) {
         let waiting = self.shared.waiting.lock().unwrap().take();
         waiting.into_iter().flatten().for_each(|fail| fail());
     }
 
-    /// Unmounts it, and says what a power cut leaves of it.
-    pub fn remains(mut self, rng: &mut StdRng) -> Disk {
+    /// Cuts the power, unmounts, and returns what survived.
+    pub fn after_power_cut(mut self, rng: &mut StdRng) -> Disk {
         self.cut();
-        self.let_go();
+        self.release_blocked();
         self.unmount();
-        self.disk().remains(rng)
+        self.disk().after_power_cut(rng)
     }
 
-    /// Unmounts it, with all that was written.
+    /// Unmounts and returns the disk, including unsynced data.
     pub fn unmounted(mut self) -> Disk {
-        self.let_go();
+        self.release_blocked();
         self.unmount();
         std::mem::take(&mut *self.disk())
     }
@@ -112,25 +112,25 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        self.let_go();
+        self.release_blocked();
         self.unmount();
     }
 }
 
-/// An answer that can be a refusal.
-trait Refuse: Send + 'static {
-    fn refuse(self, error: Errno);
+/// A FUSE reply that can report an error.
+trait ErrorReply: Send + 'static {
+    fn fail(self, error: Errno);
 }
 
-macro_rules! refuse {
-    ($($reply:ty),*) => { $(impl Refuse for $reply {
-        fn refuse(self, error: Errno) {
+macro_rules! impl_error_reply {
+    ($($reply:ty),*) => { $(impl ErrorReply for $reply {
+        fn fail(self, error: Errno) {
             self.error(error);
         }
     })* };
 }
 
-refuse!(
+impl_error_reply!(
     ReplyAttr,
     ReplyCreate,
     ReplyData,
@@ -143,12 +143,12 @@ refuse!(
 );
 
 impl Shared {
-    /// Does something and answers, if there is power.
-    fn with<R: Refuse, T>(
+    /// Runs `work` and replies with its result. If the power is off, holds the reply back.
+    fn with<R: ErrorReply, T>(
         &self,
         reply: R,
         work: impl FnOnce(&mut Disk) -> Result<T, Errno>,
-        answer: impl FnOnce(R, T),
+        respond: impl FnOnce(R, T),
     ) {
         let mut disk = self.disk.lock().unwrap();
         let done = if disk.is_off() { Err(Errno::EIO) } else { work(&mut disk) };
@@ -158,46 +158,46 @@ impl Shared {
             self.off.send_replace(true);
             let mut waiting = self.waiting.lock().unwrap();
             match &mut *waiting {
-                Some(waiting) => waiting.push(Box::new(move || reply.refuse(Errno::EIO))),
-                None => reply.refuse(Errno::EIO),
+                Some(waiting) => waiting.push(Box::new(move || reply.fail(Errno::EIO))),
+                None => reply.fail(Errno::EIO),
             }
             return;
         }
         match done {
-            Ok(done) => answer(reply, done),
-            Err(error) => reply.refuse(error),
+            Ok(done) => respond(reply, done),
+            Err(error) => reply.fail(error),
         }
     }
 
-    fn sync(self: &Arc<Self>, number: u64, reply: ReplyEmpty) {
+    fn sync(self: &Arc<Self>, inode: u64, reply: ReplyEmpty) {
         let slow = *self.slow.lock().unwrap();
         if slow.is_zero() {
-            let work = |disk: &mut Disk| disk.sync(number).and_then(|until| disk.synced(number, until));
+            let work = |disk: &mut Disk| disk.sync(inode).and_then(|until| disk.synced(inode, until));
             return self.with(reply, work, |reply, ()| reply.ok());
         }
         let shared = Arc::clone(self);
         self.with(
             reply,
-            |disk| disk.sync(number),
+            |disk| disk.sync(inode),
             move |reply, until| {
                 std::thread::spawn(move || {
                     std::thread::sleep(slow);
-                    shared.with(reply, |disk| disk.synced(number, until), |reply, ()| reply.ok());
+                    shared.with(reply, |disk| disk.synced(inode, until), |reply, ()| reply.ok());
                 });
             },
         );
     }
 }
 
-fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
-    let node = disk.node(number)?;
+fn attributes(disk: &Disk, inode: u64) -> Result<FileAttr, Errno> {
+    let node = disk.node(inode)?;
     let (kind, size) = match &node.kind {
         Kind::File(file) => (FileType::RegularFile, file.bytes().len()),
         Kind::Directory(_) => (FileType::Directory, 0),
     };
     let size = u64::try_from(size).map_err(|_| Errno::EFBIG)?;
     Ok(FileAttr {
-        ino: INodeNo(number),
+        ino: INodeNo(inode),
         size,
         blocks: size.div_ceil(512),
         atime: SystemTime::UNIX_EPOCH,
@@ -215,7 +215,7 @@ fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
     })
 }
 
-fn place(at: u64) -> Result<usize, Errno> {
+fn offset(at: u64) -> Result<usize, Errno> {
     usize::try_from(at).map_err(|_| Errno::EFBIG)
 }
 
@@ -223,21 +223,21 @@ fn permissions(mode: u32) -> u16 {
     u16::try_from(mode & 0o7777).expect("twelve bits")
 }
 
-impl Filesystem for Driver {
+impl Filesystem for FuseDriver {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let work = |disk: &mut Disk| attributes(disk, disk.lookup(parent.0, name)?);
         self.0.with(reply, work, |reply, found| reply.entry(&TTL, &found, Generation(0)));
     }
 
-    fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let work = |disk: &mut Disk| attributes(disk, number.0);
+    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let work = |disk: &mut Disk| attributes(disk, inode.0);
         self.0.with(reply, work, |reply, found| reply.attr(&TTL, &found));
     }
 
     fn setattr(
         &self,
         _: &Request,
-        number: INodeNo,
+        inode: INodeNo,
         mode: Option<u32>,
         _: Option<u32>,
         _: Option<u32>,
@@ -254,12 +254,12 @@ impl Filesystem for Driver {
     ) {
         let work = |disk: &mut Disk| {
             if let Some(mode) = mode {
-                disk.chmod(number.0, permissions(mode))?;
+                disk.chmod(inode.0, permissions(mode))?;
             }
             if let Some(size) = size {
-                disk.resize(number.0, place(size)?)?;
+                disk.resize(inode.0, offset(size)?)?;
             }
-            attributes(disk, number.0)
+            attributes(disk, inode.0)
         };
         self.0.with(reply, work, |reply, found| reply.attr(&TTL, &found));
     }
@@ -267,8 +267,8 @@ impl Filesystem for Driver {
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let work = |disk: &mut Disk| {
             let kind = Kind::Directory(super::disk::Directory::default());
-            let number = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
-            attributes(disk, number)
+            let inode = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
+            attributes(disk, inode)
         };
         self.0.with(reply, work, |reply, found| reply.entry(&TTL, &found, Generation(0)));
     }
@@ -285,8 +285,8 @@ impl Filesystem for Driver {
     ) {
         let work = |disk: &mut Disk| {
             let kind = Kind::File(File::default());
-            let number = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
-            attributes(disk, number)
+            let inode = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
+            attributes(disk, inode)
         };
         self.0.with(reply, work, |reply, found| {
             reply.created(&TTL, &found, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
@@ -331,7 +331,7 @@ impl Filesystem for Driver {
     fn read(
         &self,
         _: &Request,
-        number: INodeNo,
+        inode: INodeNo,
         _: FileHandle,
         at: u64,
         size: u32,
@@ -340,9 +340,9 @@ impl Filesystem for Driver {
         reply: ReplyData,
     ) {
         let work = |disk: &mut Disk| {
-            let bytes = disk.file(number.0)?.bytes();
-            let from = place(at)?.min(bytes.len());
-            let until = bytes.len().min(from.saturating_add(place(size.into())?));
+            let bytes = disk.file(inode.0)?.bytes();
+            let from = offset(at)?.min(bytes.len());
+            let until = bytes.len().min(from.saturating_add(offset(size.into())?));
             Ok(bytes[from..until].to_vec())
         };
         self.0.with(reply, work, |reply, bytes| reply.data(&bytes));
@@ -351,7 +351,7 @@ impl Filesystem for Driver {
     fn write(
         &self,
         _: &Request,
-        number: INodeNo,
+        inode: INodeNo,
         _: FileHandle,
         at: u64,
         bytes: &[u8],
@@ -360,27 +360,27 @@ impl Filesystem for Driver {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let work = |disk: &mut Disk| disk.write(number.0, place(at)?, bytes);
-        let length = u32::try_from(bytes.len()).expect("the kernel writes little at once");
+        let work = |disk: &mut Disk| disk.write(inode.0, offset(at)?, bytes);
+        let length = u32::try_from(bytes.len()).expect("FUSE writes are small");
         self.0.with(reply, work, |reply, ()| reply.written(length));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // Whoever was killed closes its files.
+        // Reply even while the power is off, because a killed process must be able to close its files.
         reply.ok();
     }
 
-    fn fsync(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.0.sync(number.0, reply);
+    fn fsync(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.0.sync(inode.0, reply);
     }
 
-    fn fsyncdir(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.0.sync(number.0, reply);
+    fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.0.sync(inode.0, reply);
     }
 
-    fn readdir(&self, _: &Request, number: INodeNo, _: FileHandle, from: u64, reply: ReplyDirectory) {
+    fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, from: u64, reply: ReplyDirectory) {
         let work = |disk: &mut Disk| {
-            let names = disk.directory(number.0)?.seen.iter().skip(place(from)?);
+            let names = disk.directory(inode.0)?.visible.iter().skip(offset(from)?);
             let found = |(name, node): (&OsString, &u64)| Ok((name.clone(), attributes(disk, *node)?));
             names.map(found).collect::<Result<Vec<_>, Errno>>()
         };
@@ -395,16 +395,16 @@ impl Filesystem for Driver {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let answer = |reply: ReplyStatfs, ()| {
+        let respond = |reply: ReplyStatfs, ()| {
             reply.statfs(1 << 20, 1 << 19, 1 << 19, 1 << 20, 1 << 19, 4096, 255, 4096);
         };
-        self.0.with(reply, |_| Ok(()), answer);
+        self.0.with(reply, |_| Ok(()), respond);
     }
 
     fn fallocate(
         &self,
         _: &Request,
-        number: INodeNo,
+        inode: INodeNo,
         _: FileHandle,
         at: u64,
         length: u64,
@@ -412,14 +412,14 @@ impl Filesystem for Driver {
         reply: ReplyEmpty,
     ) {
         let work = |disk: &mut Disk| {
-            let size = disk.file(number.0)?.bytes().len();
-            let (from, until) = (place(at)?, place(at.saturating_add(length))?);
+            let size = disk.file(inode.0)?.bytes().len();
+            let (from, until) = (offset(at)?, offset(at.saturating_add(length))?);
             match mode {
-                0 if until > size => disk.resize(number.0, until),
+                0 if until > size => disk.resize(inode.0, until),
                 0 | KEEP_SIZE => Ok(()),
                 PUNCH_HOLE if from < size => {
                     let zeros = vec![0; until.min(size) - from];
-                    disk.write(number.0, from, &zeros)
+                    disk.write(inode.0, from, &zeros)
                 }
                 PUNCH_HOLE => Ok(()),
                 _ => Err(Errno::EOPNOTSUPP),

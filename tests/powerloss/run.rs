@@ -1,4 +1,6 @@
-//! One disk, some power cuts, one check.
+//! One test run: several power cuts or faults on one disk, then a check of the recorded history.
+//!
+//! Each round mounts the disk, starts a server under load, and replaces the disk by what survives the cut.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::history::{Event, VIOLATIONS};
 use crate::powerloss::disk::Disk;
-use crate::powerloss::fault::{Fault, Plant};
+use crate::powerloss::fault::{Bug, Fault};
 use crate::powerloss::mount::Mounted;
 use crate::rig::{self, DIFFERS, REFUSED, Rig, THERE_AGAIN, until_it_answers};
 use crate::support::notices::notice;
@@ -20,14 +22,14 @@ use crate::support::process::has_panicked;
 use crate::support::server::GREETING;
 use crate::support::{LONG, Process, Server, within};
 
-/// Power cuts between one drain with its check and the next: the history of a run is kept in memory.
-pub const ROUNDS_A_RUN: u64 = 10;
+/// Power cuts between two history checks. Bounded because the history is kept in memory.
+pub const ROUNDS_PER_RUN: u64 = 10;
 
-/// A disk and what happens to it.
+/// The state of a run.
 pub struct Run {
     rng: StdRng,
-    plant: Plant,
-    /// How long every sync takes.
+    bug: Bug,
+    /// The delay of every sync.
     pub slow: Duration,
     pub rig: Rig,
     at: PathBuf,
@@ -35,36 +37,37 @@ pub struct Run {
     _directory: TempDir,
 }
 
-/// Whether a panic says that something was found, and not that the rig itself failed.
+/// Whether a panic message reports lost or damaged data, as opposed to a failure of the harness.
 pub fn is_a_finding(panic: &str) -> bool {
-    let refused = panic.strip_prefix(REFUSED).is_some_and(|why| {
-        why.starts_with("error: ") && (why.contains(" is damaged at byte ") || why.contains(": state in "))
+    let refused = panic.strip_prefix(REFUSED).is_some_and(|message| {
+        message.starts_with("error: ")
+            && (message.contains(" is damaged at byte ") || message.contains(": state in "))
     });
-    refused || [DIFFERS, THERE_AGAIN].iter().any(|says| panic.starts_with(says)) || panic.contains(VIOLATIONS)
+    refused
+        || [DIFFERS, THERE_AGAIN].iter().any(|expected| panic.starts_with(expected))
+        || panic.contains(VIOLATIONS)
 }
 
-/// Whether file systems may be mounted here; if not, says so where it is seen.
+/// Whether FUSE mounts work here. If not, prints a notice that the test is skipped.
 pub fn mounting_is_allowed() -> bool {
     let directory = tempfile::tempdir().unwrap();
     let Err(error) = Mounted::new(Disk::default(), directory.path()) else { return true };
-    notice(&format!(
-        "power cuts: a FUSE file system can't be mounted here ({error}); run as root with /dev/fuse"
-    ));
+    notice(&format!("power cuts: cannot mount a FUSE file system ({error}); run as root with /dev/fuse"));
     false
 }
 
 impl Run {
-    pub fn new(seed: u64, plant: Plant) -> Self {
+    pub fn new(seed: u64, bug: Bug) -> Self {
         let directory = tempfile::Builder::new().prefix("bbq-powerloss-").tempdir().unwrap();
         let at = directory.path().join("disk");
         std::fs::create_dir(&at).unwrap();
         let rig = Rig::new(&at.join("data"), directory.path());
         eprintln!("seed {seed}");
         let rng = StdRng::seed_from_u64(seed);
-        Self { rng, plant, slow: Duration::ZERO, rig, at, disk: Some(Disk::default()), _directory: directory }
+        Self { rng, bug, slow: Duration::ZERO, rig, at, disk: Some(Disk::default()), _directory: directory }
     }
 
-    /// So many power cuts, then the check.
+    /// Runs `rounds` power cuts, then checks the history.
     pub async fn rounds(&mut self, rounds: u64) {
         for round in 1..=rounds {
             // On a busy machine, all other cuts may come before the server has started.
@@ -76,22 +79,22 @@ impl Run {
         }
         let mounted = self.mount();
         self.rig.check(&mut self.rng).await;
-        // Not what is left, but all of it: the server was killed, and the power stayed on.
+        // Keep unsynced data too: the server was killed, but the power stayed on.
         self.disk = Some(mounted.unmounted());
     }
 
-    /// Load without a power cut, in which so many publishes are confirmed one after the other, and then the check.
+    /// Runs the load and `publishes` sequential publishes without a power cut, then checks the history.
     pub async fn undisturbed(&mut self, publishes: u32) {
         let (mounted, mut server, tasks) = self.under_load().await;
         let client = server.client_over(Transport::Http2).await;
         client.create_queue("slow", proto::QueueSettings::default()).await.unwrap();
         for n in 0..publishes {
             within("a publish on a slow disk", client.publish("slow", n.to_string())).await.unwrap();
-            let taken = client.receive("slow", 1, LONG, None);
-            let taken = within("its delivery", taken).await.unwrap().remove(0);
-            within("its ack", taken.ack()).await.unwrap();
+            let delivery = client.receive("slow", 1, LONG, None);
+            let delivery = within("its delivery", delivery).await.unwrap().remove(0);
+            within("its ack", delivery.ack()).await.unwrap();
         }
-        assert!(mounted.disk().tally.syncs > u64::from(publishes), "each needs one of its own");
+        assert!(mounted.disk().counters.syncs > u64::from(publishes), "each publish needs its own sync");
         mounted.slow(Duration::ZERO);
         server.kill().await;
         rig::end(tasks).await;
@@ -104,36 +107,36 @@ impl Run {
     async fn under_load(&mut self) -> (Mounted, Server, JoinSet<()>) {
         let mounted = self.mount();
         let server = self.rig.start(&mut self.rng).await;
-        let profile = whole(server.profile());
+        let profile = inline_ca(server.profile());
         self.rig.create_queues(&profile).await;
-        (mounted, server, self.everybody(&profile))
+        (mounted, server, self.start_clients(&profile))
     }
 
     fn mount(&mut self) -> Mounted {
-        let mut disk = self.disk.take().expect("it is not in use");
-        disk.plant = self.plant;
+        let mut disk = self.disk.take().expect("the disk is not mounted");
+        disk.bug = self.bug;
         let mounted = Mounted::new(disk, &self.at).expect("it could be mounted before");
         mounted.slow(self.slow);
         mounted
     }
 
-    /// A start, some load, and the power goes: at a moment, or at an operation, which may be one of the start.
+    /// Starts the server under load and cuts the power at a random time or operation, even during startup.
     pub async fn round(&mut self) {
         let mounted = self.mount();
-        let moment = if self.rng.random_bool(0.5) {
-            let most = 10_u64 << self.rng.random_range(0..10);
-            mounted.disk().cut_after(self.rng.random_range(1..=most));
+        let cut_after = if self.rng.random_bool(0.5) {
+            let max = 10_u64 << self.rng.random_range(0..10);
+            mounted.disk().cut_after(self.rng.random_range(1..=max));
             Duration::from_secs(3)
         } else {
             Duration::from_millis(self.rng.random_range(20..2000))
         };
         let setup = self.rig.setup(&mut self.rng);
         let mut process = setup.spawn();
-        let tasks = self.until_gone(&mounted, &mut process, moment).await;
+        let tasks = self.load_until_cut(&mounted, &mut process, cut_after).await;
         self.after_cut(mounted, &mut process, tasks).await;
     }
 
-    /// The power goes only after the load has begun.
+    /// A round in which the power cut comes only after messages were acked.
     async fn round_under_load(&mut self) {
         let (mounted, mut server, tasks) = self.under_load().await;
         self.rig.until_acked().await;
@@ -144,18 +147,19 @@ impl Run {
 
     async fn after_cut(&mut self, mounted: Mounted, process: &mut Process, tasks: JoinSet<()>) {
         process.signal(Signal::KILL);
-        mounted.let_go();
+        mounted.release_blocked();
         process.ended().await;
         rig::end(tasks).await;
         self.rig.workload.witness.record(Event::PowerCut);
         self.rig.compare(&process.stderr.now());
-        self.disk = Some(mounted.remains(&mut self.rng));
+        self.disk = Some(mounted.after_power_cut(&mut self.rng));
     }
 
-    /// A start, some load, and then a fault, with which the server must end by itself and say why. What comes next is a start
-    /// without it, after a power cut or not: then the kernel still shows what the disk never got, and whoever goes on behind that
-    /// loses it in the next one.
-    pub async fn broken(&mut self, fault: Fault, says: &str) {
+    /// Injects `fault` under load. The server must exit with an error that contains `expected`.
+    ///
+    /// Half of the time it is restarted before the power cut. The page cache then still holds data that the
+    /// disk never got, and a server that builds on it loses data in the cut.
+    pub async fn round_with_fault(&mut self, fault: Fault, expected: &str) {
         let (mounted, mut server, tasks) = self.under_load().await;
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
         mounted.disk().faults.push(fault);
@@ -163,63 +167,69 @@ impl Run {
         rig::end(tasks).await;
         self.rig.workload.witness.record(Event::Down);
         let log = server.log();
-        let why = log.lines().last().unwrap();
+        let message = log.lines().last().unwrap();
         assert!(!has_panicked(&log), "{log}");
-        assert!(why.starts_with("error: ") && why.contains(says) && why.contains("data"), "{log}");
-        assert!(mounted.disk().tally.faults > 0, "it ended by itself: {log}");
+        assert!(
+            message.starts_with("error: ") && message.contains(expected) && message.contains("data"),
+            "{log}"
+        );
+        assert!(mounted.disk().counters.faults > 0, "the server exited before the fault: {log}");
         self.rig.compare(&log);
         if self.rng.random() {
             mounted.disk().faults.clear();
             let mut again = self.rig.start(&mut self.rng).await;
-            let tasks = self.everybody(&whole(again.profile()));
+            let tasks = self.start_clients(&inline_ca(again.profile()));
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
             again.kill().await;
             rig::end(tasks).await;
             self.rig.compare(&again.log());
         }
         self.rig.workload.witness.record(Event::PowerCut);
-        self.disk = Some(mounted.remains(&mut self.rng));
+        self.disk = Some(mounted.after_power_cut(&mut self.rng));
     }
 
-    /// A start in which a fault strikes, or which is over before. The server ends and says why; what comes next is a start without it.
-    /// Whether it struck.
-    pub async fn broken_at_start(&mut self, fault: Fault) -> bool {
+    /// Starts the server with `fault`, and returns whether it was triggered. A server that fails to start
+    /// must report the error.
+    pub async fn start_with_fault(&mut self, fault: Fault) -> bool {
         let mounted = self.mount();
         mounted.disk().faults.push(fault);
         let mut process = self.rig.setup(&mut self.rng).spawn();
-        let answers = process.stdout.comes(GREETING).await;
-        let struck = mounted.disk().tally.faults > 0;
-        if answers {
+        let is_up = process.stdout.comes(GREETING).await;
+        let triggered = mounted.disk().counters.faults > 0;
+        if is_up {
             process.signal(Signal::KILL);
         }
         let code = process.ended().await.code();
         let log = process.stderr.now();
         assert!(!has_panicked(&log), "{log}");
-        if !answers {
-            let why = log.lines().last().unwrap_or_default();
-            assert!(struck && code == Some(1) && why.starts_with("error: "), "{fault:?}, {code:?}: {log}");
-            assert!(why.contains("Input/output error") && why.contains("data"), "{fault:?}: {log}");
+        if !is_up {
+            let message = log.lines().last().unwrap_or_default();
+            assert!(
+                triggered && code == Some(1) && message.starts_with("error: "),
+                "{fault:?}, {code:?}: {log}"
+            );
+            assert!(message.contains("Input/output error") && message.contains("data"), "{fault:?}: {log}");
         }
         self.rig.compare(&log);
         mounted.disk().faults.clear();
         self.rig.workload.witness.record(Event::PowerCut);
-        self.disk = Some(mounted.remains(&mut self.rng));
-        struck
+        self.disk = Some(mounted.after_power_cut(&mut self.rng));
+        triggered
     }
 
-    fn everybody(&mut self, profile: &Profile) -> JoinSet<()> {
+    fn start_clients(&mut self, profile: &Profile) -> JoinSet<()> {
         rig::start_all(&self.rig.workload, profile, &mut self.rng)
     }
 
-    /// Makes load as soon as the server answers, until the power goes.
-    async fn until_gone(
+    /// Starts the load as soon as the server is up, and returns when the power is cut.
+    async fn load_until_cut(
         &mut self,
         mounted: &Mounted,
         process: &mut Process,
-        moment: Duration,
+        cut_after: Duration,
     ) -> JoinSet<()> {
-        let mut gone = std::pin::pin!(async {
-            if tokio::time::timeout(moment, mounted.until_cut()).await.is_err() {
+        let mut power_cut = std::pin::pin!(async {
+            if tokio::time::timeout(cut_after, mounted.until_cut()).await.is_err() {
                 mounted.cut();
             }
         });
@@ -228,30 +238,31 @@ impl Run {
             profile(&self.at.join("data")).await
         };
         let profile = tokio::select! {
-            () = &mut gone => return JoinSet::new(),
+            () = &mut power_cut => return JoinSet::new(),
             profile = profile => profile,
         };
         tokio::select! {
-            () = &mut gone => return JoinSet::new(),
+            () = &mut power_cut => return JoinSet::new(),
             () = self.rig.create_queues(&profile) => {}
         }
-        let tasks = self.everybody(&profile);
-        gone.await;
+        let tasks = self.start_clients(&profile);
+        power_cut.await;
         tasks
     }
 }
 
-/// A profile with its certificate. A client that reads that from the disk whenever it connects may wait for ever.
-pub fn whole(mut profile: Profile) -> Profile {
+/// Inlines the profile's CA certificate. Reading it from the disk on each connect could block forever.
+pub fn inline_ca(mut profile: Profile) -> Profile {
     if let Some(Pem::File(file)) = &profile.ca {
         profile.ca = Some(Pem::Inline(std::fs::read_to_string(file).expect("the server wrote it")));
     }
     profile
 }
 
-/// The admin's profile. It is read by a thread that may wait for ever.
+/// Loads the admin profile on a blocking thread, because the read blocks while the power is off.
 async fn profile(data: &Path) -> Profile {
     let path = data.join("client.toml");
-    let read = tokio::task::spawn_blocking(move || whole(Profile::load(path).expect("the server wrote it")));
-    Profile { transport: Transport::Http2, ..read.await.expect("it is read, or waits") }
+    let read =
+        tokio::task::spawn_blocking(move || inline_ca(Profile::load(path).expect("the server wrote it")));
+    Profile { transport: Transport::Http2, ..read.await.expect("the thread does not panic") }
 }

@@ -1,4 +1,7 @@
-//! The clients of a simulated broker: the workload, and those that need the simulated clock or the broker's handle.
+//! The clients of a simulated broker.
+//!
+//! Most of them run the shared workload (`tests/workload`). The others need the simulated clock or the
+//! broker's handle: they check the server's time here, and lease expiry in `leases.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,167 +12,172 @@ use bbq::broker::{BrokerError, ConsumerOptions, Credit, Handle};
 use rand::RngExt as _;
 
 use super::clocks::Clocks;
-use super::schedule::Schedule;
+use super::scheduler::Scheduler;
 use crate::history::{Found, Queue};
 use crate::workload::link::Answer;
 use crate::workload::{self, Actor, Pace, Workload};
 
-/// How many hold leases to see when they end.
-const HOLDERS: u32 = 3;
+/// The number of clients that check when leases expire.
+const LEASE_CHECKERS: u32 = 3;
 
-/// The clients of all lives of a seed share it.
+/// State shared by all clients across all incarnations of a seed.
 #[derive(Clone)]
-pub struct Crowd {
+pub struct SharedState {
     pub workload: Arc<Workload>,
-    /// Backups that were said to have failed.
-    pub spoiled: Arc<AtomicU64>,
-    /// Leases whose end was checked.
-    pub looked: Arc<AtomicU64>,
-    /// The first wrong thing that a client saw.
-    pub complaint: Arc<OnceLock<String>>,
+    /// Backups that were reported as failed.
+    pub failed_backups: Arc<AtomicU64>,
+    /// Leases whose expiry was checked.
+    pub leases_checked: Arc<AtomicU64>,
+    /// The first violation that a client saw.
+    pub violation: Arc<OnceLock<String>>,
 }
 
-/// A client, in one life.
+/// A client of one incarnation.
 #[derive(Clone)]
 pub struct Client {
-    pub(super) crowd: Crowd,
+    pub(super) shared: SharedState,
     pub(super) handle: Handle,
-    pub(super) schedule: Schedule,
+    pub(super) scheduler: Scheduler,
     pub(super) clocks: Clocks,
-    /// It cancels no call.
-    pub(super) is_patient: bool,
-    /// A call for a backup was cancelled. The backup may still begin.
+    /// Whether the client's calls are exempt from random cancellation.
+    pub(super) no_cancel: bool,
+    /// A backup call was cancelled, so a backup may still be running.
     pub(super) backup_may_run: Arc<AtomicBool>,
 }
 
-impl Crowd {
+impl SharedState {
     pub fn new(queues: BTreeSet<Queue>) -> Self {
         let workload = Arc::new(Workload::new(Pace::SIMULATED).only(queues));
-        Self { workload, spoiled: Arc::default(), looked: Arc::default(), complaint: Arc::default() }
+        Self {
+            workload,
+            failed_backups: Arc::default(),
+            leases_checked: Arc::default(),
+            violation: Arc::default(),
+        }
     }
 }
 
-pub fn terms(messages: u32, lease_ms: u64) -> ConsumerOptions {
+pub fn consumer_options(messages: u32, lease_ms: u64) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 1 << 20 };
     let lease_duration = Some(bbq_types::Duration(lease_ms));
     ConsumerOptions { credit, lease_duration, consumer: Arc::default(), concurrency: 0, receipts: Vec::new() }
 }
 
 impl Client {
-    pub fn new(crowd: &Crowd, handle: &Handle, schedule: &Schedule, clocks: &Clocks) -> Self {
+    pub fn new(shared: &SharedState, handle: &Handle, scheduler: &Scheduler, clocks: &Clocks) -> Self {
         Self {
-            crowd: crowd.clone(),
+            shared: shared.clone(),
             handle: handle.clone(),
-            schedule: schedule.clone(),
+            scheduler: scheduler.clone(),
             clocks: clocks.clone(),
-            is_patient: false,
+            no_cancel: false,
             backup_may_run: Arc::default(),
         }
     }
 
-    /// Learns the server's time, and then starts the clients.
-    pub async fn begin(self, start: impl Fn(&Self)) {
-        // If it has stopped, they hear of that.
-        let _ = self.learn_the_time().await;
+    /// Synchronizes with the server's clock, then starts the clients.
+    pub async fn start(self, start: impl Fn(&Self)) {
+        // If the broker has stopped, the clients find out by themselves.
+        let _ = self.sync_clock().await;
         start(&self);
     }
 
     pub fn start_all(&self) {
-        let actor = self.crowd.workload.over(self.clone());
+        let actor = self.shared.workload.over(self.clone());
         for task in workload::clients(&actor).into_iter().chain(workload::admins(&actor)) {
-            self.schedule.spawn(task);
+            self.scheduler.spawn(task);
         }
-        self.schedule.spawn(async move { _ = workload::create_queues(&actor).await });
+        self.scheduler.spawn(async move { _ = workload::create_queues(&actor).await });
         self.start_unchecked();
-        self.start_few();
+        self.start_light();
     }
 
-    /// Only those that make few calls.
-    pub fn start_few(&self) {
-        self.start_holders();
-        self.schedule.spawn(self.clone().watch());
-        self.schedule.spawn(workload::backups(&self.crowd.workload.over(self.clone())));
+    /// Starts only the clients that make few calls.
+    pub fn start_light(&self) {
+        self.start_lease_checkers();
+        self.scheduler.spawn(self.clone().watch());
+        self.scheduler.spawn(workload::backups(&self.shared.workload.over(self.clone())));
     }
 
-    fn start_holders(&self) {
-        for _ in 0..HOLDERS {
-            self.schedule.spawn(self.clone().hold());
+    fn start_lease_checkers(&self) {
+        for _ in 0..LEASE_CHECKERS {
+            self.scheduler.spawn(self.clone().check_leases());
         }
     }
 
-    /// Takes all that is left, and ends the broker.
+    /// Consumes all remaining messages, then stops the broker.
     pub async fn drain(self, done: Arc<AtomicU64>) {
         let drained = async {
-            self.learn_the_time().await?;
-            self.start_holders();
-            workload::drain(&self.patient()).await?;
-            if let Some(queue) = workload::deleted_but_there(&self.patient()).await? {
-                self.complain(format!("{queue} was deleted and is there"));
+            self.sync_clock().await?;
+            self.start_lease_checkers();
+            workload::drain(&self.uncancelled()).await?;
+            if let Some(queue) = workload::deleted_but_there(&self.uncancelled()).await? {
+                self.report_violation(format!("{queue} exists although it was deleted"));
             }
             Ok(())
         };
         self.finish(drained.await, &done).await;
     }
 
-    /// Looks at all messages, and ends the broker.
+    /// Reads all messages into `found`, then stops the broker.
     pub async fn collect(self, found: Arc<Mutex<Vec<Found>>>, done: Arc<AtomicU64>) {
-        let collected = workload::find_all(&self.patient()).await.map(|all| *found.lock().unwrap() = all);
+        let collected = workload::find_all(&self.uncancelled()).await.map(|all| *found.lock().unwrap() = all);
         self.finish(collected, &done).await;
     }
 
-    fn patient(&self) -> Actor<Self> {
-        self.crowd.workload.over(Self { is_patient: true, ..self.clone() })
+    fn uncancelled(&self) -> Actor<Self> {
+        self.shared.workload.over(Self { no_cancel: true, ..self.clone() })
     }
 
     async fn finish(&self, outcome: Answer<()>, done: &AtomicU64) {
-        if let Err(why) = outcome {
-            self.complain(format!("a call failed in the last life: {why}"));
+        if let Err(reason) = outcome {
+            self.report_violation(format!("a call failed in the last incarnation: {reason}"));
         }
         self.handle.drain().await;
         self.handle.stop();
         done.fetch_add(1, Ordering::Relaxed);
     }
 
-    async fn learn_the_time(&self) -> Result<(), BrokerError> {
-        let shown = self.handle.watch().await?.stats(None).await?.at;
-        if let Err(why) = self.clocks.server_began(shown.0) {
-            self.complain(why);
+    async fn sync_clock(&self) -> Result<(), BrokerError> {
+        let server_time = self.handle.watch().await?.stats(None).await?.at;
+        if let Err(reason) = self.clocks.check_start_time(server_time.0) {
+            self.report_violation(reason);
         }
         Ok(())
     }
 
-    /// Asks for stats now and then. They must come, and show the right time.
+    /// Polls the stats, which must arrive within a second and show the right time.
     async fn watch(self) {
         loop {
-            self.pause(500).await;
+            self.sleep_up_to(500).await;
             let Ok(mut watch) = self.handle.watch().await else { continue };
-            let asking = self.schedule.unless_cancelled(watch.stats(None));
-            match tokio::time::timeout(Duration::from_secs(1), asking).await {
+            let request = self.scheduler.unless_cancelled(watch.stats(None));
+            match tokio::time::timeout(Duration::from_secs(1), request).await {
                 Ok(Some(Ok(stats))) => {
-                    self.seen(stats.at.0);
-                    if let Err(why) =
-                        self.clocks.server_shows(stats.at.0, self.handle.clock().wall(stats.at).0)
+                    self.trace(stats.at.0);
+                    if let Err(reason) =
+                        self.clocks.check_time(stats.at.0, self.handle.clock().wall(stats.at).0)
                     {
-                        self.complain(why);
+                        self.report_violation(reason);
                     }
                 }
                 Ok(_) => {}
-                Err(_) => self.complain("a watcher got no stats".to_owned()),
+                Err(_) => self.report_violation("a watcher got no stats".to_owned()),
             }
         }
     }
 
-    pub(super) fn complain(&self, why: String) {
-        _ = self.crowd.complaint.set(why);
+    pub(super) fn report_violation(&self, reason: String) {
+        _ = self.shared.violation.set(reason);
     }
 
-    pub(super) async fn pause(&self, most_ms: u64) {
-        let pause = self.schedule.draw(|rng| rng.random_range(0..=most_ms));
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+    pub(super) async fn sleep_up_to(&self, max_ms: u64) {
+        let ms = self.scheduler.draw(|rng| rng.random_range(0..=max_ms));
+        tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// Something that must be the same whenever the seed is run.
-    pub(super) fn seen(&self, what: u64) {
-        self.schedule.note(what);
+    /// Adds a value to the trace, which must be identical in every run of a seed.
+    pub(super) fn trace(&self, value: u64) {
+        self.scheduler.note(value);
     }
 }

@@ -1,4 +1,7 @@
-//! Entries of all kinds for a replica, and what must be there after them.
+//! Generates random log entries for a replica, and checks a replica's state against them.
+//!
+//! Shared by the truncation and Raft simulations. Entries are keyed by log id, so those of deposed leaders
+//! stay distinct from their replacements.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,20 +16,20 @@ use bbq_types::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
-use super::schedule::Schedule;
+use super::scheduler::Scheduler;
 
-/// Messages of a queue are all of one size, so that whoever leases them need not read them.
+/// All messages of a queue have one size, so a lease command can be built without reading them.
 const SIZES: [usize; 3] = [60, 900, 40_000];
 
-/// What was stored: where, from which number on, and how many.
+/// Published messages: the queue, the first sequence number and the count.
 type Stored = (QueueId, Sequence, usize);
 
-/// What is known of all entries that ever were.
+/// A record of every entry that was ever generated.
 #[derive(Default)]
 pub struct Entries {
-    /// The state after each.
+    /// The state hash after each entry.
     digests: HashMap<LogId, u64>,
-    /// What each stored.
+    /// The messages that each entry published.
     stored: HashMap<LogId, Vec<Stored>>,
     now: u64,
 }
@@ -41,7 +44,7 @@ fn size(queue: QueueId) -> usize {
     SIZES[queue.0 as usize % SIZES.len()]
 }
 
-/// Messages say which entry stored them: after a cut, others have their numbers.
+/// A message that names the entry that published it, because truncation lets sequence numbers be reused.
 fn content(id: LogId, size: usize, envelope: &Envelope) -> Content {
     let mut message = vec![0x0a; size - Content::new(envelope, &[]).0.len()];
     message[..16].copy_from_slice(&[id.term.to_be_bytes(), id.index.to_be_bytes()].concat());
@@ -50,13 +53,13 @@ fn content(id: LogId, size: usize, envelope: &Envelope) -> Content {
 }
 
 impl Entries {
-    /// As a leader does: what happens is carried out. It is to be appended next.
-    pub fn fill(&mut self, replica: &mut Replica, id: LogId, schedule: &Schedule) -> EntryBuilder {
-        self.now += schedule.below(3) as u64;
+    /// Generates an entry and applies its commands, as a leader does. The caller must append it next.
+    pub fn generate(&mut self, replica: &mut Replica, id: LogId, scheduler: &Scheduler) -> EntryBuilder {
+        self.now += scheduler.below(3) as u64;
         let now = Timestamp(self.now.max(replica.engine.record().now.0));
         let mut entry = EntryBuilder::new(now);
-        for _ in 0..=schedule.below(3) {
-            let command = command(&replica.engine, id, schedule);
+        for _ in 0..=scheduler.below(3) {
+            let command = command(&replica.engine, id, scheduler);
             entry.push(&command);
             let published = match &command {
                 Command::Publish(publication) => {
@@ -76,23 +79,23 @@ impl Entries {
         entry
     }
 
-    /// After an entry, every replica has the same state.
+    /// Checks that the state hash is the same as on every other replica after this entry.
     pub fn check(&mut self, replica: &Replica) -> Result<(), String> {
         let (last, digest) = (replica.last(), digest(&replica.engine));
         if *self.digests.entry(last).or_insert(digest) == digest {
             Ok(())
         } else {
-            Err(format!("after {last} it has another state"))
+            Err(format!("the state after entry {last} differs"))
         }
     }
 
-    /// Every message that is there can be read, and is the one that was stored by what is left.
-    pub fn look(&self, replica: &Replica, left: &[LogId]) -> Result<(), String> {
+    /// Checks that every message is readable and was published by one of the entries in `log`.
+    pub fn verify(&self, replica: &Replica, log: &[LogId]) -> Result<(), String> {
         replica.engine.verify();
         let mut stored = HashMap::new();
-        for id in left {
+        for id in log {
             for &(queue, first, count) in self.stored.get(id).into_iter().flatten() {
-                stored.extend((0..count as u64).map(|place| ((queue, first.plus(place)), id)));
+                stored.extend((0..count as u64).map(|offset| ((queue, first.plus(offset)), id)));
             }
         }
         for queue in replica.engine.queues() {
@@ -111,10 +114,12 @@ impl Entries {
                 let Some(message) = message else {
                     return Err(format!("message {sequence} of {id:?} is lost"));
                 };
-                let by = stored.get(&(id, sequence)).ok_or("a message comes from nowhere")?;
+                let publisher =
+                    stored.get(&(id, sequence)).ok_or("no entry in the log published this message")?;
                 let body = message.content.message();
-                if body[1..16] != [by.term.to_be_bytes(), by.index.to_be_bytes()].concat()[1..] {
-                    return Err(format!("message {sequence} of {id:?} was cut off, and is there"));
+                if body[1..16] != [publisher.term.to_be_bytes(), publisher.index.to_be_bytes()].concat()[1..]
+                {
+                    return Err(format!("message {sequence} of {id:?} comes from a truncated entry"));
                 }
             }
         }
@@ -128,8 +133,8 @@ fn untracked(queue: &Queue) -> impl Iterator<Item = Sequence> {
     all.filter(|&at| queue.is_untracked(SubQueue::default(), at))
 }
 
-fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
-    let draw = |most| schedule.below(most) as u64;
+fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
+    let draw = |max| scheduler.below(max) as u64;
     let queues: Vec<&Queue> = engine.queues().collect();
     if queues.is_empty() || queues.len() < 4 && draw(20) == 0 {
         let name = format!("q{}-{}", id.term, id.index).parse().unwrap();
@@ -139,8 +144,8 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
             settings: QueueSettings { deduplication_window, ..QueueSettings::default() },
         };
     }
-    let queue = queues[schedule.below(queues.len())];
-    let (number, tracked) = (queue.record().id, queue.tracked());
+    let queue = queues[scheduler.below(queues.len())];
+    let (queue_id, tracked) = (queue.record().id, queue.tracked());
     let lease_refs = || {
         let leased = tracked.filter(|(_, delivery_state)| delivery_state.lease().is_some());
         let lease_ref = |(&sequence, delivery_state): (&Sequence, &bbq_types::DeliveryState)| LeaseRef {
@@ -148,20 +153,20 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
             attempt: delivery_state.attempt,
             epoch: delivery_state.epoch,
         };
-        leased.take(1 + schedule.below(5)).map(lease_ref).collect::<Vec<_>>()
+        leased.take(1 + scheduler.below(5)).map(lease_ref).collect::<Vec<_>>()
     };
     match draw(100) {
         0..45 => {
             let message = |_| {
-                let id_of = (draw(3) == 0).then(|| DeduplicationId([0, draw(30)]));
-                content(id, size(number), &Envelope { deduplication: id_of, ..Envelope::default() })
+                let deduplication = (draw(3) == 0).then(|| DeduplicationId([0, draw(30)]));
+                content(id, size(queue_id), &Envelope { deduplication: deduplication, ..Envelope::default() })
             };
-            Command::Publish(Publication::to(number, (0..=draw(6)).map(message).collect()))
+            Command::Publish(Publication::to(queue_id, (0..=draw(6)).map(message).collect()))
         }
         45..70 => {
             let returned = queue.requeued().map(|(_, sequence)| sequence);
-            let all = returned.chain(untracked(queue)).take(1 + schedule.below(8));
-            let size = u32::try_from(size(number)).unwrap();
+            let all = returned.chain(untracked(queue)).take(1 + scheduler.below(8));
+            let size = u32::try_from(size(queue_id)).unwrap();
             let pick = |sequence| LeaseCandidate {
                 sequence,
                 size,
@@ -172,18 +177,18 @@ fn command(engine: &Engine, id: LogId, schedule: &Schedule) -> Command {
             let lease_owner = LeaseOwner::Receive(LeaseOwnerId(draw(5)));
             let consumer = Arc::new(Consumer::default());
             let offers = vec![LeaseTerms { lease_owner, duration: Duration(5 + draw(50)), consumer }];
-            Command::Lease { queue: number, terms: offers, candidates: all.map(pick).collect() }
+            Command::Lease { queue: queue_id, terms: offers, candidates: all.map(pick).collect() }
         }
-        70..88 => Command::Ack { queue: number, lease_refs: lease_refs() },
+        70..88 => Command::Ack { queue: queue_id, lease_refs: lease_refs() },
         88..93 => Command::Nack {
-            queue: number,
+            queue: queue_id,
             lease_refs: lease_refs(),
             retry: Retry::Backoff,
             reason: "".into(),
         },
         93..96 => Command::FireTimers { limit: 10 },
-        96..98 => Command::PurgeQueue { queue: number },
+        96..98 => Command::PurgeQueue { queue: queue_id },
         98 => Command::Prune { limit: 10 },
-        _ => Command::DeleteQueue { queue: number },
+        _ => Command::DeleteQueue { queue: queue_id },
     }
 }

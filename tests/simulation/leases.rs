@@ -1,6 +1,7 @@
-//! Leases that nobody settles: each lasts as long as was asked for, by the monotonic clock, and no longer, however the wall clock jumps.
+//! Checks that unsettled leases last as long as requested, by the monotonic clock, however the wall clock
+//! jumps.
 //!
-//! The server's time may pass faster or slower by a tenth, so it may be a tenth more or less.
+//! The server's clock may run up to 10 % fast or slow, so that is the tolerance.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,21 +11,21 @@ use bbq_types::{QueueName, QueueSettings};
 use rand::RngExt as _;
 use tokio::time::Instant;
 
-use super::clients::{Client, terms};
+use super::clients::{Client, consumer_options};
 use crate::workload::link::Link as _;
 use crate::workload::queues::name;
 
-/// Timers, and the server's time, go by milliseconds.
-const GRAIN: Duration = Duration::from_millis(10);
+/// Slack for timers and the server's clock, which both round to milliseconds.
+const SLACK: Duration = Duration::from_millis(10);
 
-/// When leases that were asked for in some time can end.
-struct End {
+/// The interval in which a set of leases must expire.
+struct Expiry {
     earliest: Instant,
     latest: Instant,
 }
 
-impl End {
-    /// Of leases for `lease_ms` that began after `before`, by now.
+impl Expiry {
+    /// For leases of `lease_ms` that were granted between `before` and now.
     fn of(lease_ms: u64, before: Instant) -> Self {
         let lease = Duration::from_millis(lease_ms);
         Self { earliest: before + lease * 10 / 11, latest: Instant::now() + lease * 10 / 9 }
@@ -32,62 +33,69 @@ impl End {
 }
 
 impl Client {
-    /// Takes messages of a queue of its own, and looks when their leases end.
-    pub(super) async fn hold(self) {
+    /// Repeatedly leases messages from a private queue and checks when the leases expire.
+    pub(super) async fn check_leases(self) {
         loop {
-            self.pause(300).await;
-            let queue = name(&format!("held-{}", self.crowd.workload.number()));
-            // A call that gets no answer says nothing about leases; that the broker ends is seen elsewhere.
-            let _ = self.hold_some(&queue).await;
+            self.sleep_up_to(300).await;
+            let queue = name(&format!("held-{}", self.shared.workload.number()));
+            // A failed call says nothing about leases, and a stopped broker is detected elsewhere.
+            let _ = self.check_one_round(&queue).await;
             let _ = self.handle.delete(queue).await;
         }
     }
 
-    async fn hold_some(&self, queue: &QueueName) -> Result<(), BrokerError> {
+    async fn check_one_round(&self, queue: &QueueName) -> Result<(), BrokerError> {
         self.handle.create(queue.clone(), QueueSettings::default()).await?;
         let count = self.draw(|rng| rng.random_range(1..5));
-        self.handle.publish(queue.clone(), self.nameless(count)).await?;
-        let (lease_ms, before) = (self.some_time(), Instant::now());
-        let soon = tokio::time::sleep(Duration::from_secs(1));
-        let (taken, handout) = self.handle.receive(queue.clone(), terms(count, lease_ms), soon).await?;
+        self.handle.publish(queue.clone(), self.untracked_messages(count)).await?;
+        let (lease_ms, before) = (self.random_lease_ms(), Instant::now());
+        let deadline = tokio::time::sleep(Duration::from_secs(1));
+        let (deliveries, handout) =
+            self.handle.receive(queue.clone(), consumer_options(count, lease_ms), deadline).await?;
         handout.keep();
-        let mut end = End::of(lease_ms, before);
+        let mut expiry = Expiry::of(lease_ms, before);
         if self.draw(|rng| rng.random_bool(0.5)) {
-            self.pause(lease_ms).await;
-            if let Some(later) = self.extend_all(queue, &taken).await? {
-                end = later;
+            self.sleep_up_to(lease_ms).await;
+            if let Some(later) = self.extend_all(queue, &deliveries).await? {
+                expiry = later;
             }
         }
-        tokio::time::sleep_until(end.earliest - GRAIN).await;
+        tokio::time::sleep_until(expiry.earliest - SLACK).await;
         let held = self.leased(queue).await?;
-        // What is told too late may have ended rightly.
-        if held != taken.len() as u64 && Instant::now() + GRAIN / 2 < end.earliest {
-            let of = taken.len();
-            self.complain(format!("{held} of {of} leases in {queue} for {lease_ms} ms last long enough"));
+        // If the response came late, the leases may have expired legitimately.
+        if held != deliveries.len() as u64 && Instant::now() + SLACK / 2 < expiry.earliest {
+            let of = deliveries.len();
+            self.report_violation(format!(
+                "only {held} of {of} leases in {queue} lasted their {lease_ms} ms"
+            ));
         }
-        tokio::time::sleep_until(end.latest + GRAIN).await;
+        tokio::time::sleep_until(expiry.latest + SLACK).await;
         let held = self.leased(queue).await?;
         if held > 0 {
-            self.complain(format!("{held} leases in {queue} for {lease_ms} ms do not end"));
+            self.report_violation(format!("{held} leases in {queue} outlasted their {lease_ms} ms"));
         }
-        self.crowd.looked.fetch_add(taken.len() as u64, Ordering::Relaxed);
+        self.shared.leases_checked.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 
-    /// When the leases end now; none if one of them had ended.
-    async fn extend_all(&self, queue: &QueueName, taken: &[Delivery]) -> Result<Option<End>, BrokerError> {
-        let (longer, before) = (self.some_time(), Instant::now());
-        let receipts = taken.iter().map(|delivery| Ok(delivery.receipt)).collect();
-        let what = Settlement::Extend(Some(bbq_types::Duration(longer)));
-        let refused = self.handle.settle(queue.clone(), receipts, what).await?;
-        Ok(refused.is_empty().then(|| End::of(longer, before)))
+    /// Extends the leases and returns their new expiry; `None` if one had already expired.
+    async fn extend_all(
+        &self,
+        queue: &QueueName,
+        deliveries: &[Delivery],
+    ) -> Result<Option<Expiry>, BrokerError> {
+        let (longer, before) = (self.random_lease_ms(), Instant::now());
+        let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
+        let settlement = Settlement::Extend(Some(bbq_types::Duration(longer)));
+        let rejected = self.handle.settle(queue.clone(), receipts, settlement).await?;
+        Ok(rejected.is_empty().then(|| Expiry::of(longer, before)))
     }
 
-    /// In milliseconds, mostly short: so are most lives.
-    fn some_time(&self) -> u64 {
+    /// A lease duration in milliseconds. Mostly short, because most incarnations are.
+    fn random_lease_ms(&self) -> u64 {
         self.draw(|rng| {
-            let most = 200 << rng.random_range(0..5);
-            rng.random_range(100..most)
+            let max = 200 << rng.random_range(0..5);
+            rng.random_range(100..max)
         })
     }
 

@@ -1,4 +1,6 @@
-//! The workload's link to a simulated broker. The seed cancels some calls, at any await.
+//! Connects the shared workload to a simulated broker, through its `Handle` instead of gRPC.
+//!
+//! The seed cancels some calls at an arbitrary await point, as a disconnecting client would.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use prost::Message as _;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
-use super::clients::{Client, terms};
+use super::clients::{Client, consumer_options};
 use crate::workload::link::{Answer, Failure, Granted, Link, Settle, Taken};
 use crate::workload::queues::name;
 
@@ -36,23 +38,25 @@ impl From<BrokerError> for Failure {
 
 impl Client {
     async fn call<T>(&self, call: impl Future<Output = T>) -> Answer<T> {
-        if self.is_patient {
+        if self.no_cancel {
             return Ok(call.await);
         }
-        self.schedule.unless_cancelled(call).await.ok_or_else(|| Failure::Unknown("cancelled".to_owned()))
+        self.scheduler.unless_cancelled(call).await.ok_or_else(|| Failure::Unknown("cancelled".to_owned()))
     }
 
-    /// Repeats a cancelled submission if it has an id, as the clients do.
+    /// Retries a cancelled submission if it has an idempotency key, as the real clients do.
     async fn submit(&self, submission: Submission) -> Answer<Vec<PartResult>> {
         let mut done = self.call(self.handle.submit(submission.clone())).await;
         let is_first = done.is_ok();
         while done.is_err() && submission.id.is_some() {
-            self.pause(8).await;
+            self.sleep_up_to(8).await;
             done = self.call(self.handle.submit(submission.clone())).await;
         }
         done?.map(Vec::from_iter).map_err(|error| {
             if let BrokerError::Draining = error {
-                self.complain("a publish was told of a drain, and nobody drains".to_owned());
+                self.report_violation(
+                    "a publish failed with Draining although no drain was started".to_owned(),
+                );
             }
             if is_first { error.into() } else { Failure::Unknown(error.to_string()) }
         })
@@ -61,33 +65,35 @@ impl Client {
     fn sequences(&self, results: Vec<PartResult>, each: usize) -> Vec<u64> {
         let mut sequences = Vec::new();
         for result in results {
-            let PartResult::Queue(published) = result else { panic!("a queue answered {result:?}") };
-            self.seen(published.first.0);
+            let PartResult::Queue(published) = result else {
+                panic!("a publish to a queue returned {result:?}")
+            };
+            self.trace(published.first.0);
             sequences.extend(published.sequences(each).map(|(sequence, _)| sequence.0));
         }
         sequences
     }
 
-    fn taken(&self, deliveries: Vec<Delivery>) -> Vec<Taken<Receipt>> {
-        let taken = |Delivery { receipt, lease_expires_at, message, .. }| {
+    fn received(&self, deliveries: Vec<Delivery>) -> Vec<Taken<Receipt>> {
+        let received = |Delivery { receipt, lease_expires_at, message, .. }| {
             let (sequence, attempt) = (message.sequence.0, receipt.attempt.0);
-            self.seen(sequence << 8 | u64::from(attempt));
-            self.clocks.told(message.published_at.0);
+            self.trace(sequence << 8 | u64::from(attempt));
+            self.clocks.record_reported(message.published_at.0);
             let lease =
                 lease_expires_at.map(|until| Granted { receipt, epoch: receipt.epoch.0, until: until.0 });
             Taken { message: decode(&message.content), sequence, attempt, lease }
         };
-        deliveries.into_iter().map(taken).collect()
+        deliveries.into_iter().map(received).collect()
     }
 
-    async fn is_accepted(&self, queue: &str, receipt: Receipt, what: Settlement) -> Answer<bool> {
-        let refused = self.call(self.handle.settle(name(queue), vec![Ok(receipt)], what)).await??;
-        self.seen(refused.len() as u64);
-        Ok(refused.is_empty())
+    async fn is_accepted(&self, queue: &str, receipt: Receipt, settlement: Settlement) -> Answer<bool> {
+        let rejected = self.call(self.handle.settle(name(queue), vec![Ok(receipt)], settlement)).await??;
+        self.trace(rejected.len() as u64);
+        Ok(rejected.is_empty())
     }
 
-    fn spoiled_backup(&self) -> Failure {
-        self.crowd.spoiled.fetch_add(1, Ordering::Relaxed);
+    fn backup_failed(&self) -> Failure {
+        self.shared.failed_backups.fetch_add(1, Ordering::Relaxed);
         BrokerError::Backup.into()
     }
 }
@@ -102,7 +108,7 @@ impl Link for Client {
     }
 
     fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T {
-        self.schedule.draw(draw)
+        self.scheduler.draw(draw)
     }
 
     async fn create(&self, queue: &str, settings: QueueSettings) -> Answer<()> {
@@ -113,12 +119,12 @@ impl Link for Client {
     }
 
     async fn delete(&self, queue: &str) -> Answer<()> {
-        self.seen(self.call(self.handle.delete(name(queue))).await??);
+        self.trace(self.call(self.handle.delete(name(queue))).await??);
         Ok(())
     }
 
     async fn purge(&self, queue: &str) -> Answer<()> {
-        self.seen(self.call(self.handle.purge(name(queue))).await??);
+        self.trace(self.call(self.handle.purge(name(queue))).await??);
         Ok(())
     }
 
@@ -156,8 +162,8 @@ impl Link for Client {
         Ok(self.call(self.handle.delete_topic(topic.parse().unwrap())).await??)
     }
 
-    async fn redrive(&self, from: &str, to: &str, most: u32) -> Answer<()> {
-        let window = Window { from: Sequence(0), count: most as usize };
+    async fn redrive(&self, from: &str, to: &str, max: u32) -> Answer<()> {
+        let window = Window { from: Sequence(0), count: max as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
         let moved = |PeekedMessage { message, sub_queue, .. }| Relocation {
             sequence: message.sequence,
@@ -166,41 +172,43 @@ impl Link for Client {
             to: (name(to), message.content),
         };
         let messages = page.items.into_iter().map(moved).collect();
-        self.seen(self.call(self.handle.relocate(name(from), messages)).await??.messages);
+        self.trace(self.call(self.handle.relocate(name(from), messages)).await??.messages);
         Ok(())
     }
 
-    /// Reads slowly, so that checkpoints go on meanwhile. Gives some backups up.
+    /// Reads slowly, so that checkpoints run meanwhile, and abandons some backups.
     async fn backup(&self) -> Answer<Vec<u8>> {
         let begun = self.call(self.handle.backup()).await;
         let may_run = self.backup_may_run.fetch_or(begun.is_err(), Ordering::Relaxed);
         let mut backup = match begun? {
-            Err(BrokerError::Backup) => return Err(self.spoiled_backup()),
+            Err(BrokerError::Backup) => return Err(self.backup_failed()),
             Err(error @ BrokerError::BackupRunning) if !may_run => {
-                self.complain("a backup that has ended is in the way of the next".to_owned());
+                self.report_violation("a finished backup blocks the next one".to_owned());
                 return Err(error.into());
             }
             backup => backup?,
         };
         self.backup_may_run.store(false, Ordering::Relaxed);
         let mut bytes = Vec::new();
-        while let Some(piece) = backup.next_piece().map_err(|_| self.spoiled_backup())? {
+        while let Some(piece) = backup.next_piece().map_err(|_| self.backup_failed())? {
             bytes.extend_from_slice(&piece);
-            self.pause(100).await;
+            self.sleep_up_to(100).await;
             if self.draw(|rng| rng.random_ratio(1, 20)) {
-                return Err(Failure::Unknown("given up".to_owned()));
+                return Err(Failure::Unknown("abandoned".to_owned()));
             }
         }
-        self.seen(bytes.len() as u64);
+        self.trace(bytes.len() as u64);
         Ok(bytes)
     }
 
-    /// Some publishes are numbered, each as the only call of its producer.
+    /// Some publishes are idempotent, each as the only request of a new producer.
     async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<Answer<u64>> {
         let count = messages.len();
         let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| {
-            let producer =
-                ProducerName { owner: "simulated".into(), id: ProducerId([0, self.crowd.workload.number()]) };
+            let producer = ProducerName {
+                owner: "simulated".into(),
+                id: ProducerId([0, self.shared.workload.number()]),
+            };
             IdempotencyKey::Producer(ProducerRequest {
                 producer,
                 request_sequence: 1,
@@ -219,7 +227,7 @@ impl Link for Client {
         let parts =
             [part(Target::Topic(topic.parse().unwrap(), RoutingKey::default()), vec![message])].into();
         let result = self.submit(Submission { parts, ..Submission::default() }).await?.remove(0);
-        let PartResult::Topic(results) = result else { panic!("a topic answered {result:?}") };
+        let PartResult::Topic(results) = result else { panic!("a publish to a topic returned {result:?}") };
         Ok(results[0].routed.iter().map(|it| (it.queue.to_string(), it.sequence.0)).collect())
     }
 
@@ -244,28 +252,28 @@ impl Link for Client {
     }
 
     async fn subscribe(&self, queue: &str, credit: u32, lease: u64) -> Answer<Subscription> {
-        Ok(self.call(self.handle.subscribe(name(queue), terms(credit, lease))).await??)
+        Ok(self.call(self.handle.subscribe(name(queue), consumer_options(credit, lease))).await??)
     }
 
     async fn next(&self, stream: &mut Subscription) -> Option<Vec<Taken<Receipt>>> {
-        Some(self.taken(stream.next().await?.ok()?))
+        Some(self.received(stream.next().await?.ok()?))
     }
 
-    async fn receive(&self, queue: &str, most: u32, wait: u64, lease: u64) -> Answer<Vec<Taken<Receipt>>> {
-        let enough = tokio::time::sleep(Duration::from_millis(wait));
-        let (taken, handout) =
-            self.call(self.handle.receive(name(queue), terms(most, lease), enough)).await??;
+    async fn receive(&self, queue: &str, max: u32, wait: u64, lease: u64) -> Answer<Vec<Taken<Receipt>>> {
+        let deadline = tokio::time::sleep(Duration::from_millis(wait));
+        let (received, handout) =
+            self.call(self.handle.receive(name(queue), consumer_options(max, lease), deadline)).await??;
         handout.keep();
-        Ok(self.taken(taken))
+        Ok(self.received(received))
     }
 
     async fn settle(&self, queue: &str, receipt: Receipt, how: Settle) -> Answer<bool> {
-        let what = match how {
+        let settlement = match how {
             Settle::Ack => Settlement::Ack,
             Settle::Nack => Settlement::Nack { retry: Retry::Backoff, reason: "".into() },
             Settle::DeadLetter => Settlement::Nack { retry: Retry::Never, reason: "".into() },
         };
-        self.is_accepted(queue, receipt, what).await
+        self.is_accepted(queue, receipt, settlement).await
     }
 
     async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> Answer<bool> {

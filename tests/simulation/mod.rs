@@ -1,17 +1,21 @@
-//! A broker with its engine and its store in one thread, over a simulated clock, disk and schedule.
+//! Deterministic simulation: the real broker, engine, store and Raft code on one thread, with a simulated
+//! clock, disk and scheduler. Everything follows from a seed, so a failure replays exactly.
+//!
+//! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
+//! replica truncation, and a Raft cluster.
 
 pub mod clients;
 mod clocks;
-pub mod cuts;
+pub mod disk;
 mod entries;
+mod faults;
+mod incarnation;
 mod leases;
-mod life;
 mod link;
-pub mod members;
-pub mod platter;
+pub mod raft_cluster;
 pub mod replicas;
-pub mod schedule;
+pub mod scheduler;
 mod seeds;
-mod trouble;
+pub mod truncations;
 mod unchecked;
 pub mod world;

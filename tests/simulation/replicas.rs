@@ -1,5 +1,7 @@
-//! A replica whose journal is cut off, as it happens to one that followed a leader of whom the others know nothing: whatever is under way
-//! then, a checkpoint above all, its state is that of the entries that are left.
+//! Replica truncation, as on a node that followed a deposed leader.
+//!
+//! Whatever is in progress at the time, in particular a checkpoint, the rebuilt state must be exactly that of
+//! the remaining entries.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,133 +12,135 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc::UnboundedReceiver;
 
+use super::disk::{Crash, CrashPoint, Image, SimDisk};
 use super::entries::Entries;
-use super::life::host;
-use super::platter::{After, End, Image, Platter};
-use super::schedule::Schedule;
+use super::incarnation::host;
+use super::scheduler::Scheduler;
 
-/// The most steps of a life.
+/// The step limit of an incarnation.
 const STEPS: u64 = 1_500;
 
 #[derive(Default)]
-struct Known {
+struct Model {
     entries: Entries,
-    /// The entries of the journal as it is now.
-    left: Vec<LogId>,
+    /// The entries currently in the journal.
+    log: Vec<LogId>,
     committed: u64,
     terms: u64,
     rebuilt: u64,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
-/// Some lives of a replica: how often its state was built anew, or what does not hold.
+/// Runs a seed. Returns how often the state was rebuilt, or the violation.
 pub fn run(seed: u64) -> Result<u64, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let known = Arc::new(Mutex::new(Known::default()));
+    let model = Arc::new(Mutex::new(Model::default()));
     let mut image = Image::default();
     for _ in 0..rng.random_range(2..5) {
-        let how = if rng.random_bool(0.7) { End::PowerCut } else { End::Kill };
-        let platter = Platter::new(rng.random(), image, None);
+        let crash = if rng.random_bool(0.7) { Crash::PowerCut } else { Crash::Kill };
+        let disk = SimDisk::new(rng.random(), image, None);
         if rng.random_bool(0.6) {
-            platter.end_after(After::Any(rng.random_range(1..600)), how);
+            disk.crash_after(CrashPoint::Any(rng.random_range(1..600)), crash);
         }
-        live(&platter, rng.random(), &known)?;
-        image = platter.end(how);
+        run_incarnation(&disk, rng.random(), &model)?;
+        image = disk.end(crash);
     }
-    live(&Platter::new(0, image, None), 0, &known)?;
-    let known = known.lock().unwrap();
-    Ok(known.rebuilt)
+    run_incarnation(&SimDisk::new(0, image, None), 0, &model)?;
+    let model = model.lock().unwrap();
+    Ok(model.rebuilt)
 }
 
-/// A store of small files, which has much to do.
-pub fn options(schedule: &Schedule) -> StoreOptions {
+/// Store options with small limits, so that segments roll and checkpoints run often.
+pub fn options(scheduler: &Scheduler) -> StoreOptions {
     StoreOptions {
         segment_bytes: 64 << 10,
         checkpoint_journal_bytes: 64 << 10,
-        memtable_tracked_max: 5 + schedule.below(500) as u64,
+        memtable_tracked_max: 5 + scheduler.below(500) as u64,
         ..StoreOptions::default()
     }
 }
 
-fn live(platter: &Platter, seed: u64, known: &Arc<Mutex<Known>>) -> Result<(), String> {
+fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(async {
-        let schedule = Schedule::new(seed, 0);
-        let opened = match store::open_on(&host(platter, &schedule), &options(&schedule)) {
-            Err(_) | Ok(_) if platter.has_ended() => return Ok(()),
-            Err(error) => return Err(format!("it does not open: {error}")),
+        let scheduler = Scheduler::new(seed, 0);
+        let opened = match store::open_on(&host(disk, &scheduler), &options(&scheduler)) {
+            Err(_) | Ok(_) if disk.has_crashed() => return Ok(()),
+            Err(error) => return Err(format!("cannot open the store: {error}")),
             Ok(opened) => opened,
         };
         let Opened { journal, store, snapshot, replay, events } = opened;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
-            .map_err(|error| format!("it does not recover: {error}"))?;
-        // Before anything else: a checkpoint may take nothing that can be cut off.
-        replica.journal.commit(known.lock().unwrap().committed);
-        known.lock().unwrap().found(&replica)?;
-        let node = Node { replica, events, known: Arc::clone(known), schedule: schedule.clone() };
-        schedule.spawn(node.go_on());
-        let is_wrong = || known.lock().unwrap().wrong.is_some();
-        schedule.drive(STEPS, &|| platter.has_ended() || is_wrong()).await;
-        known.lock().unwrap().wrong.take().map_or(Ok(()), Err)
+            .map_err(|error| format!("cannot recover: {error}"))?;
+        // Set the commit index first: a checkpoint must not include entries that can still be truncated.
+        replica.journal.commit(model.lock().unwrap().committed);
+        model.lock().unwrap().check_recovered(&replica)?;
+        let node = Node { replica, events, model: Arc::clone(model), scheduler: scheduler.clone() };
+        scheduler.spawn(node.run());
+        let has_violation = || model.lock().unwrap().violation.is_some();
+        scheduler.drive(STEPS, &|| disk.has_crashed() || has_violation()).await;
+        model.lock().unwrap().violation.take().map_or(Ok(()), Err)
     }))
 }
 
-impl Known {
-    /// A start found this: nothing that was agreed upon is missing.
-    fn found(&mut self, replica: &Replica) -> Result<(), String> {
+impl Model {
+    /// Checks a recovered replica: no committed entry may be missing.
+    fn check_recovered(&mut self, replica: &Replica) -> Result<(), String> {
         let last = replica.last();
         if last.index < self.committed {
-            return Err(format!("it ends with {last}, and {} entries were agreed upon", self.committed));
+            return Err(format!("the log ends at {last}, but {} entries were committed", self.committed));
         }
-        // A cut that was not reported may have happened or not; then the last entry tells which journal it is.
-        if let Some(place) = self.left.iter().position(|id| *id == last) {
-            self.left.truncate(place + 1);
+        // An unconfirmed truncation may or may not have happened. The last entry shows which.
+        if let Some(position) = self.log.iter().position(|id| *id == last) {
+            self.log.truncate(position + 1);
         } else if last.index > 0 {
-            return Err(format!("{last} was cut off"));
+            return Err(format!("truncated entry {last} is back"));
         } else {
-            self.left.clear();
+            self.log.clear();
         }
         self.terms += 1;
-        self.look(replica)
+        self.verify(replica)
     }
 
-    fn look(&mut self, replica: &Replica) -> Result<(), String> {
+    fn verify(&mut self, replica: &Replica) -> Result<(), String> {
         if replica.last().index > 0 {
             self.entries.check(replica)?;
         }
-        self.entries.look(replica, &self.left)
+        self.entries.verify(replica, &self.log)
     }
 }
 
 struct Node {
     replica: Replica,
     events: UnboundedReceiver<StoreEvent>,
-    known: Arc<Mutex<Known>>,
-    schedule: Schedule,
+    model: Arc<Mutex<Model>>,
+    scheduler: Scheduler,
 }
 
 impl Node {
-    async fn go_on(mut self) {
-        while let Ok(()) = self.step().await.map_err(|why| self.known.lock().unwrap().wrong = Some(why)) {
+    async fn run(mut self) {
+        while let Ok(()) =
+            self.step().await.map_err(|reason| self.model.lock().unwrap().violation = Some(reason))
+        {
             tokio::task::yield_now().await;
         }
     }
 
-    fn draw(&self, most: u64) -> u64 {
-        self.schedule.draw(|rng| rng.random_range(0..most))
+    fn draw(&self, max: u64) -> u64 {
+        self.scheduler.draw(|rng| rng.random_range(0..max))
     }
 
     async fn step(&mut self) -> Result<(), String> {
         let in_flight = self.replica.last().index - self.replica.journal.durable();
         match self.draw(100) {
-            _ if in_flight > 6 => self.hear().await,
+            _ if in_flight > 6 => self.handle_event().await,
             0..50 => self.append(),
-            50..75 if in_flight > 0 || self.replica.store.checkpoint_running() => self.hear().await,
+            50..75 if in_flight > 0 || self.replica.store.checkpoint_running() => self.handle_event().await,
             75..85 => {
-                // The others agree to some of what is on disk.
-                let mut known = self.known.lock().unwrap();
-                known.committed += self.draw(self.replica.journal.durable() + 1 - known.committed);
-                self.replica.journal.commit(known.committed);
+                // Commit some of the durable entries.
+                let mut model = self.model.lock().unwrap();
+                model.committed += self.draw(self.replica.journal.durable() + 1 - model.committed);
+                self.replica.journal.commit(model.committed);
                 Ok(())
             }
             85..92 => {
@@ -148,8 +152,8 @@ impl Node {
         }
     }
 
-    async fn hear(&mut self) -> Result<(), String> {
-        let event = self.events.recv().await.ok_or("the store's threads ended")?;
+    async fn handle_event(&mut self) -> Result<(), String> {
+        let event = self.events.recv().await.ok_or("the store's threads exited")?;
         if let StoreEvent::Failed { what } = event {
             return Err(what);
         }
@@ -157,30 +161,30 @@ impl Node {
     }
 
     fn append(&mut self) -> Result<(), String> {
-        let mut known = self.known.lock().unwrap();
-        let id = LogId { term: known.terms, index: self.replica.last().index + 1 };
-        let entry = known.entries.fill(&mut self.replica, id, &self.schedule);
+        let mut model = self.model.lock().unwrap();
+        let id = LogId { term: model.terms, index: self.replica.last().index + 1 };
+        let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
         self.replica.append(id, entry, Awaited::Durable).unwrap();
-        known.left.push(id);
-        known.entries.check(&self.replica)
+        model.log.push(id);
+        model.entries.check(&self.replica)
     }
 
-    /// Another leader knows nothing of the last entries.
+    /// Truncates some uncommitted entries, as a new leader would.
     async fn cut(&mut self) -> Result<(), String> {
         let last = {
-            let mut known = self.known.lock().unwrap();
-            let kept = known.committed + self.draw(self.replica.last().index + 1 - known.committed);
+            let mut model = self.model.lock().unwrap();
+            let kept = model.committed + self.draw(self.replica.last().index + 1 - model.committed);
             let kept = usize::try_from(kept).unwrap();
-            known.terms += 1;
-            kept.checked_sub(1).map_or(LogId::default(), |place| known.left[place])
+            model.terms += 1;
+            kept.checked_sub(1).map_or(LogId::default(), |position| model.log[position])
         };
         self.replica.truncate(last);
         while !self.replica.is_ready() {
-            self.hear().await?;
+            self.handle_event().await?;
         }
-        let mut known = self.known.lock().unwrap();
-        known.left.truncate(usize::try_from(last.index).unwrap());
-        known.rebuilt += 1;
-        known.look(&self.replica)
+        let mut model = self.model.lock().unwrap();
+        model.log.truncate(usize::try_from(last.index).unwrap());
+        model.rebuilt += 1;
+        model.verify(&self.replica)
     }
 }

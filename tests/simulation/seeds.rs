@@ -1,33 +1,33 @@
-//! Broker, engine and store in one thread over a simulated clock and disk: whatever the order of steps, whatever is cancelled, and
-//! wherever the power fails or the disk refuses something, what was told stays true.
+//! The simulation tests. Whatever the order of steps, and whatever is cancelled, crashes or fails, everything
+//! that the broker has confirmed must stay true. Other tests plant bugs to show that they would be caught.
 //!
-//! `make sim SEED=.. ROUNDS=..` runs seeds, from the first on. A failing seed prints its number and replays exactly.
+//! `make sim SEED=.. ROUNDS=..` runs consecutive seeds. A failing seed prints its number and replays exactly.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cuts;
-use super::members::{self, Wrong};
-use super::platter::Fault;
+use super::disk::Bug;
+use super::raft_cluster::{self, RaftBugs};
 use super::replicas;
-use super::world::{Plants, Tally, World};
+use super::truncations;
+use super::world::{PlantedBugs, Stats, World};
 use crate::support::variable;
 
 /// How many seeds `make test` runs: about 10 s in a debug build on two cores.
 const ROUNDS: u64 = 40;
-/// A planted fault must be found within so many seeds.
-const FAULT_ROUNDS: u64 = 100;
+/// A planted bug must be caught within this many seeds.
+const BUG_ROUNDS: u64 = 100;
 
-fn world(seed: u64, plants: Plants) -> Result<Tally, String> {
+fn world(seed: u64, bugs: PlantedBugs) -> Result<Stats, String> {
     let scratch = tempfile::tempdir().unwrap();
-    World::new(seed, plants, scratch.path()).run()
+    World::new(seed, bugs, scratch.path()).run()
 }
 
-/// Says which seed it was that panicked.
-struct Named(u64);
+/// On a panic, prints the command that replays the seed.
+struct ReplayHint(u64);
 
-impl Drop for Named {
+impl Drop for ReplayHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("make sim SEED={} ROUNDS=1", self.0);
@@ -35,187 +35,209 @@ impl Drop for Named {
     }
 }
 
-fn add(sum: &mut Tally, tally: &Tally) {
-    sum.steps += tally.steps;
-    sum.lives += tally.lives;
-    sum.within += tally.within;
-    sum.operations += tally.operations;
-    sum.making += tally.making;
-    sum.refused += tally.refused;
-    sum.starts += tally.starts;
-    sum.jumps += tally.jumps;
-    sum.leases += tally.leases;
-    sum.spoiled += tally.spoiled;
-    sum.replayed += tally.replayed;
-    sum.letters += tally.letters;
-    sum.transactions += tally.transactions;
-    sum.restored += tally.restored;
+fn add(sum: &mut Stats, stats: &Stats) {
+    sum.steps += stats.steps;
+    sum.incarnations += stats.incarnations;
+    sum.disk_crashes += stats.disk_crashes;
+    sum.operations += stats.operations;
+    sum.creation_crashes += stats.creation_crashes;
+    sum.disk_errors += stats.disk_errors;
+    sum.recovery_errors += stats.recovery_errors;
+    sum.jumps += stats.jumps;
+    sum.leases += stats.leases;
+    sum.failed_backups += stats.failed_backups;
+    sum.replayed += stats.replayed;
+    sum.dead_letters += stats.dead_letters;
+    sum.transactions += stats.transactions;
+    sum.restored += stats.restored;
 }
 
 #[test]
-fn what_was_told_stays_true_in_every_schedule() {
+fn confirmed_results_hold_in_every_schedule() {
     let first = variable("BBQ_SIM_SEED").unwrap_or(1);
     let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS);
-    let (mut sum, begun) = (Tally::default(), Instant::now());
+    let (mut sum, started) = (Stats::default(), Instant::now());
     for seed in first..first + rounds {
-        let _named = Named(seed);
-        match world(seed, Plants::default()) {
-            Ok(tally) => add(&mut sum, &tally),
-            Err(why) => panic!("seed {seed}: {why}"),
+        let _hint = ReplayHint(seed);
+        match world(seed, PlantedBugs::default()) {
+            Ok(stats) => add(&mut sum, &stats),
+            Err(reason) => panic!("seed {seed}: {reason}"),
         }
     }
-    let Tally { steps, lives, within, making, operations, replayed, letters, transactions, restored, .. } =
-        sum;
-    let Tally { refused, starts, jumps, leases, spoiled, .. } = sum;
-    let seconds = begun.elapsed().max(Duration::from_millis(1)).as_secs_f64();
+    let Stats {
+        steps,
+        incarnations,
+        disk_crashes,
+        creation_crashes,
+        operations,
+        replayed,
+        dead_letters,
+        transactions,
+        restored,
+        ..
+    } = sum;
+    let Stats { disk_errors, recovery_errors, jumps, leases, failed_backups, .. } = sum;
+    let seconds = started.elapsed().max(Duration::from_millis(1)).as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "a rate")]
     let rate = steps as f64 / seconds;
     println!(
-        "{rounds} seeds from {first}: {steps} steps in {seconds:.1} s, {rate:.0} a second; {lives} lives, {within} of them ended \
-         before one of {operations} operations of the disk, {making} of these while a segment was made; the disk refused \
-         something in {refused}, {starts} of these at the start, and spoiled {spoiled} backups; the wall clock jumped {jumps} times, and {leases} leases \
-         ended in time; \
-         {replayed} replayed states were the same; {letters} dead letters, {transactions} transactions, {restored} backups restored"
+        "{rounds} seeds from {first}: {steps} steps in {seconds:.1} s ({rate:.0}/s); {incarnations} \
+         incarnations, {disk_crashes} crashed at one of {operations} disk operations, {creation_crashes} \
+         while creating a file; {disk_errors} disk errors, {recovery_errors} during recovery; \
+         {failed_backups} failed backups; {jumps} clock jumps; {leases} lease expiries and {replayed} \
+         replayed states checked; {dead_letters} dead letters, {transactions} transactions, {restored} \
+         backups restored"
     );
-    let rare =
-        [within, making, refused, starts, jumps, leases, spoiled, replayed, letters, transactions, restored];
+    let rare = [
+        disk_crashes,
+        creation_crashes,
+        disk_errors,
+        recovery_errors,
+        jumps,
+        leases,
+        failed_backups,
+        replayed,
+        dead_letters,
+        transactions,
+        restored,
+    ];
     let few = rounds < 20 || first > 1 && rounds < 200;
-    assert!(few || !rare.contains(&0), "too little happened: {rare:?}");
+    assert!(few || !rare.contains(&0), "some kind of event never happened: {rare:?}");
 }
 
-/// Runs seeds, in each of which something is cut off, mostly more than once.
-fn is_cut_off(what: &str, rounds: u64, run: impl Fn(u64) -> Result<u64, String>) {
+/// Runs a truncation simulation for `rounds` seeds, which must average more than one truncation each.
+fn run_truncations(what: &str, rounds: u64, run: impl Fn(u64) -> Result<u64, String>) {
     let first = variable("BBQ_SIM_SEED").unwrap_or(1);
-    let mut cuts = 0;
+    let mut truncations = 0;
     for seed in first..first + rounds {
-        let _named = Named(seed);
-        cuts += run(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        let _hint = ReplayHint(seed);
+        truncations += run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
-    println!("{rounds} {what} from {first} were cut off {cuts} times");
-    assert!(cuts > rounds);
+    println!("{rounds} {what} from seed {first} were truncated {truncations} times");
+    assert!(truncations > rounds);
 }
 
 #[test]
-fn a_journal_that_is_cut_off_has_what_was_left_wherever_the_power_fails() {
+fn journal_truncation_survives_crashes() {
     let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) * 3;
-    is_cut_off("journals", rounds, |seed| cuts::run(seed, None));
+    run_truncations("journals", rounds, |seed| truncations::run(seed, None));
 }
 
 #[test]
-fn a_replica_whose_journal_is_cut_off_has_the_state_of_what_is_left() {
-    is_cut_off("replicas", variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS), replicas::run);
+fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
+    run_truncations("replicas", variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS), replicas::run);
 }
 
 #[test]
-fn nodes_that_agree_keep_what_was_answered_whatever_fails() {
+fn raft_keeps_acknowledged_entries_under_faults() {
     let first = variable("BBQ_SIM_SEED").unwrap_or(1);
     let rounds = variable("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS) / 8;
     for size in [3, 5] {
-        let mut sum = members::Tally::default();
+        let mut sum = raft_cluster::Stats::default();
         for seed in first..first + rounds.max(1) {
-            let _named = Named(seed);
-            let tally = members::run(seed, size, Wrong::default())
-                .unwrap_or_else(|why| panic!("seed {seed}, {size} nodes: {why}"));
-            sum.answered += tally.answered;
-            sum.read += tally.read;
-            sum.elections += tally.elections;
-            sum.crashes += tally.crashes;
-            sum.rebuilt += tally.rebuilt;
+            let _hint = ReplayHint(seed);
+            let stats = raft_cluster::run(seed, size, RaftBugs::default())
+                .unwrap_or_else(|reason| panic!("seed {seed}, {size} nodes: {reason}"));
+            sum.acknowledged += stats.acknowledged;
+            sum.read += stats.read;
+            sum.elections += stats.elections;
+            sum.crashes += stats.crashes;
+            sum.rebuilt += stats.rebuilt;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
-        let enough = sum.answered.min(sum.read) > 100 * rounds && sum.elections.min(sum.rebuilt) > 2 * rounds;
+        let enough =
+            sum.acknowledged.min(sum.read) > 100 * rounds && sum.elections.min(sum.rebuilt) > 2 * rounds;
         assert!(rounds < 5 || enough, "too little happened: {sum:?}");
     }
 }
 
 #[test]
-fn nodes_that_agree_wrongly_are_found() {
-    let early_answers = Wrong { early_answers: true, ..Wrong::default() };
-    let no_sync = Wrong { fault: Some(Fault::NoJournalSync), ..Wrong::default() };
-    let unasked = Wrong { unasked: true, ..Wrong::default() };
-    for wrong in [early_answers, no_sync, unasked] {
-        let is_found = |seed: &u64| {
-            // The library has assertions of its own.
-            let ran = std::panic::catch_unwind(|| members::run(*seed, 3, wrong));
+fn planted_raft_bugs_are_caught() {
+    let early_acks = RaftBugs { early_acks: true, ..RaftBugs::default() };
+    let no_sync = RaftBugs { bug: Some(Bug::NoJournalSync), ..RaftBugs::default() };
+    let skip_read_index = RaftBugs { skip_read_index: true, ..RaftBugs::default() };
+    for bugs in [early_acks, no_sync, skip_read_index] {
+        let is_caught = |seed: &u64| {
+            // An assertion in raft-rs counts too.
+            let ran = std::panic::catch_unwind(|| raft_cluster::run(*seed, 3, bugs));
             !matches!(ran, Ok(Ok(_)))
         };
-        let found = (1..=FAULT_ROUNDS).find(is_found);
-        println!("{wrong:?}: found by seed {found:?}");
-        assert!(found.is_some(), "{wrong:?} was not found by {FAULT_ROUNDS} seeds");
+        let found = (1..=BUG_ROUNDS).find(is_caught);
+        println!("{bugs:?}: found by seed {found:?}");
+        assert!(found.is_some(), "{bugs:?} was not found by {BUG_ROUNDS} seeds");
     }
 }
 
 #[test]
-fn a_cut_that_does_not_last_is_found() {
-    for fault in [Fault::NoDirectorySync, Fault::NoJournalSync] {
-        let found = (1..=FAULT_ROUNDS).find(|&seed| cuts::run(seed, Some(fault)).is_err());
-        assert!(found.is_some(), "{fault:?} was not found by {FAULT_ROUNDS} seeds");
+fn a_truncation_that_is_not_durable_is_caught() {
+    for bug in [Bug::NoDirectorySync, Bug::NoJournalSync] {
+        let found = (1..=BUG_ROUNDS).find(|&seed| truncations::run(seed, Some(bug)).is_err());
+        assert!(found.is_some(), "{bug:?} was not found by {BUG_ROUNDS} seeds");
     }
 }
 
 #[test]
-fn a_seed_takes_the_same_steps_again() {
+fn a_seed_replays_exactly() {
     for seed in 1..=10 {
-        let _named = Named(seed);
-        assert_eq!(world(seed, Plants::default()), world(seed, Plants::default()), "seed {seed}");
+        let _hint = ReplayHint(seed);
+        assert_eq!(world(seed, PlantedBugs::default()), world(seed, PlantedBugs::default()), "seed {seed}");
     }
-    let agree = || members::run(1, 3, Wrong::default());
-    assert_eq!(agree(), agree());
+    let run_raft = || raft_cluster::run(1, 3, RaftBugs::default());
+    assert_eq!(run_raft(), run_raft());
 }
 
-/// Some seed finds it.
-fn is_found(plants: Plants) {
-    let found = (1..=FAULT_ROUNDS).find_map(|seed| Some((seed, world(seed, plants).err()?)));
-    let (seed, why) = found.unwrap_or_else(|| panic!("{plants:?} was not found by {FAULT_ROUNDS} seeds"));
-    println!("{plants:?}: found by seed {seed}: {}", why.lines().take(2).collect::<Vec<_>>().join(" "));
+/// Asserts that some seed fails with these bugs planted.
+fn assert_caught(bugs: PlantedBugs) {
+    let found = (1..=BUG_ROUNDS).find_map(|seed| Some((seed, world(seed, bugs).err()?)));
+    let (seed, reason) = found.unwrap_or_else(|| panic!("{bugs:?} was not found by {BUG_ROUNDS} seeds"));
+    println!("{bugs:?}: found by seed {seed}: {}", reason.lines().take(2).collect::<Vec<_>>().join(" "));
 }
 
-/// The same for what the disk does wrong.
-fn fault_is_found(fault: Fault) {
-    is_found(Plants { fault: Some(fault), ..Plants::default() });
-}
-
-#[test]
-fn a_journal_that_is_not_synced_is_found() {
-    fault_is_found(Fault::NoJournalSync);
+fn assert_bug_caught(bug: Bug) {
+    assert_caught(PlantedBugs { bug: Some(bug), ..PlantedBugs::default() });
 }
 
 #[test]
-fn a_reply_before_its_entry_is_durable_is_found() {
-    fault_is_found(Fault::LateJournalSync);
+fn a_missing_journal_sync_is_caught() {
+    assert_bug_caught(Bug::NoJournalSync);
 }
 
 #[test]
-fn a_journal_that_is_purged_too_early_is_found() {
-    fault_is_found(Fault::NoPersist);
+fn a_reply_before_its_entry_is_durable_is_caught() {
+    assert_bug_caught(Bug::LateJournalSync);
 }
 
 #[test]
-fn a_body_file_that_is_not_synced_is_found() {
-    fault_is_found(Fault::NoBodiesSync);
+fn purging_the_journal_too_early_is_caught() {
+    assert_bug_caught(Bug::NoPersist);
 }
 
 #[test]
-fn a_checkpoint_in_pieces_is_found() {
-    fault_is_found(Fault::TornTransaction);
+fn a_missing_body_file_sync_is_caught() {
+    assert_bug_caught(Bug::NoBodiesSync);
 }
 
 #[test]
-fn a_directory_that_is_not_synced_is_found() {
-    fault_is_found(Fault::NoDirectorySync);
+fn a_checkpoint_that_is_not_atomic_is_caught() {
+    assert_bug_caught(Bug::TornTransaction);
 }
 
 #[test]
-fn a_lost_wake_up_is_found() {
-    is_found(Plants { lost_wakes: 200, ..Plants::default() });
+fn a_missing_directory_sync_is_caught() {
+    assert_bug_caught(Bug::NoDirectorySync);
 }
 
 #[test]
-fn a_failed_sync_that_is_taken_for_a_good_one_is_found() {
-    fault_is_found(Fault::HiddenSync);
+fn a_lost_wake_up_is_caught() {
+    assert_caught(PlantedBugs { lost_wakes: 200, ..PlantedBugs::default() });
 }
 
 #[test]
-fn a_failed_write_that_is_taken_for_a_good_one_is_found() {
-    fault_is_found(Fault::HiddenWrite);
+fn an_ignored_sync_error_is_caught() {
+    assert_bug_caught(Bug::HiddenSync);
+}
+
+#[test]
+fn an_ignored_write_error_is_caught() {
+    assert_bug_caught(Bug::HiddenWrite);
 }

@@ -1,7 +1,7 @@
-//! A world: one data directory, some lives of a broker on it, and what must hold at the end.
+//! The whole-broker simulation: several incarnations on one disk, then a check of the recorded history.
 //!
-//! Everything that happens follows from the seed: settings, load, the order of steps, what is cancelled, what the disk refuses, when
-//! the wall clock jumps, when and how each life ends, and what is left of its files.
+//! The seed determines everything: settings, load, the order of steps, cancellations, disk errors, clock
+//! jumps, when and how each incarnation crashes, and which unsynced data survives.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -12,150 +12,152 @@ use bbq_store::{self as store, StoreOptions};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::clients::Crowd;
+use super::clients::SharedState;
 use super::clocks::{Clocks, Jump, Time};
-use super::life::{Life, Part, host};
-use super::platter::{After, End, Fault, Image, Kind, Platter};
-use super::schedule::Schedule;
-use super::trouble::Trouble;
+use super::disk::{Bug, Crash, CrashPoint, Image, Op, SimDisk};
+use super::faults::FaultPlan;
+use super::incarnation::{Incarnation, Phase, host};
+use super::scheduler::Scheduler;
 use crate::history::{Event, Found, Violation};
 use crate::support::state_hashes::StateHashes;
 use crate::workload::{self, queues};
 
-/// The last life has so many steps to deliver what is left.
+/// The last incarnation's step limit for delivering all remaining messages.
 const DRAIN_STEPS: u64 = 400_000;
 
-/// A life of which a rare operation is the end has so many steps to come to it.
+/// The step limit of an incarnation that is to crash at a rare operation.
 const STEPS_MAX: u64 = 10_000;
-/// What a checkpoint, a new segment and a purge consist of.
-const RARE: [Kind; 6] =
-    [Kind::Create, Kind::Remove, Kind::SyncDirectory, Kind::SyncAll, Kind::Flush, Kind::Persist];
+/// The operations involved in a checkpoint, a new segment and a purge.
+const RARE: [Op; 6] = [Op::Create, Op::Remove, Op::SyncDirectory, Op::SyncAll, Op::Flush, Op::Persist];
 
-/// A life has that many steps at least to come to what is refused.
-const REFUSED_STEPS: u64 = 3_000;
+/// The minimum step limit of an incarnation with a planned I/O error.
+const ERROR_STEPS: u64 = 3_000;
 
-/// What is planted in a world to see that it is found.
+/// Deliberate bugs, to show that the checks catch them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Plants {
-    pub fault: Option<Fault>,
-    /// So many in 10,000 wake-ups are lost.
+pub struct PlantedBugs {
+    pub bug: Option<Bug>,
+    /// This many wake-ups in 10,000 are lost.
     pub lost_wakes: u32,
 }
 
-/// What became of a world.
+/// Counts of what happened in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct Stats {
     pub steps: u64,
-    pub lives: u64,
-    /// Lives that ended before an operation of the disk, and not between two steps.
-    pub within: u64,
+    pub incarnations: u64,
+    /// Crashes at a disk operation, as opposed to between two steps.
+    pub disk_crashes: u64,
     pub operations: u64,
-    /// Of these, those that ended while a segment was made.
-    pub making: u64,
-    /// Lives in which the disk refused something, and those of them in which that was at the start.
-    pub refused: u64,
-    pub starts: u64,
-    /// Jumps of the wall clock, and leases of which was seen when they ended.
+    /// Crashes between creating a file and syncing its directory.
+    pub creation_crashes: u64,
+    /// Incarnations with an I/O error.
+    pub disk_errors: u64,
+    /// Incarnations in which an I/O error kept the store from opening.
+    pub recovery_errors: u64,
+    /// Wall clock jumps.
     pub jumps: u64,
+    /// Leases whose expiry was checked.
     pub leases: u64,
-    /// Backups that failed alone.
-    pub spoiled: u64,
+    /// Backups that failed without stopping the broker.
+    pub failed_backups: u64,
     pub replayed: u64,
-    /// Deliveries of dead letters, and transactions that happened.
-    pub letters: u64,
+    pub dead_letters: u64,
     pub transactions: u64,
-    /// Backups that were restored and looked at.
+    /// Backups that were restored and checked.
     pub restored: u64,
-    /// All that happened, as a number.
+    /// A hash of everything that happened.
     pub trace: u64,
 }
 
 pub struct World {
     rng: SmallRng,
-    trouble: Trouble,
-    plants: Plants,
-    crowd: Crowd,
-    how: End,
+    faults: FaultPlan,
+    bugs: PlantedBugs,
+    shared: SharedState,
+    crash: Crash,
     image: Image,
     time: Time,
-    /// The latest time that the server told of something lasting.
-    told_ms: u64,
+    /// The latest durable timestamp that the server reported.
+    reported_ms: u64,
     hashes: StateHashes,
     scratch: PathBuf,
-    tally: Tally,
+    stats: Stats,
 }
 
 impl World {
-    /// `scratch` is a directory for the hashes of the states, and for a backup.
-    pub fn new(seed: u64, plants: Plants, scratch: &Path) -> Self {
+    /// `scratch` is a real directory, for the state hashes and a backup file.
+    pub fn new(seed: u64, bugs: PlantedBugs, scratch: &Path) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let how = if rng.random_bool(0.7) { End::PowerCut } else { End::Kill };
-        let crowd = Crowd::new(queues::draw(&mut rng));
+        let crash = if rng.random_bool(0.7) { Crash::PowerCut } else { Crash::Kill };
+        let shared = SharedState::new(queues::draw(&mut rng));
         Self {
             rng,
-            trouble: Trouble::of(seed),
-            plants,
-            crowd,
-            how,
+            faults: FaultPlan::of(seed),
+            bugs,
+            shared,
+            crash,
             image: Image::default(),
             time: Time::new(),
-            told_ms: 0,
+            reported_ms: 0,
             hashes: StateHashes::default(),
             scratch: scratch.to_owned(),
-            tally: Tally::default(),
+            stats: Stats::default(),
         }
     }
 
-    /// Lives through all of it; what does not hold.
-    pub fn run(mut self) -> Result<Tally, String> {
-        let lives = self.rng.random_range(1..7);
-        for life in 0..=lives {
-            self.live(life == lives)?;
+    /// Runs all incarnations and checks. Returns the first violation, if any.
+    pub fn run(mut self) -> Result<Stats, String> {
+        let incarnations = self.rng.random_range(1..7);
+        for incarnation in 0..=incarnations {
+            self.next_incarnation(incarnation == incarnations)?;
         }
-        self.none(&self.crowd.workload.witness.check())?;
+        self.expect_none(&self.shared.workload.witness.check())?;
         self.restore()?;
-        self.count();
-        Ok(self.tally)
+        self.count_events();
+        Ok(self.stats)
     }
 
-    /// Makes a new disk from the latest backup. What is on it after a power cut must be what the backup is of.
+    /// Restores the latest backup to a new disk, cuts the power, and checks the contents.
     fn restore(&mut self) -> Result<(), String> {
-        let Some((copy, bytes)) = self.crowd.workload.backup.lock().unwrap().take() else { return Ok(()) };
+        let Some((backup_id, bytes)) = self.shared.workload.backup.lock().unwrap().take() else {
+            return Ok(());
+        };
         let file = self.scratch.join("backup");
         std::fs::write(&file, bytes).map_err(|error| error.to_string())?;
         let (options, settings) = self.options();
-        let schedule = Schedule::new(self.rng.random(), 0);
-        let refusing = Platter::new(self.rng.random(), Image::default(), None);
-        self.trouble.refuse(&refusing, None);
-        let restored = store::restore_on(&host(&refusing, &schedule), &file, &options);
-        if restored.is_ok() && refusing.refused().is_some() {
-            return Err(format!("backup {copy} is restored, and the disk refused {:?}", refusing.refused()));
+        let scheduler = Scheduler::new(self.rng.random(), 0);
+        let failing = SimDisk::new(self.rng.random(), Image::default(), None);
+        self.faults.inject_error(&failing, None);
+        let restored = store::restore_on(&host(&failing, &scheduler), &file, &options);
+        if restored.is_ok() && failing.failed_op().is_some() {
+            return Err(format!("restoring backup {backup_id} ignored the error {:?}", failing.failed_op()));
         }
-        let platter = Platter::new(self.rng.random(), Image::default(), None);
-        store::restore_on(&host(&platter, &schedule), &file, &options)
-            .map_err(|error| format!("backup {copy} is not restored: {error}"))?;
-        let platter = Platter::new(self.rng.random(), platter.end(End::PowerCut), None);
+        let disk = SimDisk::new(self.rng.random(), Image::default(), None);
+        store::restore_on(&host(&disk, &scheduler), &file, &options)
+            .map_err(|error| format!("cannot restore backup {backup_id}: {error}"))?;
+        let disk = SimDisk::new(self.rng.random(), disk.end(Crash::PowerCut), None);
         let found: Arc<Mutex<Vec<Found>>> = Arc::default();
         let settings = BrokerSettings { state_hashes: None, ..settings };
-        let part = Part::Look(Arc::clone(&found));
-        let life = Life { schedule, platter, options, settings, steps: DRAIN_STEPS, part };
-        self.spend(life, Vec::new())?;
-        self.tally.restored += 1;
+        let phase = Phase::Inspect(Arc::clone(&found));
+        let incarnation = Incarnation { scheduler, disk, options, settings, steps: DRAIN_STEPS, phase };
+        self.run_incarnation(incarnation, Vec::new())?;
+        self.stats.restored += 1;
         let found = found.lock().unwrap();
-        self.none(&self.crowd.workload.witness.check_copied(copy, &found))
-            .map_err(|why| format!("backup {copy}: {why}"))
+        self.expect_none(&self.shared.workload.witness.check_copied(backup_id, &found))
+            .map_err(|reason| format!("backup {backup_id}: {reason}"))
     }
 
-    /// Whether nothing was found that does not hold.
-    fn none(&self, found: &[Violation]) -> Result<(), String> {
-        if found.is_empty() { Ok(()) } else { Err(self.crowd.workload.witness.explain(found)) }
+    /// Fails with an explanation if there are any violations.
+    fn expect_none(&self, found: &[Violation]) -> Result<(), String> {
+        if found.is_empty() { Ok(()) } else { Err(self.shared.workload.witness.explain(found)) }
     }
 
-    /// What happened that is rare.
-    fn count(&mut self) {
+    /// Counts the dead letters and transactions in the history.
+    fn count_events(&mut self) {
         let mut done = workload::Tally::default();
-        done.add_events(&self.crowd.workload.witness.events());
-        (self.tally.letters, self.tally.transactions) =
+        done.add_events(&self.shared.workload.witness.events());
+        (self.stats.dead_letters, self.stats.transactions) =
             (done.count("dead letters"), done.count("transactions"));
     }
 
@@ -183,105 +185,109 @@ impl World {
         (options, settings)
     }
 
-    fn live(&mut self, last: bool) -> Result<(), String> {
+    fn next_incarnation(&mut self, last: bool) -> Result<(), String> {
         let (options, mut settings) = self.options();
-        let schedule = Schedule::new(self.rng.random(), if last { self.plants.lost_wakes } else { 0 });
+        let scheduler = Scheduler::new(self.rng.random(), if last { self.bugs.lost_wakes } else { 0 });
         let image = std::mem::take(&mut self.image);
-        let platter = Platter::new(self.rng.random(), image, self.plants.fault);
-        // A third of the lives end between two steps, the others before an operation of the disk.
+        let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug);
+        // A third of the incarnations crash between two steps, the others at a disk operation.
         let mut steps = 20 << self.rng.random_range(0..10);
         match self.rng.random_range(0..3) {
             0 => {
-                let most = 2 << self.rng.random_range(0..10);
-                platter.end_after(After::Any(self.rng.random_range(1..=most)), self.how);
+                let max = 2 << self.rng.random_range(0..10);
+                disk.crash_after(CrashPoint::Any(self.rng.random_range(1..=max)), self.crash);
             }
             1 => {
                 let kind = RARE[self.rng.random_range(0..RARE.len())];
                 let (count, more) = (self.rng.random_range(1..6), self.rng.random_range(0..6));
-                platter.end_after(After::Some(kind, count, more), self.how);
+                disk.crash_after(CrashPoint::Some(kind, count, more), self.crash);
                 steps = STEPS_MAX;
             }
             _ => {}
         }
         if last {
-            platter.end_after(After::Any(u64::MAX), self.how);
-            // Nobody takes what is left in the other queues, and makes room.
+            disk.crash_after(CrashPoint::Any(u64::MAX), self.crash);
+            // Nobody drains the unchecked queues, so their messages must not use up this limit.
             settings.tracked_messages_max = BrokerSettings::default().tracked_messages_max;
             steps = DRAIN_STEPS;
-        } else if self.trouble.refuse(&platter, self.plants.fault.and_then(Fault::hides)) {
-            steps = steps.max(REFUSED_STEPS);
+        } else if self.faults.inject_error(&disk, self.bugs.bug.and_then(Bug::hides)) {
+            steps = steps.max(ERROR_STEPS);
         }
-        let part = match last {
-            true => Part::Drain,
-            false if self.trouble.rests() => Part::Rest,
-            false => Part::Load,
+        let phase = match last {
+            true => Phase::Drain,
+            false if self.faults.is_light() => Phase::Light,
+            false => Phase::Load,
         };
-        let life = Life { schedule, platter: platter.clone(), options, settings, steps, part };
-        if let Some(jump) = self.trouble.jump_before() {
+        let incarnation = Incarnation { scheduler, disk: disk.clone(), options, settings, steps, phase };
+        if let Some(jump) = self.faults.jump_before() {
             self.time.jump(jump);
-            self.tally.jumps += 1;
+            self.stats.jumps += 1;
         }
-        let jumps = self.trouble.jumps_within();
-        let lived = self.spend(life, jumps);
-        self.tally.within += u64::from(platter.has_ended());
-        self.tally.making += u64::from(platter.has_ended_making());
-        self.end(&platter, last);
-        let replayed = lived?;
-        self.look_at(&platter, replayed.is_none())?;
+        let jumps = self.faults.jumps_within();
+        let result = self.run_incarnation(incarnation, jumps);
+        self.stats.disk_crashes += u64::from(disk.has_crashed());
+        self.stats.creation_crashes += u64::from(disk.crashed_creating_file());
+        self.end(&disk, last);
+        let replayed = result?;
+        self.check_incarnation(&disk, replayed.is_none())?;
         let before = self.hashes.compared;
         self.hashes.read_run(&self.scratch.join("hashes"), replayed)?;
-        self.tally.replayed += self.hashes.compared - before;
+        self.stats.replayed += self.hashes.compared - before;
         Ok(())
     }
 
-    /// A life is over: what is left.
-    fn end(&mut self, platter: &Platter, last: bool) {
-        let refused = platter.refused().is_some();
-        let cut = self.how == End::PowerCut;
-        // What a sync did not store may be lost although only the process ended.
-        let lossy = !last && (cut || refused);
-        self.crowd.workload.witness.record(if lossy { Event::PowerCut } else { Event::Down });
-        let how = if refused && self.trouble.ends_alone() { End::Kill } else { self.how };
-        self.image = platter.end(how);
+    /// Ends an incarnation, and keeps its disk image for the next.
+    fn end(&mut self, disk: &SimDisk, last: bool) {
+        let failed_op = disk.failed_op().is_some();
+        let cut = self.crash == Crash::PowerCut;
+        // After a failed sync, data may be lost even without a power cut.
+        let lossy = !last && (cut || failed_op);
+        self.shared.workload.witness.record(if lossy { Event::PowerCut } else { Event::Down });
+        let crash = if failed_op && self.faults.exits_without_power_cut() { Crash::Kill } else { self.crash };
+        self.image = disk.end(crash);
     }
 
-    /// Whether a life was as it must be.
-    fn look_at(&mut self, platter: &Platter, unopened: bool) -> Result<(), String> {
-        if let Some(what) = platter.tried_again() {
-            return Err(format!("it was tried again: {what}"));
+    /// Checks what the disk and the clients observed during an incarnation.
+    fn check_incarnation(&mut self, disk: &SimDisk, unopened: bool) -> Result<(), String> {
+        if let Some(what) = disk.retried() {
+            return Err(format!("a failed operation was retried: {what}"));
         }
-        if let Some(why) = self.crowd.complaint.get().cloned() {
-            return Err(why);
+        if let Some(reason) = self.shared.violation.get().cloned() {
+            return Err(reason);
         }
-        let spoiled = self.crowd.spoiled.swap(0, Ordering::Relaxed);
-        if spoiled > platter.spoiled_copies() {
-            return Err(format!("{spoiled} backups failed, and the disk refused less"));
+        let failed_backups = self.shared.failed_backups.swap(0, Ordering::Relaxed);
+        if failed_backups > disk.backup_errors() {
+            return Err(format!("{failed_backups} backups failed, more than errors were injected"));
         }
-        self.tally.spoiled += spoiled;
-        self.tally.leases += self.crowd.looked.swap(0, Ordering::Relaxed);
-        self.tally.refused += u64::from(platter.refused().is_some());
-        self.tally.starts += u64::from(unopened);
+        self.stats.failed_backups += failed_backups;
+        self.stats.leases += self.shared.leases_checked.swap(0, Ordering::Relaxed);
+        self.stats.disk_errors += u64::from(disk.failed_op().is_some());
+        self.stats.recovery_errors += u64::from(unopened);
         Ok(())
     }
 
-    /// Lives through a life; how many entries were replayed in it.
-    fn spend(&mut self, life: Life, jumps: Vec<(u64, Jump)>) -> Result<Option<usize>, String> {
-        let (schedule, platter) = (life.schedule.clone(), life.platter.clone());
+    /// Runs an incarnation in a fresh runtime. Returns the number of replayed entries.
+    fn run_incarnation(
+        &mut self,
+        incarnation: Incarnation,
+        jumps: Vec<(u64, Jump)>,
+    ) -> Result<Option<usize>, String> {
+        let (scheduler, disk) = (incarnation.scheduler.clone(), incarnation.disk.clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| error.to_string())?;
-        let (lived, clocks) = runtime.block_on(tokio::task::coop::unconstrained(async {
-            let clocks = Clocks::new(self.time, self.told_ms, jumps);
-            let lived = life.run(&self.crowd, &clocks).await;
-            (lived, clocks.end())
+        let (result, clocks) = runtime.block_on(tokio::task::coop::unconstrained(async {
+            let clocks = Clocks::new(self.time, self.reported_ms, jumps);
+            let result = incarnation.run(&self.shared, &clocks).await;
+            (result, clocks.end())
         }));
         drop(runtime);
-        (self.time, self.told_ms) = (clocks.time, clocks.told_ms);
-        self.tally.jumps += clocks.jumped;
-        let ((steps, trace), (operations, changed)) = (schedule.taken(), platter.taken());
-        self.tally.steps += steps;
-        self.tally.operations += operations;
-        self.tally.lives += 1;
-        self.tally.trace = self.tally.trace.rotate_left(7) ^ trace ^ changed.rotate_left(32);
-        lived
+        (self.time, self.reported_ms) = (clocks.time, clocks.reported_ms);
+        self.stats.jumps += clocks.jumped;
+        let ((steps, trace), (operations, changed)) = (scheduler.progress(), disk.progress());
+        self.stats.steps += steps;
+        self.stats.operations += operations;
+        self.stats.incarnations += 1;
+        self.stats.trace = self.stats.trace.rotate_left(7) ^ trace ^ changed.rotate_left(32);
+        result
     }
 }

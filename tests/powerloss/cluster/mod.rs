@@ -1,11 +1,13 @@
-//! Three nodes, under load of all kinds, on which everything fails that can, one after another and two at once: what was told stays true, and
-//! calls go on while a majority is there.
+//! Fault injection on a three-node cluster under load. Everything confirmed must stay true, and calls must
+//! succeed whenever a quorum is up.
 //!
-//! `BBQ_CLUSTER_ROUNDS` is how many faults there are; then each node has a network, a disk and a clock of its own, which need root.
-//! `BBQ_CLUSTER_SEED` repeats a run as far as chance allows. `BBQ_CLUSTER_OTHER` is the binary of another version, for the third node.
+//! - `BBQ_CLUSTER_ROUNDS`: the number of faults. If set, each node gets its own network namespace and FUSE
+//!   disk, which needs root.
+//! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows.
+//! - `BBQ_CLUSTER_OTHER`: a binary of another version for the third node.
 
 mod members;
-mod nets;
+mod namespaces;
 mod nodes;
 mod register;
 
@@ -16,7 +18,7 @@ use std::time::Duration;
 use bbq_client::Client;
 use bbq_client::proto::QueueSettings;
 use fuser::Errno;
-use nodes::{Cluster, Ground};
+use nodes::{Cluster, Isolation};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use register::Register;
@@ -24,37 +26,37 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::history::Event;
-use crate::powerloss::fault::{Call, Fault, Which};
+use crate::powerloss::fault::{Call, Fault, FileKind};
 use crate::rig;
 use crate::support::variable;
 use crate::support::waiting::eventually;
 use crate::workload::{self, Remote, Workload};
 
-/// Faults of a run without a number.
+/// The default number of faults.
 const ROUNDS: u64 = 6;
-/// Faults between one drain with its check and the next: the history is kept in memory.
-const ROUNDS_A_RUN: u64 = 25;
+/// Faults between two history checks. Bounded because the history is kept in memory.
+const ROUNDS_PER_RUN: u64 = 25;
 
-/// What happens to a cluster.
+/// A fault that is injected into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Trouble {
+enum ClusterFault {
     Killed,
-    /// Stopped for longer than some leases last, or than others wait for a leader.
-    Stopped,
+    /// SIGSTOP, possibly for longer than a lease or an election timeout.
+    Paused,
     TwoKilled,
     AllKilled,
-    HandedOver,
-    /// The node's clock is an hour or a day off, and it leads.
+    LeaderTransfer,
+    /// The node's clock is set an hour or a day off, and it becomes the leader.
     ClockJumped,
-    /// The node hears no other, and none hears it; clients reach it all the same.
-    Alone,
-    /// The others hear it, and it hears nobody.
-    Deaf,
-    /// It hears the others, and nobody hears it.
-    Mute,
-    /// Cut off, and another one is killed once it is back.
-    AloneThenKilled,
-    /// Cut off, and taken out of the cluster meanwhile. A new one joins in its place.
+    /// The node is cut off from the others in both directions. Clients can still reach it.
+    Isolated,
+    /// Messages to the node are dropped.
+    InboundDropped,
+    /// Messages from the node are dropped.
+    OutboundDropped,
+    /// The node is isolated, and another is killed as soon as the partition heals.
+    IsolatedThenKilled,
+    /// The node is isolated, removed from the cluster, and replaced by a new one.
     Replaced,
     SlowDisk,
     FailingSync,
@@ -62,84 +64,87 @@ enum Trouble {
     PowerCut,
 }
 
-const ANYWHERE: [Trouble; 6] = [
-    Trouble::Killed,
-    Trouble::Stopped,
-    Trouble::TwoKilled,
-    Trouble::AllKilled,
-    Trouble::HandedOver,
-    Trouble::ClockJumped,
+const PROCESS: [ClusterFault; 6] = [
+    ClusterFault::Killed,
+    ClusterFault::Paused,
+    ClusterFault::TwoKilled,
+    ClusterFault::AllKilled,
+    ClusterFault::LeaderTransfer,
+    ClusterFault::ClockJumped,
 ];
-const NETWORK: [Trouble; 5] =
-    [Trouble::Alone, Trouble::Deaf, Trouble::Mute, Trouble::AloneThenKilled, Trouble::Replaced];
-const DISK: [Trouble; 4] = [Trouble::SlowDisk, Trouble::FailingSync, Trouble::FullDisk, Trouble::PowerCut];
+const NETWORK: [ClusterFault; 5] = [
+    ClusterFault::Isolated,
+    ClusterFault::InboundDropped,
+    ClusterFault::OutboundDropped,
+    ClusterFault::IsolatedThenKilled,
+    ClusterFault::Replaced,
+];
+const DISK: [ClusterFault; 4] =
+    [ClusterFault::SlowDisk, ClusterFault::FailingSync, ClusterFault::FullDisk, ClusterFault::PowerCut];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_told_stays_true_whatever_fails() {
-    let wanted = variable("BBQ_CLUSTER_ROUNDS");
-    let ground = if wanted.is_some() { Ground::Own } else { Ground::Shared };
-    let mut rounds = wanted.unwrap_or(ROUNDS);
+async fn confirmed_results_hold_under_cluster_faults() {
+    let requested = variable("BBQ_CLUSTER_ROUNDS");
+    let isolation = if requested.is_some() { Isolation::PerNode } else { Isolation::None };
+    let mut rounds = requested.unwrap_or(ROUNDS);
     let mut seed = variable("BBQ_CLUSTER_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let mut all = Tally::default();
+    let mut all = Stats::default();
     while rounds > 0 {
-        let these = rounds.min(ROUNDS_A_RUN);
-        eprintln!("BBQ_CLUSTER_SEED={seed} BBQ_CLUSTER_ROUNDS={these}");
-        run(seed, these, ground, &mut all).await;
-        rounds -= these;
+        let count = rounds.min(ROUNDS_PER_RUN);
+        eprintln!("BBQ_CLUSTER_SEED={seed} BBQ_CLUSTER_ROUNDS={count}");
+        run(seed, count, isolation, &mut all).await;
+        rounds -= count;
         seed += 1;
     }
-    eprintln!("{}; {} reads, none of them old", all.done, all.reads);
+    eprintln!("{}; {} reads, none stale", all.done, all.reads);
     assert!(all.done.count("confirmed") > 100, "there was no load");
-    for (trouble, (times, longest)) in all.pauses {
-        eprintln!(
-            "{trouble:?}: {times} times, publishing went on after {} ms at the latest",
-            longest.as_millis()
-        );
+    for (fault, (times, longest)) in all.pauses {
+        eprintln!("{fault:?}: {times} times, publishing resumed within {} ms", longest.as_millis());
     }
 }
 
 #[derive(Default)]
-struct Tally {
+struct Stats {
     done: workload::Tally,
     reads: usize,
-    pauses: BTreeMap<Trouble, (u32, Duration)>,
+    pauses: BTreeMap<ClusterFault, (u32, Duration)>,
 }
 
-async fn run(seed: u64, rounds: u64, ground: Ground, all: &mut Tally) {
+async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     let mut rng = StdRng::seed_from_u64(seed);
-    // It stays if something is wrong, to be looked at.
+    // Kept for inspection if the test fails.
     let mut directory =
         tempfile::Builder::new().prefix("bbq-cluster-").disable_cleanup(true).tempdir().unwrap();
     eprintln!("in {}", directory.path().display());
-    let mut cluster = Cluster::start(directory.path(), ground).await;
+    let mut cluster = Cluster::start(directory.path(), isolation).await;
     let client = cluster.client().await;
     client.create_queue("probe", QueueSettings::default()).await.unwrap();
     let load = Arc::new(Workload::of_process(directory.path(), 0).on_a_cluster());
     let actor = |cluster: &Cluster| load.over(Remote::new(&cluster.profile, cluster.profile.transport, seed));
     workload::create_queues(&actor(&cluster)).await.unwrap();
     let mut tasks = rig::start_all(&load, &cluster.profile, &mut rng);
-    let nodes = (0..3).map(|place| bbq_client::Profile {
-        url: format!("https://{}", cluster.server(place).address),
+    let nodes = (0..3).map(|index| bbq_client::Profile {
+        url: format!("https://{}", cluster.server(index).address),
         ..cluster.profile.clone()
     });
     let register = Register::start(&client, nodes.collect(), &mut tasks).await;
-    let mut troubles = ANYWHERE.to_vec();
-    troubles.extend(cluster.nets.iter().flat_map(|_| NETWORK));
-    troubles.extend(cluster.disk(0).iter().flat_map(|_| DISK));
+    let mut faults = PROCESS.to_vec();
+    faults.extend(cluster.namespaces.iter().flat_map(|_| NETWORK));
+    faults.extend(cluster.disk(0).iter().flat_map(|_| DISK));
     for _ in 0..rounds {
         sleep(Duration::from_millis(rng.random_range(300..2500))).await;
-        let trouble = troubles[rng.random_range(0..troubles.len())];
+        let fault = faults[rng.random_range(0..faults.len())];
         let leader = cluster.leader().await;
         let node = if rng.random_bool(0.6) { leader } else { rng.random_range(0..3) };
         load.witness.record(Event::LeaderChanged);
-        let begun = Instant::now();
-        strike(&mut cluster, trouble, node, &client, &mut rng).await;
-        let took = probe(&client, begun).await;
-        let who = if node == leader { "the leader" } else { "a follower" };
-        eprintln!("{trouble:?} {who}: {} ms", took.as_millis());
-        let (times, longest) = all.pauses.entry(trouble).or_default();
+        let started = Instant::now();
+        inject(&mut cluster, fault, node, &client, &mut rng).await;
+        let took = probe(&client, started).await;
+        let target = if node == leader { "the leader" } else { "a follower" };
+        eprintln!("{fault:?} {target}: {} ms", took.as_millis());
+        let (times, longest) = all.pauses.entry(fault).or_default();
         (*times, *longest) = (*times + 1, took.max(*longest));
-        mend(&mut cluster, trouble, node, &mut rng).await;
+        repair(&mut cluster, fault, node, &mut rng).await;
         probe(&client, Instant::now()).await;
     }
     rig::end(tasks).await;
@@ -152,93 +157,99 @@ async fn run(seed: u64, rounds: u64, ground: Ground, all: &mut Tally) {
     directory.disable_cleanup(false);
 }
 
-/// Something fails. If fewer than two nodes are left, they are back when this returns.
-async fn strike(cluster: &mut Cluster, trouble: Trouble, node: usize, client: &Client, rng: &mut StdRng) {
+/// Injects a fault. If it takes the quorum down, the quorum is restarted before this returns.
+async fn inject(cluster: &mut Cluster, fault: ClusterFault, node: usize, client: &Client, rng: &mut StdRng) {
     let (next, last) = ((node + 1) % 3, (node + 2) % 3);
     let pause = Duration::from_millis(rng.random_range(100..4000));
-    match trouble {
-        Trouble::Killed => cluster.kill(node).await,
-        Trouble::Stopped => cluster.server(node).signal(Signal::STOP),
-        Trouble::TwoKilled => {
+    match fault {
+        ClusterFault::Killed => cluster.kill(node).await,
+        ClusterFault::Paused => cluster.server(node).signal(Signal::STOP),
+        ClusterFault::TwoKilled => {
             cluster.kill(node).await;
             cluster.kill(next).await;
             sleep(pause).await;
             cluster.restart(next).await;
         }
-        Trouble::AllKilled => {
-            for place in 0..3 {
-                cluster.kill(place).await;
+        ClusterFault::AllKilled => {
+            for index in 0..3 {
+                cluster.kill(index).await;
             }
-            for place in 0..3 {
-                cluster.restart(place).await;
+            for index in 0..3 {
+                cluster.restart(index).await;
             }
         }
-        Trouble::HandedOver => _ = client.transfer_leader(0).await,
-        Trouble::ClockJumped => {
-            cluster.jump(node, [-86_400, -3600, 3600, 86_400][rng.random_range(0..4)]);
-            _ = client.transfer_leader(cluster.number(node).await).await;
+        ClusterFault::LeaderTransfer => _ = client.transfer_leader(0).await,
+        ClusterFault::ClockJumped => {
+            cluster.set_clock_offset(node, [-86_400, -3600, 3600, 86_400][rng.random_range(0..4)]);
+            _ = client.transfer_leader(cluster.node_id(node).await).await;
         }
-        Trouble::Alone | Trouble::Deaf | Trouble::Mute | Trouble::AloneThenKilled | Trouble::Replaced => {
-            let nets = cluster.nets.as_ref().unwrap();
+        ClusterFault::Isolated
+        | ClusterFault::InboundDropped
+        | ClusterFault::OutboundDropped
+        | ClusterFault::IsolatedThenKilled
+        | ClusterFault::Replaced => {
+            let namespaces = cluster.namespaces.as_ref().unwrap();
             for other in [next, last] {
-                if trouble != Trouble::Mute {
-                    nets.part(other, node);
+                if fault != ClusterFault::OutboundDropped {
+                    namespaces.partition(other, node);
                 }
-                if trouble != Trouble::Deaf {
-                    nets.part(node, other);
+                if fault != ClusterFault::InboundDropped {
+                    namespaces.partition(node, other);
                 }
             }
         }
-        Trouble::SlowDisk => cluster.slow(node, Duration::from_millis(rng.random_range(5..400))),
-        Trouble::FailingSync | Trouble::FullDisk => {
-            let (calls, error): (&[Call], _) = match trouble {
-                Trouble::FullDisk => (&[Call::Write, Call::Resize, Call::Create], Errno::ENOSPC),
+        ClusterFault::SlowDisk => cluster.slow(node, Duration::from_millis(rng.random_range(5..400))),
+        ClusterFault::FailingSync | ClusterFault::FullDisk => {
+            let (calls, error): (&[Call], _) = match fault {
+                ClusterFault::FullDisk => (&[Call::Write, Call::Resize, Call::Create], Errno::ENOSPC),
                 _ => (&[Call::Sync], Errno::EIO),
             };
-            let which = if rng.random_bool(0.7) { Which::Journal } else { Which::State };
-            cluster.disk(node).unwrap().disk().faults.push(Fault { calls, which, after: 0, error });
+            let file_kind = if rng.random_bool(0.7) { FileKind::Journal } else { FileKind::State };
+            cluster.disk(node).unwrap().disk().faults.push(Fault { calls, file_kind, after: 0, error });
         }
-        Trouble::PowerCut => cluster.cut_power(rng).await,
+        ClusterFault::PowerCut => cluster.cut_power(rng).await,
     }
 }
 
-/// All is well again.
-async fn mend(cluster: &mut Cluster, trouble: Trouble, node: usize, rng: &mut StdRng) {
+/// Undoes the fault.
+async fn repair(cluster: &mut Cluster, fault: ClusterFault, node: usize, rng: &mut StdRng) {
     sleep(Duration::from_millis(rng.random_range(0..4000))).await;
-    match trouble {
-        Trouble::Killed | Trouble::TwoKilled => cluster.restart(node).await,
-        Trouble::Stopped => cluster.server(node).signal(Signal::CONT),
-        Trouble::Alone | Trouble::Deaf | Trouble::Mute => cluster.nets.as_ref().unwrap().heal(),
-        Trouble::AloneThenKilled => {
-            cluster.nets.as_ref().unwrap().heal();
+    match fault {
+        ClusterFault::Killed | ClusterFault::TwoKilled => cluster.restart(node).await,
+        ClusterFault::Paused => cluster.server(node).signal(Signal::CONT),
+        ClusterFault::Isolated | ClusterFault::InboundDropped | ClusterFault::OutboundDropped => {
+            cluster.namespaces.as_ref().unwrap().heal()
+        }
+        ClusterFault::IsolatedThenKilled => {
+            cluster.namespaces.as_ref().unwrap().heal();
             let other = (node + 1) % 3;
             cluster.kill(other).await;
             cluster.restart(other).await;
         }
-        Trouble::Replaced => {
+        ClusterFault::Replaced => {
             cluster.remove(node).await;
-            cluster.nets.as_ref().unwrap().heal();
-            cluster.until_ended(node).await;
+            cluster.namespaces.as_ref().unwrap().heal();
+            cluster.until_exited(node).await;
             cluster.replace(node).await;
         }
-        Trouble::ClockJumped => cluster.jump(node, 0),
-        Trouble::SlowDisk => cluster.slow(node, Duration::ZERO),
-        Trouble::FailingSync | Trouble::FullDisk => {
-            // It ends by itself, as soon as it needs that file.
-            cluster.until_ended(node).await;
+        ClusterFault::ClockJumped => cluster.set_clock_offset(node, 0),
+        ClusterFault::SlowDisk => cluster.slow(node, Duration::ZERO),
+        ClusterFault::FailingSync | ClusterFault::FullDisk => {
+            // The node exits as soon as it touches the failing file.
+            cluster.until_exited(node).await;
             cluster.disk(node).unwrap().disk().faults.clear();
             cluster.restart(node).await;
         }
-        Trouble::AllKilled | Trouble::HandedOver | Trouble::PowerCut => {}
+        ClusterFault::AllKilled | ClusterFault::LeaderTransfer | ClusterFault::PowerCut => {}
     }
 }
 
-/// Publishes until that works, and says how long it took.
+/// Publishes until a publish succeeds, and returns the time elapsed since `since`.
 async fn probe(client: &Client, since: Instant) -> Duration {
     probe_queue(client, "probe", since).await
 }
 
 async fn probe_queue(client: &Client, queue: &str, since: Instant) -> Duration {
-    eventually("a publish is confirmed", async || client.publish(queue, "it goes on").await.ok()).await;
+    eventually("a publish is confirmed", async || client.publish(queue, "probe").await.ok()).await;
     since.elapsed()
 }

@@ -1,5 +1,7 @@
-//! A register: the description of a queue, which one client writes, and others read through each of the nodes. No read shows what was
-//! overwritten before it began, whoever leads.
+//! Checks that reads are never stale, using a queue's description as a register.
+//!
+//! One client writes increasing values while others read through each node. A read must not return a value
+//! that was overwritten before the read began.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,21 +13,20 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub const QUEUE: &str = "register";
 
-/// A write that takes longer may have been repeated, and the first try may still be on its way.
-const PROMPT: Duration = Duration::from_millis(250);
-/// How long a call may take.
-const CALL_MAX: Duration = Duration::from_secs(5);
+/// A slower write may have been retried, and its first attempt may still take effect later.
+const RETRY_THRESHOLD: Duration = Duration::from_millis(250);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 struct Write {
-    begun: Instant,
-    /// When it was confirmed, if nothing of it can come later.
+    started: Instant,
+    /// When the write was confirmed; `None` if it could still take effect later.
     confirmed: Option<Instant>,
 }
 
 struct Read {
     value: usize,
-    begun: Instant,
+    started: Instant,
     ended: Instant,
 }
 
@@ -40,12 +41,12 @@ fn settings(value: usize) -> QueueSettings {
 }
 
 impl Register {
-    /// Creates the queue, and begins to write and to read.
+    /// Creates the queue and starts the writer and the readers.
     pub async fn start(client: &Client, nodes: Vec<Profile>, tasks: &mut JoinSet<()>) -> Arc<Self> {
         client.create_queue(QUEUE, settings(0)).await.unwrap();
         let register = Arc::new(Self::default());
         let now = Instant::now();
-        register.writes.lock().unwrap().push(Write { begun: now, confirmed: Some(now) });
+        register.writes.lock().unwrap().push(Write { started: now, confirmed: Some(now) });
         tasks.spawn(Arc::clone(&register).write(client.clone()));
         for profile in nodes {
             let client = Client::connect_lazily(&profile).unwrap();
@@ -56,11 +57,11 @@ impl Register {
 
     async fn write(self: Arc<Self>, client: Client) {
         for value in 1.. {
-            let begun = Instant::now();
-            self.writes.lock().unwrap().push(Write { begun, confirmed: None });
+            let started = Instant::now();
+            self.writes.lock().unwrap().push(Write { started, confirmed: None });
             let writing = client.update_queue(QUEUE, settings(value), vec!["description".to_owned()]);
-            let done = timeout(CALL_MAX, writing).await;
-            if matches!(done, Ok(Ok(_))) && begun.elapsed() < PROMPT {
+            let done = timeout(CALL_TIMEOUT, writing).await;
+            if matches!(done, Ok(Ok(_))) && started.elapsed() < RETRY_THRESHOLD {
                 self.writes.lock().unwrap()[value].confirmed = Some(Instant::now());
             }
             sleep(Duration::from_millis(30)).await;
@@ -69,31 +70,31 @@ impl Register {
 
     async fn read(self: Arc<Self>, client: Client) {
         loop {
-            let begun = Instant::now();
-            if let Ok(Ok(queue)) = timeout(CALL_MAX, client.get_queue(QUEUE)).await {
+            let started = Instant::now();
+            if let Ok(Ok(queue)) = timeout(CALL_TIMEOUT, client.get_queue(QUEUE)).await {
                 let value = queue.settings.unwrap().description.parse().unwrap();
-                self.reads.lock().unwrap().push(Read { value, begun, ended: Instant::now() });
+                self.reads.lock().unwrap().push(Read { value, started, ended: Instant::now() });
             }
             sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// How many reads there were. None shows what was overwritten by then, or not written yet.
+    /// Asserts that no read was stale or from the future. Returns the number of reads.
     pub fn assert_holds(&self) -> usize {
-        assert_eq!(self.wrong(), None);
+        assert_eq!(self.violation(), None);
         self.reads.lock().unwrap().len()
     }
 
-    fn wrong(&self) -> Option<String> {
+    fn violation(&self) -> Option<String> {
         let (writes, reads) = (self.writes.lock().unwrap(), self.reads.lock().unwrap());
         for read in reads.iter() {
             let write = writes[read.value];
-            if write.begun >= read.ended {
+            if write.started >= read.ended {
                 return Some(format!("{} was read before it was written", read.value));
             }
             let Some(confirmed) = write.confirmed else { continue };
             let later = writes[read.value + 1..].iter().position(|later| {
-                later.begun > confirmed && later.confirmed.is_some_and(|confirmed| confirmed < read.begun)
+                later.started > confirmed && later.confirmed.is_some_and(|confirmed| confirmed < read.started)
             });
             if let Some(later) = later {
                 let later = read.value + 1 + later;
@@ -105,20 +106,20 @@ impl Register {
 }
 
 #[test]
-fn an_old_read_is_noticed() {
+fn a_stale_read_is_detected() {
     let now = Instant::now();
     let at = |ms| now + Duration::from_millis(ms);
     let register = Register::default();
     for value in 0..3 {
-        let (begun, confirmed) = (at(value * 10), Some(at(value * 10 + 5)));
-        register.writes.lock().unwrap().push(Write { begun, confirmed });
+        let (started, confirmed) = (at(value * 10), Some(at(value * 10 + 5)));
+        register.writes.lock().unwrap().push(Write { started, confirmed });
     }
-    let read = |value, begun, ended| {
-        *register.reads.lock().unwrap() = vec![Read { value, begun: at(begun), ended: at(ended) }];
-        register.wrong().is_none()
+    let read = |value, started, ended| {
+        *register.reads.lock().unwrap() = vec![Read { value, started: at(started), ended: at(ended) }];
+        register.violation().is_none()
     };
-    assert!(read(0, 12, 13), "the next write is under way");
+    assert!(read(0, 12, 13), "concurrent with the next write");
     assert!(!read(0, 16, 17));
     assert!(!read(2, 16, 17));
-    assert!(read(1, 16, 40), "it may have been read at once");
+    assert!(read(1, 16, 40), "the read may have happened at its start");
 }

@@ -1,4 +1,6 @@
-//! The rows of the platter.
+//! The simulated disk's key-value store, which stands in for sled.
+//!
+//! Transactions go to a log. A flush makes them survive a kill, and a persist makes them survive a power cut.
 
 use std::collections::btree_map::Range;
 use std::io;
@@ -7,10 +9,10 @@ use std::ops::Bound;
 use bbq_store::host::{Row, RowChange, Rows, Spool};
 use rand::RngExt as _;
 
-use super::spool::Copy;
-use super::{Fault, Kind, Platter, State, Target, carry_out};
+use super::spool::TempFile;
+use super::{Bug, Op, SimDisk, State, Target, apply_change};
 
-impl Rows for Platter {
+impl Rows for SimDisk {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
         self.with(|state| state.rows.get(tree)?.get(key).cloned())
     }
@@ -29,29 +31,29 @@ impl Rows for Platter {
 
     fn change(&self, changes: Vec<RowChange>) -> io::Result<()> {
         self.with(|state| {
-            if state.fault == Some(Fault::TornTransaction) && changes.len() > 1 {
+            if state.bug == Some(Bug::TornTransaction) && changes.len() > 1 {
                 for change in changes {
-                    state.begin(Kind::Change, 0, Target::Rows)?;
-                    carry_out(&mut state.rows, &change);
+                    state.begin(Op::Change, 0, Target::Rows)?;
+                    apply_change(&mut state.rows, &change);
                     state.log.push(vec![change]);
                 }
                 return Ok(());
             }
-            let refused = state.begin(Kind::Change, 0, Target::Rows);
-            if refused.is_ok() {
-                changes.iter().for_each(|change| carry_out(&mut state.rows, change));
+            let result = state.begin(Op::Change, 0, Target::Rows);
+            if result.is_ok() {
+                changes.iter().for_each(|change| apply_change(&mut state.rows, change));
             }
-            // What was refused may be there later.
-            if refused.is_ok() || state.rng.random_bool(0.5) {
+            // A failed transaction may still show up after a restart.
+            if result.is_ok() || state.rng.random_bool(0.5) {
                 state.log.push(changes);
             }
-            refused
+            result
         })
     }
 
     fn flush(&self) -> io::Result<()> {
         self.with(|state| {
-            state.begin(Kind::Flush, 0, Target::Rows)?;
+            state.begin(Op::Flush, 0, Target::Rows)?;
             state.flushed = state.log.len();
             Ok(())
         })
@@ -59,39 +61,39 @@ impl Rows for Platter {
 
     fn persist(&self) -> io::Result<()> {
         self.with(|state| {
-            let refused = state.begin(Kind::Persist, 0, Target::Rows);
-            if refused.is_err() {
-                // What passes for written may be on the disk or not.
+            let result = state.begin(Op::Persist, 0, Target::Rows);
+            if result.is_err() {
+                // After a failed sync, even flushed transactions may be lost.
                 state.flushed = 0;
-            } else if state.fault != Some(Fault::NoPersist) {
+            } else if state.bug != Some(Bug::NoPersist) {
                 for change in std::mem::take(&mut state.log).iter().flatten() {
-                    carry_out(&mut state.persisted, change);
+                    apply_change(&mut state.persisted, change);
                 }
                 state.flushed = 0;
             }
-            refused
+            result
         })
     }
 
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
-        Copy::made_on(self).map(|copy| -> Box<dyn Spool> { Box::new(copy) })
+        TempFile::create(self).map(|file| -> Box<dyn Spool> { Box::new(file) })
     }
 }
 
-/// The rows of a tree within bounds, which may be empty or crossed.
+/// The rows of `tree` within the bounds. Unlike `BTreeMap::range`, accepts inverted bounds.
 fn within<'a>(
     state: &'a State,
     tree: &str,
     (from, to): (Bound<&[u8]>, Bound<&[u8]>),
 ) -> Option<Range<'a, Vec<u8>, Vec<u8>>> {
-    let crossed = match (from, to) {
+    let inverted = match (from, to) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(from), Bound::Included(to)) => from > to,
         (Bound::Included(from) | Bound::Excluded(from), Bound::Included(to) | Bound::Excluded(to)) => {
             from >= to
         }
     };
-    if crossed {
+    if inverted {
         return None;
     }
     Some(state.rows.get(tree)?.range::<[u8], _>((from, to)))

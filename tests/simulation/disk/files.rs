@@ -1,4 +1,6 @@
-//! The files of the platter.
+//! The simulated disk's file system operations.
+//!
+//! An operation that fails with an injected error may still take effect, wholly or in part.
 
 use std::collections::BTreeSet;
 use std::io::{self, Cursor, Read};
@@ -7,26 +9,26 @@ use std::path::{Path, PathBuf};
 use bbq_store::host::{Disk, DiskFile};
 use rand::{Rng as _, RngExt as _};
 
-use super::{BODIES, Fault, Inode, Kind, Platter, State, Target};
+use super::{BODIES, Bug, Inode, Op, SimDisk, State, Target};
 
 /// A file that is open for writing.
 #[derive(Debug)]
-struct Open {
-    platter: Platter,
+struct OpenFile {
+    disk: SimDisk,
     inode: u64,
 }
 
-/// How much of something is done, in thousandths.
+/// The fraction of an operation that takes effect, in thousandths.
 #[derive(Clone, Copy)]
-struct Part(usize);
+struct Fraction(usize);
 
-const ALL: Part = Part(1000);
+const ALL: Fraction = Fraction(1000);
 
 fn missing() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
 }
 
-impl Disk for Platter {
+impl Disk for SimDisk {
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let inside = |path: &&PathBuf| path.parent() == Some(directory);
         self.with(|state| Ok(state.names.keys().filter(inside).cloned().collect()))
@@ -50,49 +52,49 @@ impl Disk for Platter {
 
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         let inode = self.with(|state| {
-            let refused = state.begin(Kind::Create, 0, Target::Name(file.to_owned()));
-            if refused.is_err() && state.rng.random_bool(0.5) {
-                return refused.map(|()| 0);
+            let result = state.begin(Op::Create, 0, Target::Name(file.to_owned()));
+            if result.is_err() && state.rng.random_bool(0.5) {
+                return result.map(|()| 0);
             }
-            let inode = state.made(file);
-            refused.map(|()| inode)
+            let inode = state.create_inode(file);
+            result.map(|()| inode)
         })?;
-        Ok(Box::new(Open { platter: self.clone(), inode }))
+        Ok(Box::new(OpenFile { disk: self.clone(), inode }))
     }
 
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         let inode = self.with(|state| state.names.get(file).copied()).ok_or_else(missing)?;
-        Ok(Box::new(Open { platter: self.clone(), inode }))
+        Ok(Box::new(OpenFile { disk: self.clone(), inode }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.with(|state| {
-            let refused = state.begin(Kind::Remove, 1, Target::Name(from.to_owned()));
-            if refused.is_ok() || state.rng.random_bool(0.5) {
+            let result = state.begin(Op::Remove, 1, Target::Name(from.to_owned()));
+            if result.is_ok() || state.rng.random_bool(0.5) {
                 let inode = state.names.remove(from).ok_or_else(missing)?;
                 state.names.insert(to.to_owned(), inode);
             }
-            refused
+            result
         })
     }
 
     fn remove(&self, file: &Path) -> io::Result<()> {
         self.with(|state| {
-            let refused = state.begin(Kind::Remove, 0, Target::Name(file.to_owned()));
-            if refused.is_ok() || state.rng.random_bool(0.5) {
+            let result = state.begin(Op::Remove, 0, Target::Name(file.to_owned()));
+            if result.is_ok() || state.rng.random_bool(0.5) {
                 state.names.remove(file).ok_or_else(missing)?;
             }
-            refused
+            result
         })
     }
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         self.with(|state| {
-            let refused = state.begin(Kind::SyncDirectory, 0, Target::Directory(directory.to_owned()));
-            if state.fault != Some(Fault::NoDirectorySync) {
-                state.sync_names(directory, refused.is_err());
+            let result = state.begin(Op::SyncDirectory, 0, Target::Directory(directory.to_owned()));
+            if state.bug != Some(Bug::NoDirectorySync) {
+                state.sync_names(directory, result.is_err());
             }
-            refused
+            result
         })
     }
 
@@ -106,8 +108,8 @@ impl Disk for Platter {
 }
 
 impl State {
-    /// A file that is empty.
-    fn made(&mut self, file: &Path) -> u64 {
+    /// Creates or truncates `file`, and returns its inode.
+    fn create_inode(&mut self, file: &Path) -> u64 {
         if let Some(&inode) = self.names.get(file) {
             self.inodes.entry(inode).or_default().empty();
             return inode;
@@ -117,47 +119,47 @@ impl State {
         inode
     }
 
-    /// Makes the names of a directory last, or only some of them.
-    fn sync_names(&mut self, directory: &Path, some: bool) {
-        let both = self.names.keys().chain(self.lasting_names.keys());
+    /// Makes a directory's entries durable; only a random subset if `partial`.
+    fn sync_names(&mut self, directory: &Path, partial: bool) {
+        let both = self.names.keys().chain(self.durable_names.keys());
         let inside: BTreeSet<_> = both.filter(|path| path.parent() == Some(directory)).cloned().collect();
         for path in inside {
-            if some && self.rng.random_bool(0.5) {
+            if partial && self.rng.random_bool(0.5) {
                 continue;
             }
             match self.names.get(&path) {
-                Some(&inode) => _ = self.lasting_names.insert(path, inode),
-                None => _ = self.lasting_names.remove(&path),
+                Some(&inode) => _ = self.durable_names.insert(path, inode),
+                None => _ = self.durable_names.remove(&path),
             }
         }
     }
 }
 
-impl Open {
-    /// Changes the file; if that is refused, as far as the seed has it.
-    fn change(&self, kind: Kind, what: u64, change: impl FnOnce(&mut Inode, Part)) -> io::Result<()> {
-        self.platter.with(|state| {
-            let refused = state.begin(kind, what, Target::File(self.inode));
-            let part = if refused.is_ok() { ALL } else { Part(state.rng.random_range(0..=1000)) };
-            state.inodes.get_mut(&self.inode).map(|inode| change(inode, part)).ok_or_else(missing)?;
-            state.told(kind, refused)
+impl OpenFile {
+    /// Changes the file. If the operation fails, a random fraction of it takes effect.
+    fn change(&self, kind: Op, detail: u64, change: impl FnOnce(&mut Inode, Fraction)) -> io::Result<()> {
+        self.disk.with(|state| {
+            let result = state.begin(kind, detail, Target::File(self.inode));
+            let fraction = if result.is_ok() { ALL } else { Fraction(state.rng.random_range(0..=1000)) };
+            state.inodes.get_mut(&self.inode).map(|inode| change(inode, fraction)).ok_or_else(missing)?;
+            state.visible_result(kind, result)
         })
     }
 
-    fn sync(&self, kind: Kind) -> io::Result<()> {
-        self.platter.with(|state| {
-            let refused = state.begin(kind, 0, Target::File(self.inode));
-            if refused.is_err() {
+    fn sync(&self, kind: Op) -> io::Result<()> {
+        self.disk.with(|state| {
+            let result = state.begin(kind, 0, Target::File(self.inode));
+            if result.is_err() {
                 let State { inodes, rng, .. } = state;
-                inodes.get_mut(&self.inode).ok_or_else(missing)?.lose(rng);
-                return state.told(kind, refused);
+                inodes.get_mut(&self.inode).ok_or_else(missing)?.fail_sync(rng);
+                return state.visible_result(kind, result);
             }
-            match state.fault {
-                Some(Fault::NoJournalSync) if kind == Kind::SyncData => {}
-                Some(Fault::NoBodiesSync) if state.place(&Target::File(self.inode)).starts_with(BODIES) => {}
-                Some(Fault::LateJournalSync) if kind == Kind::SyncData => {
+            match state.bug {
+                Some(Bug::NoJournalSync) if kind == Op::SyncData => {}
+                Some(Bug::NoBodiesSync) if state.path(&Target::File(self.inode)).starts_with(BODIES) => {}
+                Some(Bug::LateJournalSync) if kind == Op::SyncData => {
                     let at = state.operations + state.rng.random_range(1..6);
-                    state.late.push((at, self.inode));
+                    state.late_syncs.push((at, self.inode));
                 }
                 _ => state.sync(self.inode),
             }
@@ -166,44 +168,44 @@ impl Open {
     }
 }
 
-impl Part {
+impl Fraction {
     fn of(self, number: usize) -> usize {
         number * self.0 / ALL.0
     }
 }
 
-impl DiskFile for Open {
+impl DiskFile for OpenFile {
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let at = usize::try_from(at).map_err(io::Error::other)?;
         let sum =
             bytes.iter().fold(at as u64, |sum, &byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte)));
-        self.change(Kind::Write, sum, |inode, part| inode.write(&bytes[..part.of(bytes.len())], at))
+        self.change(Op::Write, sum, |inode, fraction| inode.write(&bytes[..fraction.of(bytes.len())], at))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.sync(Kind::SyncData)
+        self.sync(Op::SyncData)
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.sync(Kind::SyncAll)
+        self.sync(Op::SyncAll)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
-        self.change(Kind::Resize, 0, |inode, part| {
-            if part.0 > ALL.0 / 2 {
+        self.change(Op::Resize, 0, |inode, fraction| {
+            if fraction.0 > ALL.0 / 2 {
                 inode.resize(bytes);
             }
         })
     }
 
     fn length(&self) -> io::Result<u64> {
-        let length = self.platter.with(|state| state.inodes[&self.inode].bytes().len());
+        let length = self.disk.with(|state| state.inodes[&self.inode].bytes().len());
         u64::try_from(length).map_err(io::Error::other)
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
-        self.change(Kind::Resize, 1, |inode, part| inode.grow(part.of(bytes)))
+        self.change(Op::Resize, 1, |inode, fraction| inode.grow(fraction.of(bytes)))
     }
 }

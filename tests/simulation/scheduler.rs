@@ -1,7 +1,7 @@
-//! The schedule: one thread, many tasks, and a seed that says who goes next.
+//! A deterministic, single-threaded task scheduler.
 //!
-//! A task runs from one await to the next; that is a step. Which of the tasks that are ready takes the next step is drawn from the
-//! seed, not from the order in which they were woken. The same seed takes the same steps.
+//! A step is one poll of one task. The seed, not the order of wake-ups, picks which ready task runs next, so
+//! the same seed always takes the same steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,46 +14,45 @@ use bbq_store::host::{Ran, Task, Threads};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
-/// Names a task.
 type Id = u32;
 
-/// Shared by the schedule, its tasks, and what wakes them.
+/// A handle to the scheduler, shared by its tasks and their wakers.
 #[derive(Clone)]
-pub struct Schedule(Arc<Mutex<State>>);
+pub struct Scheduler(Arc<Mutex<State>>);
 
 struct State {
     rng: SmallRng,
     ready: BTreeSet<Id>,
-    arrived: Vec<(Id, Task)>,
+    spawned: Vec<(Id, Task)>,
     next: Id,
     steps: u64,
-    /// What the steps were, so far.
+    /// A hash of the steps so far.
     trace: u64,
-    /// Wakes whoever drives the schedule.
+    /// Wakes the [`Drive`] future.
     driver: Option<Waker>,
-    /// A planted fault: so many in 10,000 wake-ups are lost.
+    /// A deliberate bug: this many wake-ups in 10,000 are lost.
     lost_wakes: u32,
 }
 
-/// Runs the tasks of a schedule until `enough` or `steps` are taken; true if it was enough.
+/// Runs tasks until `is_done` returns true or `steps` run out. Resolves to true in the first case.
 pub struct Drive<'a> {
-    schedule: Schedule,
+    scheduler: Scheduler,
     tasks: BTreeMap<Id, Task>,
     steps: u64,
-    enough: &'a dyn Fn() -> bool,
+    is_done: &'a dyn Fn() -> bool,
 }
 
-struct Waking {
+struct TaskWaker {
     id: Id,
-    schedule: Schedule,
+    scheduler: Scheduler,
 }
 
-impl Schedule {
+impl Scheduler {
     pub fn new(seed: u64, lost_wakes: u32) -> Self {
         Self(Arc::new(Mutex::new(State {
             rng: SmallRng::seed_from_u64(seed),
             ready: BTreeSet::new(),
-            arrived: Vec::new(),
+            spawned: Vec::new(),
             next: 0,
             steps: 0,
             trace: 0,
@@ -62,16 +61,15 @@ impl Schedule {
         })))
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.0.lock().unwrap())
+    fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+        f(&mut self.0.lock().unwrap())
     }
 
-    /// Adds a task.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.with(|state| {
             let id = state.next;
             state.next += 1;
-            state.arrived.push((id, Box::pin(task)));
+            state.spawned.push((id, Box::pin(task)));
             state.ready.insert(id);
             if let Some(driver) = state.driver.take() {
                 driver.wake();
@@ -79,27 +77,27 @@ impl Schedule {
         });
     }
 
-    /// A task draws from the seed.
+    /// Draws from the seeded random number generator.
     pub fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T {
         self.with(|state| draw(&mut state.rng))
     }
 
-    /// A number below `most`.
-    pub fn below(&self, most: usize) -> usize {
-        self.draw(|rng| rng.random_range(0..most))
+    /// A random number in `0..max`.
+    pub fn below(&self, max: usize) -> usize {
+        self.draw(|rng| rng.random_range(0..max))
     }
 
-    /// Steps taken, and what they were.
-    pub fn taken(&self) -> (u64, u64) {
+    /// The number of steps so far, and a hash of them.
+    pub fn progress(&self) -> (u64, u64) {
         self.with(|state| (state.steps, state.trace))
     }
 
-    /// Notes something that must be the same in every run of a seed.
-    pub fn note(&self, what: u64) {
-        self.with(|state| state.note(what));
+    /// Adds a value to the trace, which must be identical in every run of a seed.
+    pub fn note(&self, value: u64) {
+        self.with(|state| state.note(value));
     }
 
-    /// Goes on with a future, unless the seed says at one of its awaits that it is dropped there.
+    /// Runs `future`, but may drop it at any await point. Returns `None` in that case.
     pub async fn unless_cancelled<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let mut future = std::pin::pin!(future);
         std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
@@ -110,24 +108,24 @@ impl Schedule {
         .await
     }
 
-    pub fn drive<'a>(&self, steps: u64, enough: &'a dyn Fn() -> bool) -> Drive<'a> {
-        Drive { schedule: self.clone(), tasks: BTreeMap::new(), steps, enough }
+    pub fn drive<'a>(&self, steps: u64, is_done: &'a dyn Fn() -> bool) -> Drive<'a> {
+        Drive { scheduler: self.clone(), tasks: BTreeMap::new(), steps, is_done }
     }
 }
 
 impl Drive<'_> {
-    /// For so many steps more.
-    pub fn go_on(&mut self, steps: u64) {
+    /// Allows `steps` further steps.
+    pub fn extend(&mut self, steps: u64) {
         self.steps = steps;
     }
 }
 
 impl State {
-    fn note(&mut self, what: u64) {
-        self.trace = (self.trace.rotate_left(5) ^ what).wrapping_mul(0x517c_c1b7_2722_0a95);
+    fn note(&mut self, value: u64) {
+        self.trace = (self.trace.rotate_left(5) ^ value).wrapping_mul(0x517c_c1b7_2722_0a95);
     }
 
-    /// The next task to take a step.
+    /// Picks the next task to poll.
     fn pick(&mut self) -> Option<Id> {
         if self.ready.is_empty() {
             return None;
@@ -146,28 +144,28 @@ impl Future for Drive<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
         let this = &mut *self;
-        // After some steps tokio's timers and tasks have their turn.
-        let turns = this.schedule.draw(|rng| rng.random_range(1..30));
+        // Yield to tokio every few steps, so that its timers fire.
+        let turns = this.scheduler.draw(|rng| rng.random_range(1..30));
         for _ in 0..turns {
-            if (this.enough)() {
+            if (this.is_done)() {
                 return Poll::Ready(true);
             }
-            let (arrived, picked) = this.schedule.with(|state| {
-                let arrived = std::mem::take(&mut state.arrived);
+            let (spawned, picked) = this.scheduler.with(|state| {
+                let spawned = std::mem::take(&mut state.spawned);
                 let picked = state.pick();
                 if picked.is_none() {
                     state.driver = Some(cx.waker().clone());
                 }
-                (arrived, picked)
+                (spawned, picked)
             });
-            this.tasks.extend(arrived);
+            this.tasks.extend(spawned);
             let Some(id) = picked else { return Poll::Pending };
             if this.steps == 0 {
                 return Poll::Ready(false);
             }
             this.steps -= 1;
             let Some(task) = this.tasks.get_mut(&id) else { continue };
-            let waker = Waker::from(Arc::new(Waking { id, schedule: this.schedule.clone() }));
+            let waker = Waker::from(Arc::new(TaskWaker { id, scheduler: this.scheduler.clone() }));
             if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                 this.tasks.remove(&id);
             }
@@ -177,9 +175,9 @@ impl Future for Drive<'_> {
     }
 }
 
-impl Wake for Waking {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.schedule.with(|state| {
+        self.scheduler.with(|state| {
             if state.lost_wakes > 0 && state.rng.random_ratio(state.lost_wakes, 10_000) {
                 return;
             }
@@ -191,14 +189,14 @@ impl Wake for Waking {
     }
 }
 
-impl std::fmt::Debug for Schedule {
+impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (steps, trace) = self.taken();
+        let (steps, trace) = self.progress();
         write!(f, "Schedule({steps} steps, {trace:016x})")
     }
 }
 
-impl Threads for Schedule {
+impl Threads for Scheduler {
     fn run(&self, _: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
         self.spawn(task);
         Ok(None)
@@ -206,9 +204,9 @@ impl Threads for Schedule {
 
     fn block(&self, job: Box<dyn FnOnce() + Send>) -> Ran {
         let (done, ran) = tokio::sync::oneshot::channel();
-        let schedule = self.clone();
+        let scheduler = self.clone();
         self.spawn(async move {
-            std::future::poll_fn(|cx| schedule.poll_turn(cx)).await;
+            std::future::poll_fn(|cx| scheduler.poll_turn(cx)).await;
             job();
             let _ = done.send(());
         });

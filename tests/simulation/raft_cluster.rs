@@ -1,0 +1,465 @@
+//! A Raft cluster on a network that drops, delays, reorders and partitions, with nodes that crash and lose
+//! unsynced data.
+//!
+//! Checks the safety properties of the Raft paper (figure 3): one leader per term, and one committed entry
+//! per index. Also checks that acknowledged entries survive, reads are not stale, and all nodes converge.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+
+use bbq::raft::replica::Replica;
+use bbq::raft::{self, ClusterConfig, FEATURE_VERSION, RaftMessage, RaftNode, RaftOptions};
+use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
+use bbq_types::LogId;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::disk::{Bug, Crash, CrashPoint, Image, SimDisk};
+use super::entries::Entries;
+use super::incarnation::host;
+use super::replicas::options;
+use super::scheduler::{Drive, Scheduler};
+
+/// The length of the phase with faults. Afterwards all nodes are up and all messages arrive.
+const FAULTY_TURNS: u64 = 6_000;
+/// The turns that the nodes then have to converge.
+const HEALED_TURNS: u64 = 20_000;
+
+/// Deliberate bugs, to show that the checks catch them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RaftBugs {
+    pub bug: Option<Bug>,
+    /// Clients are acknowledged when an entry is appended, before it is committed.
+    pub early_acks: bool,
+    /// Leaders serve reads without confirming their leadership.
+    pub skip_read_index: bool,
+}
+
+/// Counts of what happened in a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    pub acknowledged: u64,
+    pub read: u64,
+    pub elections: u64,
+    pub crashes: u64,
+    pub rebuilt: u64,
+    pub trace: u64,
+}
+
+/// The checker's global view, to which every node reports.
+#[derive(Default)]
+struct Model {
+    entries: Entries,
+    /// The committed log.
+    committed: Vec<LogId>,
+    /// The entries that were acknowledged to clients.
+    acknowledged: Vec<LogId>,
+    /// The number of reads served.
+    read: u64,
+    /// The leader of each term.
+    leaders: BTreeMap<u64, u64>,
+    outbox: Vec<RaftMessage>,
+    inboxes: Vec<VecDeque<RaftMessage>>,
+    /// Each node's last entry, if it is committed.
+    last_committed: Vec<Option<LogId>>,
+    healed: bool,
+    /// Set once the nodes have converged: each then verifies all its messages.
+    verify: bool,
+    verified: usize,
+    rebuilt: u64,
+    violation: Option<String>,
+}
+
+/// A read that waits for its ReadIndex confirmation.
+struct PendingRead {
+    read_id: u64,
+    /// The leader's last index when the read arrived.
+    last: u64,
+    /// The highest index that any node had acknowledged by then.
+    acknowledged: u64,
+}
+
+struct Node {
+    raft: RaftNode,
+    replica: Replica,
+    events: UnboundedReceiver<StoreEvent>,
+    node_id: u64,
+    /// Appended entries that are not acknowledged yet.
+    waiting: VecDeque<LogId>,
+    reads: VecDeque<PendingRead>,
+    /// Ticks per 60 steps. Differs between nodes, to simulate clock drift.
+    tick_rate: usize,
+    /// Whether few entries are proposed while this node is the leader.
+    is_idle: bool,
+    /// The last entry after which the state hash was checked.
+    checked: Option<LogId>,
+    has_verified: bool,
+    bugs: RaftBugs,
+    model: Arc<Mutex<Model>>,
+    disk: SimDisk,
+    scheduler: Scheduler,
+}
+
+/// A running node: its tasks, its disk, and how it will crash.
+struct Incarnation<'a> {
+    drive: Drive<'a>,
+    disk: SimDisk,
+    crash: Crash,
+}
+
+/// Runs a seed with `size` nodes until they converge. Returns the first violation, if any.
+pub fn run(seed: u64, size: u64, bugs: RaftBugs) -> Result<Stats, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let world = World::new(seed, size, bugs).run();
+    runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(world))
+}
+
+struct World {
+    rng: SmallRng,
+    bugs: RaftBugs,
+    model: Arc<Mutex<Model>>,
+    images: Vec<Option<Image>>,
+    /// Messages in transit, with their arrival turn.
+    in_transit: Vec<(u64, RaftMessage)>,
+    /// The node whose outgoing messages are dropped, and the one whose incoming messages are; 0 for none.
+    partition: (u64, u64),
+    /// A node that is frozen, as if by SIGSTOP, and the turn until which.
+    paused: (u64, u64),
+    crashes: u64,
+}
+
+/// The vector position of a node id or log index, which both start at 1.
+fn position(node_id: u64) -> usize {
+    usize::try_from(node_id - 1).unwrap()
+}
+
+fn never() -> bool {
+    false
+}
+
+impl World {
+    fn new(seed: u64, size: u64, bugs: RaftBugs) -> Self {
+        let nodes = usize::try_from(size).unwrap();
+        let model = Model {
+            inboxes: vec![VecDeque::new(); nodes],
+            last_committed: vec![None; nodes],
+            ..Model::default()
+        };
+        Self {
+            rng: SmallRng::seed_from_u64(seed),
+            bugs,
+            model: Arc::new(Mutex::new(model)),
+            images: vec![Some(Image::default()); nodes],
+            in_transit: Vec::new(),
+            partition: (0, 0),
+            paused: (0, 0),
+            crashes: 0,
+        }
+    }
+
+    async fn run(mut self) -> Result<Stats, String> {
+        let mut incarnations: Vec<Option<Incarnation>> = self.images.iter().map(|_| None).collect();
+        for turn in 0..FAULTY_TURNS + HEALED_TURNS {
+            let healed = turn >= FAULTY_TURNS;
+            if turn == FAULTY_TURNS {
+                self.model.lock().unwrap().healed = true;
+                self.partition = (0, 0);
+            }
+            // Keep the partition while a node is paused, so that a paused leader wakes up believing it leads.
+            if !healed && turn >= self.paused.1 && self.rng.random_ratio(1, 150) {
+                self.repartition(turn);
+            }
+            let node = self.rng.random_range(0..incarnations.len());
+            if self.paused.0 == node as u64 + 1 && turn < self.paused.1 {
+                continue;
+            }
+            match &mut incarnations[node] {
+                None if healed || self.rng.random_ratio(1, 30) => {
+                    incarnations[node] = self.start(node, healed)?
+                }
+                None => {}
+                Some(incarnation) => {
+                    poll_fn(|cx| {
+                        _ = Pin::new(&mut incarnation.drive).poll(cx);
+                        Poll::Ready(())
+                    })
+                    .await;
+                    if incarnation.disk.has_crashed() || !healed && self.rng.random_ratio(1, 1_500) {
+                        self.end(node, incarnations[node].take());
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+            self.deliver(turn, healed);
+            if self.has_converged()? {
+                return Ok(self.stats(&incarnations));
+            }
+        }
+        let model = self.model.lock().unwrap();
+        Err(format!(
+            "the nodes did not converge: {:?}, with {} committed entries",
+            model.last_committed,
+            model.committed.len()
+        ))
+    }
+
+    fn stats(&self, incarnations: &[Option<Incarnation>]) -> Stats {
+        let model = self.model.lock().unwrap();
+        let traces = incarnations.iter().flatten().map(|incarnation| incarnation.disk.progress().1);
+        Stats {
+            acknowledged: model.acknowledged.len() as u64,
+            read: model.read,
+            elections: model.leaders.len() as u64,
+            crashes: self.crashes,
+            rebuilt: model.rebuilt,
+            trace: traces.fold(0, |all, trace| all.rotate_left(5) ^ trace),
+        }
+    }
+
+    /// Picks a new partition, which isolates one node in one or both directions, and may pause that node.
+    fn repartition(&mut self, turn: u64) {
+        let leader = self.model.lock().unwrap().leaders.last_key_value().map(|(_, leader)| *leader);
+        let any = self.rng.random_range(0..=self.images.len()) as u64;
+        let node = leader.filter(|_| self.rng.random_bool(0.5)).unwrap_or(any);
+        self.partition = match self.rng.random_range(0..6) {
+            0 => (node, 0),
+            1 => (0, node),
+            2 | 3 => (node, node),
+            _ => (0, 0),
+        };
+        if self.rng.random_bool(0.3) {
+            self.paused = (node, turn + self.rng.random_range(20..300));
+        }
+    }
+
+    fn start(&mut self, node: usize, healed: bool) -> Result<Option<Incarnation<'static>>, String> {
+        let crash = if self.rng.random_bool(0.7) { Crash::PowerCut } else { Crash::Kill };
+        let image = self.images[node].take().expect("the node is down");
+        let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug.filter(|_| !healed));
+        if !healed && self.rng.random_bool(0.3) {
+            disk.crash_after(CrashPoint::Any(self.rng.random_range(1..800)), crash);
+        }
+        let scheduler = Scheduler::new(self.rng.random(), 0);
+        let started = Node::start(node as u64 + 1, self, &disk, &scheduler);
+        if disk.has_crashed() {
+            self.images[node] = Some(disk.end(crash));
+            return Ok(None);
+        }
+        scheduler.spawn(started?.run());
+        Ok(Some(Incarnation { drive: scheduler.drive(u64::MAX, &never), disk, crash }))
+    }
+
+    fn end(&mut self, node: usize, incarnation: Option<Incarnation>) {
+        let Some(Incarnation { drive, disk, crash }) = incarnation else { return };
+        drop(drive);
+        self.images[node] = Some(disk.end(crash));
+        self.crashes += 1;
+        let mut model = self.model.lock().unwrap();
+        model.inboxes[node].clear();
+        model.last_committed[node] = None;
+    }
+
+    /// Moves messages through the network, which drops, delays and reorders them.
+    fn deliver(&mut self, turn: u64, healed: bool) {
+        let mut model = self.model.lock().unwrap();
+        for message in model.outbox.drain(..) {
+            if healed || self.rng.random_ratio(49, 50) {
+                let max = if self.rng.random_ratio(1, 20) { 60 } else { 3 };
+                self.in_transit.push((turn + self.rng.random_range(0..max), message));
+            }
+        }
+        let (muted, deaf) = self.partition;
+        for (_, message) in self.in_transit.extract_if(.., |(arrival, _)| *arrival <= turn) {
+            if message.from() != muted && message.to() != deaf {
+                let inbox = position(message.to());
+                model.inboxes[inbox].push_back(message);
+            }
+        }
+    }
+
+    /// Whether all nodes have converged and verified their messages.
+    fn has_converged(&self) -> Result<bool, String> {
+        let mut model = self.model.lock().unwrap();
+        if let Some(violation) = model.violation.take() {
+            return Err(violation);
+        }
+        let last = model.last_committed[0];
+        if !model.verify
+            && model.healed
+            && last.is_some()
+            && model.last_committed.iter().all(|last_committed| *last_committed == last)
+        {
+            model.verify = true;
+            let lost =
+                model.acknowledged.iter().find(|id| model.committed.get(position(id.index)) != Some(id));
+            if let Some(lost) = lost {
+                return Err(format!("acknowledged entry {lost} is lost"));
+            }
+        }
+        Ok(model.verified == model.last_committed.len())
+    }
+}
+
+impl Node {
+    fn start(node_id: u64, world: &mut World, disk: &SimDisk, scheduler: &Scheduler) -> Result<Self, String> {
+        // This simulation has no snapshot transfer, so every node keeps its whole log.
+        let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
+        let opened = store::open_on(&host(disk, scheduler), &options);
+        let Opened { journal, store, snapshot, replay, events } =
+            opened.map_err(|error| format!("node {node_id} cannot open its store: {error}"))?;
+        let checkpoint = snapshot.applied.index;
+        let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), None)
+            .map_err(|error| format!("node {node_id} cannot recover: {error}"))?;
+        let node = |node_id| raft::Node { id: node_id, address: String::new() };
+        let initial_config = ClusterConfig::new(1, (1..=world.images.len() as u64).map(node).collect());
+        let options = RaftOptions {
+            id: node_id,
+            initial_config,
+            seed: world.rng.next_u64(),
+            feature_version: FEATURE_VERSION,
+        };
+        let raft = RaftNode::new(options, &mut replica, checkpoint).map_err(|error| error.to_string())?;
+        Ok(Self {
+            raft,
+            replica,
+            events,
+            node_id,
+            waiting: VecDeque::new(),
+            reads: VecDeque::new(),
+            tick_rate: if world.rng.random_bool(0.5) { 12 } else { world.rng.random_range(2..12) },
+            is_idle: world.rng.random_bool(0.3),
+            checked: None,
+            has_verified: false,
+            bugs: world.bugs,
+            model: Arc::clone(&world.model),
+            disk: disk.clone(),
+            scheduler: scheduler.clone(),
+        })
+    }
+
+    async fn run(mut self) {
+        loop {
+            let stepped = self.step();
+            // If the node crashed during the step, none of its output gets out.
+            if self.disk.has_crashed() {
+                return;
+            }
+            if let Err(reason) = stepped.and_then(|()| self.report()) {
+                self.model.lock().unwrap().violation = Some(format!("node {}: {reason}", self.node_id));
+                return;
+            }
+            let mut waited = false;
+            poll_fn(|cx| {
+                cx.waker().wake_by_ref();
+                if std::mem::replace(&mut waited, true) { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        }
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let model = Arc::clone(&self.model);
+        let mut model = model.lock().unwrap();
+        for message in std::mem::take(&mut model.inboxes[position(self.node_id)]) {
+            self.raft.step(message);
+        }
+        let was_ready = self.replica.is_ready();
+        for _ in 0..self.scheduler.below(4) {
+            let Ok(event) = self.events.try_recv() else { break };
+            if let StoreEvent::Failed { what } = event {
+                return Err(what);
+            }
+            self.replica.handle(&event).map_err(|error| error.to_string())?;
+        }
+        if !was_ready && self.replica.is_ready() {
+            model.rebuilt += 1;
+            self.checked = None;
+        }
+        match self.scheduler.below(60) {
+            drawn if drawn < self.tick_rate => self.raft.tick(),
+            12..30 if !model.healed && self.replica.in_flight() < 6 => {
+                let has_request = !self.is_idle || self.scheduler.below(500) == 0;
+                if let Some(id) = self.raft.next_log_id(&self.replica).filter(|_| has_request) {
+                    let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
+                    self.raft
+                        .append(&mut self.replica, id, entry, Awaited::Durable)
+                        .map_err(|error| error.to_string())?;
+                    self.waiting.push_back(id);
+                }
+            }
+            32..36 if self.raft.next_log_id(&self.replica).is_some() => {
+                let read_id = if self.bugs.skip_read_index { 0 } else { self.raft.read_index() };
+                let acknowledged = model.acknowledged.iter().map(|id| id.index).max().unwrap_or_default();
+                self.reads.push_back(PendingRead { read_id, last: self.replica.last().index, acknowledged });
+            }
+            30 => _ = self.replica.begin_checkpoint(),
+            31 if !model.healed && self.scheduler.below(20) == 0 => {
+                self.raft.transfer_leader(1 + self.scheduler.below(model.inboxes.len()) as u64);
+            }
+            _ => {}
+        }
+        self.raft.advance(&mut self.replica).map_err(|error| error.to_string())
+    }
+
+    /// Sends the step's messages and responses, and checks them against the model.
+    fn report(&mut self) -> Result<(), String> {
+        let model = Arc::clone(&self.model);
+        let mut model = model.lock().unwrap();
+        model.outbox.extend(self.raft.take_messages());
+        let committed = self.raft.commit_index();
+        for index in model.committed.len() as u64 + 1..=committed {
+            let id = self.raft.log_id(index).ok_or("a committed entry is missing")?;
+            model.committed.push(id);
+        }
+        if committed > 0 && self.raft.log_id(committed) != model.committed.get(position(committed)).copied() {
+            return Err(format!("two different entries were committed at index {committed}"));
+        }
+        let next = self.raft.next_log_id(&self.replica);
+        if let Some(next) = next {
+            let leader = *model.leaders.entry(next.term).or_insert(self.node_id);
+            if leader != self.node_id {
+                return Err(format!("term {} already has the leader {leader}", next.term));
+            }
+        }
+        if next.is_none() {
+            // No longer the leader: the outcome of pending requests is unknown.
+            self.waiting.clear();
+            self.reads.clear();
+        }
+        let confirmed = self.raft.confirmed_read();
+        while let Some(read) =
+            self.reads.pop_front_if(|read| read.read_id <= confirmed && read.last <= committed)
+        {
+            model.read += 1;
+            if read.last < read.acknowledged {
+                return Err(format!(
+                    "stale read: it saw index {}, but {} was already acknowledged",
+                    read.last, read.acknowledged
+                ));
+            }
+        }
+        let early = self.bugs.early_acks;
+        while let Some(id) = self.waiting.pop_front_if(|id| early || id.index <= committed) {
+            model.acknowledged.push(id);
+        }
+        if !self.raft.is_up_to_date(&self.replica) {
+            return Ok(());
+        }
+        let last = self.replica.last();
+        if self.checked != Some(last) {
+            model.entries.check(&self.replica)?;
+            self.checked = Some(last);
+        }
+        model.last_committed[position(self.node_id)] = (last.index == committed).then_some(last);
+        if model.verify && !std::mem::replace(&mut self.has_verified, true) {
+            let Model { entries, committed, .. } = &*model;
+            entries.verify(&self.replica, committed)?;
+            model.verified += 1;
+        }
+        Ok(())
+    }
+}
