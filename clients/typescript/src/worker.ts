@@ -153,6 +153,8 @@ class Jobs {
       if (result !== undefined) await finish(result, job.settlement);
       // A settlement that the handler started without awaiting is part of its work.
       await job.settlement;
+      // The handler may have returned early because its signal aborted, so its work may be incomplete.
+      if (job.cancelled !== undefined && !job.settled) throw job.cancelled;
     } catch (error) {
       span.fail(error);
       this.#report(error, job);

@@ -292,6 +292,22 @@ test(
   },
 );
 
+test(
+  "a handler that returns because the grace period ended is requeued, not acked",
+  TIMEOUT,
+  async (context) => {
+    const stop = new AbortController();
+    const handler = (job: Delivery) => {
+      stop.abort();
+      return new Promise((resolve) => job.signal.addEventListener("abort", resolve));
+    };
+    const { stream, settled, done } = await working(context, handler, { signal: stop.signal, graceMs: 10 });
+    stream.deliver("a");
+    await done;
+    assert.deepEqual(settled, ["a nacked unstarted"]);
+  },
+);
+
 test("a worker throws if the queue does not exist", TIMEOUT, async (context) => {
   const { stream, done } = await working(context, () => {});
   stream.send(statusError(Code.NotFound, "QUEUE_NOT_FOUND"));
