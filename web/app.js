@@ -1,71 +1,83 @@
-// The page from top to bottom: the login, or the view that the address names.
+// The entry point: shows the login, or the view that the URL names.
+//
+// A view has a `title`, a `readAt` time, and the methods `open`, `close`, `keys` and `template`.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { caller, leave, takeTokenFromAddress } from "./caller.js";
-import { connection, tryNow } from "./connection.js";
+import {
+  ConnectionError,
+  call,
+  connection,
+  logIn,
+  logInFromUrl,
+  logOut,
+  retryNow,
+  session,
+  waitForRetry,
+} from "./api.js";
 import { ClusterView } from "./cluster.js";
-import { dialog } from "./dialog.js";
-import { afterDrawing, draw, show } from "./draw.js";
-import { age } from "./figures.js";
-import { help, listen } from "./keys.js";
-import { login, meet } from "./login.js";
-import { dismiss, noticeLine } from "./notice.js";
-import { here, place } from "./place.js";
+import { age } from "./format.js";
+import { currentRoute, listenForKeys, routes, showHelp } from "./navigation.js";
 import { QueueView } from "./queue/view.js";
 import { QueuesView } from "./queues/view.js";
 import { TopicsView } from "./topics.js";
+import { afterRender, dialog, dismissNotice, errorMessage, mount, notices, requestRender } from "./ui.js";
 
-/** Figures older than this say how old they are. */
-const STALE = 6000;
+/** Data older than this many milliseconds shows its age. */
+const STALE_AFTER = 6000;
 
 const views = { queues: new QueuesView(), topics: new TopicsView(), cluster: new ClusterView() };
 
-let open = null;
+let current = null;
 
-/** Opens and closes views as the address and the caller change. */
-function follow() {
-  const { view, queue, section } = here();
+/** Opens and closes views when the URL or the session changes. */
+function syncView() {
+  const { view, queue, section } = currentRoute();
   let next = null;
-  if (caller.server) {
-    const isSame = open instanceof QueueView && open.name === queue;
-    next = queue && view === "queues" ? (isSame ? open : new QueueView(queue)) : (views[view] ?? views.queues);
+  if (session.server) {
+    const isSame = current instanceof QueueView && current.name === queue;
+    next =
+      queue && view === "queues" ? (isSame ? current : new QueueView(queue)) : (views[view] ?? views.queues);
   }
-  if (next !== open) {
-    const before = open;
+  if (next !== current) {
+    const before = current;
     before?.close();
-    open = next;
-    open?.open(before);
-    // Otherwise the focus is lost with the old view, and screen readers say nothing. A list first scrolls to its place.
-    afterDrawing(() => afterDrawing(focusView));
+    current = next;
+    current?.open(before);
+    // Otherwise the focus is lost with the old view and screen readers stay silent. Two renders, because a
+    // list restores its scroll position in the first.
+    afterRender(() => afterRender(focusView));
   }
-  if (open instanceof QueueView) open.section = section;
+  if (current instanceof QueueView) current.section = section;
 }
 
 function page() {
-  follow();
-  if (!open) return login();
-  document.title = `${open.title} – BBQ`;
+  syncView();
+  if (!current) return login();
+  document.title = `${current.title} – BBQ`;
   return html`
     <a class="skip" href="#main" @click=${skip}>Skip to the content</a>
     <nav aria-label="Main">
       <strong>BBQ</strong>
-      ${tab("Queues", place.queues, open === views.queues || open instanceof QueueView)}
-      ${tab("Topics", place.topics, open === views.topics)} ${tab("Cluster", place.cluster, open === views.cluster)}
+      ${tab("Queues", routes.queues, current === views.queues || current instanceof QueueView)}
+      ${tab("Topics", routes.topics, current === views.topics)}
+      ${tab("Cluster", routes.cluster, current === views.cluster)}
       <span class="gap"></span>
       ${staleness()}
-      <span class="who">${caller.server.tokenName}</span>
-      <button type="button" @click=${help}>Keys <kbd>?</kbd></button>
-      <button type="button" @click=${() => leave()}>Log out</button>
+      <span class="token-name">${session.server.tokenName}</span>
+      <button type="button" @click=${showHelp}>Keys <kbd>?</kbd></button>
+      <button type="button" @click=${() => logOut()}>Log out</button>
     </nav>
-    ${disconnected()} ${noticeLine()}
-    <main id="main" tabindex="-1">${open.template()}</main>
+    ${disconnected()} ${notices()}
+    <main id="main" tabindex="-1">${current.template()}</main>
     ${dialog()}
   `;
 }
 
-const tab = (name, address, isHere) => html`<a href=${address} aria-current=${isHere ? "page" : nothing}>${name}</a>`;
+const tab = (name, href, isCurrent) =>
+  html`<a href=${href} aria-current=${isCurrent ? "page" : nothing}>${name}</a>`;
 
-const focusView = () => (open ? (open.focused?.() ?? main()) : document.getElementById("token"))?.focus();
+const focusView = () =>
+  (current ? (current.focused?.() ?? main()) : document.getElementById("token"))?.focus();
 
 const main = () => document.getElementById("main");
 
@@ -75,34 +87,89 @@ function skip(event) {
 }
 
 function staleness() {
-  const old = open.readAt ? Date.now() - open.readAt : 0;
-  const isStale = old > STALE || (old && connection.lostSince);
-  return isStale ? html`<span class="stale">figures ${age(old)} old</span>` : nothing;
+  const dataAge = current.readAt ? Date.now() - current.readAt : 0;
+  const isStale = dataAge > STALE_AFTER || (dataAge && connection.lostSince);
+  return isStale ? html`<span class="stale">data ${age(dataAge)} old</span>` : nothing;
 }
 
-/** The reason is read aloud once; the countdown is not. */
+/** Screen readers announce the reason once, but not the countdown. */
 function disconnected() {
-  const { lostSince, reason, nextTry } = connection;
-  const wait = Math.ceil((nextTry - Date.now()) / 1000);
-  return html`<div class=${lostSince ? "lost" : ""}>
+  const { lostSince, reason, retryAt } = connection;
+  const wait = Math.ceil((retryAt - Date.now()) / 1000);
+  return html`<div class=${lostSince ? "offline" : ""}>
     <p role="alert">${lostSince ? `No connection: ${reason}.` : nothing}</p>
     ${
       lostSince
         ? html`<p>${wait > 0 ? `Trying again in ${wait} s.` : "Trying again."}</p>
-            <button type="button" @click=${tryNow}>Try now</button>`
+            <button type="button" @click=${retryNow}>Try now</button>`
         : nothing
     }
   </div>`;
 }
 
-takeTokenFromAddress();
-meet();
-listen(() => open?.keys() ?? {});
+let isLoading = false;
+
+/** Asks the server what the token allows. No view opens until that is known. */
+async function loadSession() {
+  if (isLoading || !session.token || session.server) return;
+  isLoading = true;
+  while (session.token && !session.server) {
+    try {
+      session.server = await call("AdminService/GetServer");
+    } catch (error) {
+      if (error instanceof ConnectionError) await waitForRetry();
+      else if (session.token) logOut(error.message);
+    }
+  }
+  isLoading = false;
+  requestRender();
+}
+
+function submitLogin(event) {
+  event.preventDefault();
+  const token = new FormData(event.target).get("token").trim();
+  if (token) logIn(token);
+  loadSession();
+}
+
+const login = () => html`
+  <main class="login">
+    <h1>BBQ</h1>
+    ${errorMessage(session.loginError)}
+    ${
+      session.token
+        ? html`<p role="status">
+            ${connection.lostSince ? `No connection: ${connection.reason}. Trying again.` : "Connecting…"}
+          </p>`
+        : html`<form @submit=${submitLogin}>
+            <label for="token">Token</label>
+            <input
+              id="token"
+              name="token"
+              type="password"
+              autocomplete="off"
+              spellcheck="false"
+              required
+              autofocus
+            />
+            <button type="submit" class="primary">Log in</button>
+            <p class="hint">
+              <code>bbq web</code> opens this page with your token. The initial token is in
+              <code>bbq-data/client.toml</code>. This tab forgets it when you close it.
+            </p>
+          </form>`
+    }
+  </main>
+`;
+
+logInFromUrl();
+loadSession();
+listenForKeys(() => current?.keys() ?? {});
 addEventListener("hashchange", () => {
-  takeTokenFromAddress();
-  meet();
-  dismiss();
+  logInFromUrl();
+  loadSession();
+  dismissNotice();
 });
-// Ages grow by themselves.
-setInterval(() => document.hidden || draw(), 1000);
-show(page);
+// Keep the displayed ages current.
+setInterval(() => document.hidden || requestRender(), 1000);
+mount(page);

@@ -1,11 +1,9 @@
-// The nodes of a cluster, and how far each one's copy is.
+// The cluster view: each node's role, reachability, replication lag and free disk space.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { caller } from "./caller.js";
-import { draw } from "./draw.js";
-import { count, size } from "./figures.js";
-import { Rounds } from "./rounds.js";
-import { call } from "./server.js";
+import { Poller, call, session } from "./api.js";
+import { count, size } from "./format.js";
+import { errorMessage, requestRender } from "./ui.js";
 
 const ROLES = { NODE_ROLE_LEADER: "leader", NODE_ROLE_FOLLOWER: "follower", NODE_ROLE_LEARNER: "learner" };
 
@@ -14,19 +12,19 @@ export class ClusterView {
   readAt = 0;
   #cluster = {};
   #error = "";
-  #rounds = null;
+  #poller = null;
 
   open() {
-    const refused = (error) => ((this.#error = error.message), draw());
-    this.#rounds = new Rounds(
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    this.#poller = new Poller(
       (signal) => this.#read(signal),
       () => 2000,
-      refused,
+      onError,
     );
   }
 
   close() {
-    this.#rounds.end();
+    this.#poller.stop();
   }
 
   keys() {
@@ -37,14 +35,14 @@ export class ClusterView {
     this.#cluster = await call("ClusterService/GetCluster", {}, signal);
     this.readAt = Date.now();
     this.#error = "";
-    draw();
+    requestRender();
   }
 
   template() {
     return html`
       <header class="bar"><h1>Cluster</h1></header>
-      ${this.#error ? html`<p class="refusal" role="alert">${this.#error}</p>` : this.readAt ? this.#nodes() : nothing}
-      <p class="hint">The server you talk to runs BBQ ${caller.server.version}.</p>
+      ${errorMessage(this.#error)} ${this.readAt && !this.#error ? this.#nodes() : nothing}
+      <p class="hint">This server runs BBQ ${session.server.version}.</p>
     `;
   }
 
@@ -52,22 +50,22 @@ export class ClusterView {
     const { nodes = [], commitIndex = 0 } = this.#cluster;
     if (!nodes.length) {
       return html`<p class="empty">
-        This server is alone. <code>bbq cluster invite</code> shows how to add a second one.
+        This server is standalone. <code>bbq cluster invite</code> shows how to add a second one.
       </p>`;
     }
     return html`<div class="frame">
       <table>
-        <caption class="unseen">
+        <caption class="visually-hidden">
           Nodes
         </caption>
         <thead>
           <tr>
-            <th class="figure" scope="col">node</th>
+            <th class="numeric" scope="col">node</th>
             <th scope="col">address</th>
             <th scope="col">role</th>
             <th scope="col">reachable</th>
-            <th class="figure" scope="col">entries behind</th>
-            <th class="figure" scope="col">disk free</th>
+            <th class="numeric" scope="col">entries behind</th>
+            <th class="numeric" scope="col">disk free</th>
           </tr>
         </thead>
         <tbody>
@@ -86,10 +84,10 @@ function disk({ diskFreeBytes = 0, diskLow }) {
 
 const row = ({ id, address, role, reachable, matchIndex = 0, ...rest }, commitIndex) =>
   html`<tr>
-    <th class="figure" scope="row">${id}</th>
+    <th class="numeric" scope="row">${id}</th>
     <td>${address}</td>
     <td>${ROLES[role]}</td>
     <td>${reachable ? "yes" : html`<span class="alarm">no</span>`}</td>
-    <td class="figure">${count(Math.max(0, commitIndex - Number(matchIndex)))}</td>
-    <td class="figure">${disk(rest)}</td>
+    <td class="numeric">${count(Math.max(0, commitIndex - Number(matchIndex)))}</td>
+    <td class="numeric">${disk(rest)}</td>
   </tr>`;

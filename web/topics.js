@@ -1,14 +1,12 @@
-// All topics, and which queues get their messages.
+// The topics view: all topics and their bindings, with a filter.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { draw } from "./draw.js";
-import { some } from "./figures.js";
-import { place } from "./place.js";
-import { Rounds } from "./rounds.js";
-import { rows, scrollTo, scrolling } from "./rows.js";
-import { call } from "./server.js";
+import { Poller, call } from "./api.js";
+import { plural } from "./format.js";
+import { routes } from "./navigation.js";
+import { dimmed, errorMessage, requestRender, scrollContainer, scrollTo, virtualRows } from "./ui.js";
 
-const PAGE = 1000;
+const PAGE_SIZE = 1000;
 
 export class TopicsView {
   title = "Topics";
@@ -16,53 +14,55 @@ export class TopicsView {
   #bindings = [];
   #text = "";
   #error = "";
-  #rounds = null;
-  #took = 0;
+  #poller = null;
+  #loadTime = 0;
 
   open() {
-    const refused = (error) => ((this.#error = error.message), draw());
-    this.#rounds = new Rounds(
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    this.#poller = new Poller(
       (signal) => this.#read(signal),
-      () => Math.max(5000, 20 * this.#took),
-      refused,
+      () => Math.max(5000, 20 * this.#loadTime),
+      onError,
     );
   }
 
   close() {
-    this.#rounds.end();
+    this.#poller.stop();
   }
 
   keys() {
-    return { Escape: { does: "show all topics again", act: () => this.#filter("") } };
+    return { Escape: { description: "show all topics again", run: () => this.#filter("") } };
   }
 
   async #read(signal) {
     const from = performance.now();
     let [pageToken, topics] = ["", []];
     do {
-      const page = await call("AdminService/ListTopics", { pageToken, pageSize: PAGE }, signal);
+      const page = await call("AdminService/ListTopics", { pageToken, pageSize: PAGE_SIZE }, signal);
       topics = topics.concat(page.topics ?? []);
       pageToken = page.nextPageToken ?? "";
     } while (pageToken);
-    // A row for each binding, and one for a topic without any.
+    // One row per binding, and one for a topic without bindings.
     this.#bindings = topics.flatMap(({ name, bindings = [{}] }) =>
       bindings.map((binding, number) => ({ topic: name, number, ...binding })),
     );
-    this.#took = performance.now() - from;
+    this.#loadTime = performance.now() - from;
     this.readAt = Date.now();
     this.#error = "";
-    draw();
+    requestRender();
   }
 
   #filter(text) {
     this.#text = text;
     scrollTo(0);
-    draw();
+    requestRender();
   }
 
   template() {
     const text = this.#text.trim().toLowerCase();
-    const shown = this.#bindings.filter(({ topic, queue = "" }) => `${topic} ${queue}`.toLowerCase().includes(text));
+    const shown = this.#bindings.filter(({ topic, queue = "" }) =>
+      `${topic} ${queue}`.toLowerCase().includes(text),
+    );
     return html`
       <header class="bar">
         <h1>Topics</h1>
@@ -75,11 +75,11 @@ export class TopicsView {
           @input=${(event) => this.#filter(event.target.value)}
         />
       </header>
-      ${this.#error ? html`<p class="refusal" role="alert">${this.#error}</p>` : nothing}
-      ${scrolling(html`
+      ${errorMessage(this.#error)}
+      ${scrollContainer(html`
         <table aria-rowcount=${shown.length + 1}>
-          <caption class="unseen">
-            ${some(shown.length, "binding")}
+          <caption class="visually-hidden">
+            ${plural(shown.length, "binding")}
           </caption>
           <thead>
             <tr>
@@ -90,27 +90,29 @@ export class TopicsView {
             </tr>
           </thead>
           <tbody>
-            ${rows(shown, 4, ({ topic, number }) => `${topic} ${number}`, row)}
+            ${virtualRows(shown, 4, ({ topic, number }) => `${topic} ${number}`, row)}
           </tbody>
         </table>
-        ${shown.length ? nothing : this.#nothing()}
+        ${shown.length ? nothing : this.#emptyState()}
       `)}
     `;
   }
 
-  #nothing() {
-    if (!this.readAt) return html`<p class="empty">Reading…</p>`;
-    if (this.#text) return html`<p class="empty">No topic fits. Escape shows all.</p>`;
-    return html`<p class="empty">There are no topics. <code>bbq topic create orders</code> makes one.</p>`;
+  #emptyState() {
+    if (!this.readAt) return html`<p class="empty">Loading…</p>`;
+    if (this.#text) return html`<p class="empty">No topic matches. Escape shows all.</p>`;
+    return html`<p class="empty">There are no topics. <code>bbq topic create orders</code> creates one.</p>`;
   }
 }
 
+const queueLink = (queue) => html`<a data-open href=${routes.queue(queue)}>${queue}</a>`;
+
 const row = ({ topic, number, queue, pattern, attributes = {} }, index) =>
   html`<tr data-row aria-rowindex=${index}>
-    <th scope="row">${number ? html`<span class="zero">${topic}</span>` : topic}</th>
-    <td>
-      ${queue ? html`<a data-open href=${place.queue(queue)}>${queue}</a>` : html`<span class="zero">no queue gets its messages</span>`}
+    <th scope="row">${number ? dimmed(topic) : topic}</th>
+    <td>${queue ? queueLink(queue) : dimmed("no queue gets its messages")}</td>
+    <td>${queue ? pattern || dimmed("all") : nothing}</td>
+    <td class="text">
+      ${Object.entries(attributes).map(([name, value]) => html`<bdi>${name}=${value}</bdi> `)}
     </td>
-    <td>${queue ? pattern || html`<span class="zero">all</span>` : nothing}</td>
-    <td class="text">${Object.entries(attributes).map(([name, value]) => html`<bdi>${name}=${value}</bdi> `)}</td>
   </tr>`;

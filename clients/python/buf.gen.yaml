@@ -1,4 +1,4 @@
-# The code of the Python client; `make generate` runs it with generator.py, which `conformance/prepare` puts in place.
+# Generates the Python code in `make generate`, with the plugin that `conformance/prepare` installs.
 version: v2
 inputs:
   - directory: proto

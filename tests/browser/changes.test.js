@@ -1,33 +1,34 @@
-// Messages are retried, deleted and brought forward, by mouse and by keyboard.
+// Messages are retried, deleted and promoted, by mouse and by keyboard.
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { open, row, said } from "./browser.js";
-import { bodies, call, createQueue, giveUp, publish } from "./server.js";
+import { button, open, row, waitForStatus } from "./browser.js";
+import { bodies, call, createQueue, deadLetter, publish } from "./server.js";
 
-const button = (page, name) => page.getByRole("button", { name, exact: true });
-
-test("a queue and each of its messages say why nobody gets them", async () => {
+test("a queue and each of its messages explain why they are not delivered", async () => {
   await createQueue("explained");
   await publish("explained", "now", { body: "later", delay: "3600s" });
   await open("/queues/explained", async (page) => {
     await page.getByText("Nobody consumes from queue explained.").waitFor();
     await button(page, "2").click();
-    await page.getByRole("region", { name: "Message" }).getByText("Message 2 is delayed for another").waitFor();
+    await page
+      .getByRole("region", { name: "Message" })
+      .getByText("Message 2 is delayed for another")
+      .waitFor();
   });
 });
 
-test("dead letters say why, and go back to where they came from", async () => {
-  await giveUp("mails", "mails-failed", "no such address", "ada", "bob", "eve");
+test("dead letters show their reason, and a retry returns them to their source", async () => {
+  await deadLetter("mails", "mails-failed", "no such address", "ada", "bob", "eve");
   await open("/queues/mails-failed", async (page) => {
     await button(page, "1").click();
-    await page.getByText("Given up in mails after 1 attempt: no such address").waitFor();
+    await page.getByText("Dead-lettered in mails after 1 attempt: no such address").waitFor();
     await button(page, "Retry").click();
-    await said(page, "Retried 1 message.");
+    await waitForStatus(page, "Retried 1 message.");
     assert.deepEqual(await bodies("mails"), ["ada"]);
     await button(page, "Retry all").click();
     await button(page.getByRole("dialog", { name: "Retry all messages?" }), "Retry").click();
-    await said(page, "Retried 2 messages.");
+    await waitForStatus(page, "Retried 2 messages.");
     assert.deepEqual(await bodies("mails"), ["ada", "bob", "eve"]);
   });
 });
@@ -40,36 +41,37 @@ test("the selected messages are deleted, and those that match a filter", async (
     for (const number of [1, 5]) await page.getByLabel(`Select message ${number}`).check();
     await button(page, "Delete 2 selected").click();
     await button(page.getByRole("dialog"), "Delete").click();
-    await said(page, "Deleted 2 messages.");
+    await waitForStatus(page, "Deleted 2 messages.");
     assert.deepEqual(await bodies("sorted-out"), ["a", "b", "b"]);
     await page.getByRole("searchbox").fill("kind=b");
     await page.keyboard.press("Enter");
     await button(page, "Delete all that match").click();
     await button(page.getByRole("dialog", { name: "Delete all messages with kind=b?" }), "Delete").click();
-    await said(page, "Deleted 2 messages.");
+    await waitForStatus(page, "Deleted 2 messages.");
     assert.deepEqual(await bodies("sorted-out"), ["a"]);
   });
 });
 
-test("a delayed message is brought forward", async () => {
+test("a delayed message is promoted", async () => {
   await createQueue("early");
   const later = (body) => ({ body, delay: "3600s" });
   await publish("early", later("a"), later("b"), later("c"));
-  const ready = async () => Number((await call("AdminService/GetQueue", { name: "early" })).queue.stats.ready ?? 0);
+  const ready = async () =>
+    Number((await call("AdminService/GetQueue", { name: "early" })).queue.stats.ready ?? 0);
   await open("/queues/early", async (page) => {
     await button(page, "2").click();
     await button(page, "Promote").click();
-    await said(page, "Promoted 1 message.");
+    await waitForStatus(page, "Promoted 1 message.");
     assert.equal(await ready(), 1);
     await button(page, "Promote all").click();
     await button(page.getByRole("dialog", { name: "Promote all delayed messages?" }), "Promote").click();
-    await said(page, "Promoted 2 messages.");
+    await waitForStatus(page, "Promoted 2 messages.");
     assert.equal(await ready(), 3);
   });
 });
 
-test("everything goes by keyboard: find a queue, look at a message, retry it", async () => {
-  await giveUp("typed", "typed-failed", "timeout", "one", "two");
+test("the keyboard suffices to find a queue, open a message and retry it", async () => {
+  await deadLetter("typed", "typed-failed", "timeout", "one", "two");
   await open("/queues", async (page) => {
     const press = async (...keys) => {
       for (const key of keys) await page.keyboard.press(key);
@@ -84,7 +86,7 @@ test("everything goes by keyboard: find a queue, look at a message, retry it", a
     await press("ArrowDown", "ArrowDown");
     await page.getByRole("heading", { name: "Message 2" }).waitFor();
     await press("x", "r");
-    await said(page, "Retried 1 message.");
+    await waitForStatus(page, "Retried 1 message.");
     assert.deepEqual(await bodies("typed"), ["two"]);
     await press("?");
     await page.getByRole("dialog", { name: "Keys" }).getByText("pause or resume").waitFor();

@@ -1,20 +1,23 @@
-// What strangers publish stays text. And what we took from others is theirs, unchanged.
+// Untrusted content is rendered only as text, and vendored files are unmodified.
 
 import test from "node:test";
 import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
 import { open } from "./browser.js";
 import { fileOf } from "./packages.js";
-import { createQueue, giveUp, publish } from "./server.js";
+import { createQueue, deadLetter, publish } from "./server.js";
 
-const ATTACK = `"'><img src=x onerror=alert(1)><script>alert(2)</script><a href="javascript:alert(3)">\${alert(4)}{{alert(5)}}`;
+const ATTACK =
+  `"'><img src=x onerror=alert(1)><script>alert(2)</script>` +
+  `<a href="javascript:alert(3)">\${alert(4)}{{alert(5)}}`;
 
 test("no body, attribute, reason or description runs as a script or becomes an element", async () => {
   await createQueue("hostile", { description: ATTACK.slice(0, 200) });
   await publish("hostile", { body: ATTACK, attributes: { [ATTACK]: ATTACK } });
-  await giveUp("hostile-source", "hostile-failed", ATTACK, "\u202etxt.exe\0");
+  await deadLetter("hostile-source", "hostile-failed", ATTACK, "\u202etxt.exe\0");
   await open("/queues/hostile", async (page) => {
-    const isClean = async () => assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
+    const isClean = async () =>
+      assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
     await page.getByRole("button", { name: "1", exact: true }).click();
     assert.equal(await page.getByLabel("Body", { exact: true }).textContent(), ATTACK);
     await isClean();
@@ -27,7 +30,7 @@ test("no body, attribute, reason or description runs as a script or becomes an e
   });
 });
 
-test("a name in the address that belongs to no queue is only text", async () => {
+test("an unknown queue name in the URL is rendered as text", async () => {
   await open(`/queues/${encodeURIComponent(ATTACK)}`, async (page) => {
     await page.getByRole("alert").filter({ hasText: "name" }).waitFor();
     assert.equal(await page.locator("img").count(), 0);
@@ -36,13 +39,15 @@ test("a name in the address that belongs to no queue is only text", async () => 
 
 test("the files in web/vendor/ are those of the npm packages", () => {
   const vendor = new URL("../../web/vendor/", import.meta.url);
-  const files = readdirSync(vendor, { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
+  const files = readdirSync(vendor, { recursive: true, withFileTypes: true }).filter((entry) =>
+    entry.isFile(),
+  );
   const names = files.map((entry) =>
     `${entry.parentPath ?? entry.path}/${entry.name}`.split("web/vendor/")[1].replace(/^\//, ""),
   );
-  const taken = names.filter((name) => name !== "README.md");
-  assert.ok(taken.includes("lit-html/lit-html.js"), taken.join());
-  for (const name of taken) {
+  const vendored = names.filter((name) => name !== "README.md");
+  assert.ok(vendored.includes("lit-html/lit-html.js"), vendored.join());
+  for (const name of vendored) {
     const [packageName, ...file] = name.split("/");
     assert.ok(
       readFileSync(new URL(name, vendor)).equals(fileOf(packageName, file.join("/"))),

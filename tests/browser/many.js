@@ -1,4 +1,4 @@
-// A thousand queues and more, on a server of their own. The live report ends at 1,000.
+// More queues than the live report covers (1,000). Runs against a server of its own.
 
 import test from "node:test";
 import assert from "node:assert/strict";
@@ -8,10 +8,11 @@ import { createQueue, publish } from "./server.js";
 const COUNT = 1200;
 const name = (number) => `tenant-${String(number).padStart(4, "0")}`;
 
-test("of many queues only those on the screen are drawn, and all can be found", async () => {
+test("only the visible rows of many queues are rendered, and all can be found", async () => {
   const numbers = Array.from({ length: COUNT }, (_, number) => number);
   const create = async () => {
-    for (let number = numbers.pop(); number !== undefined; number = numbers.pop()) await createQueue(name(number));
+    for (let number = numbers.pop(); number !== undefined; number = numbers.pop())
+      await createQueue(name(number));
   };
   await Promise.all(Array.from({ length: 16 }, create));
   await publish(name(1150), "a", "b");

@@ -1,4 +1,4 @@
-// What `prepare` installed. It lies outside of the checkout, so it is found by its path.
+// Loads the packages that `prepare` installed in BBQ_BROWSER, where `import` would not find them.
 
 import { readFileSync, realpathSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -11,5 +11,5 @@ export const { chromium } = require("playwright-core");
 export const browser = realpathSync(join(directory, "chromium"));
 export const axe = readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 
-/** A file of a package, as npm gave it. */
+/** A file of an installed package. */
 export const fileOf = (name, file) => readFileSync(join(directory, "node_modules", name, file));

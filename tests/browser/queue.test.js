@@ -1,9 +1,9 @@
+// The view of one queue: message bodies, leases, settings and actions.
+
 import test from "node:test";
 import assert from "node:assert/strict";
-import { open, row, said } from "./browser.js";
+import { button, open, row, waitForStatus } from "./browser.js";
 import { bodies, call, createQueue, publish, receive } from "./server.js";
-
-const button = (page, name) => page.getByRole("button", { name, exact: true });
 
 test("a message's body is shown as JSON, text and hex, and numbers stay exact", async () => {
   await createQueue("bodies");
@@ -11,7 +11,7 @@ test("a message's body is shown as JSON, text and hex, and numbers stay exact", 
   await open("/queues/bodies", async (page) => {
     await button(page, "1").click();
     const body = page.getByLabel("Body", { exact: true });
-    // The page draws a moment after the click.
+    // The page renders shortly after the click.
     const shows = (text) => body.filter({ hasText: text }).waitFor();
     assert.equal(await body.textContent(), '{\n  "id": 9007199254740993,\n  "tags": []\n}');
     await button(page, "Text").click();
@@ -36,18 +36,19 @@ test("a lease shows who holds the message", async () => {
 
 test("a queue is paused and resumed", async () => {
   await createQueue("halted");
-  const isPaused = async () => (await call("AdminService/GetQueue", { name: "halted" })).queue.settings.paused ?? false;
+  const isPaused = async () =>
+    (await call("AdminService/GetQueue", { name: "halted" })).queue.settings.paused ?? false;
   await open("/queues/halted", async (page) => {
     await button(page, "Pause").click();
-    await said(page, "halted is paused");
+    await waitForStatus(page, "halted is paused");
     assert.equal(await isPaused(), true);
     await button(page, "Resume").click();
-    await said(page, "halted delivers again");
+    await waitForStatus(page, "halted delivers again");
     assert.equal(await isPaused(), false);
   });
 });
 
-test("a setting is changed, and a value that the server refuses is explained", async () => {
+test("a setting is changed, and a value that the server rejects is explained", async () => {
   await createQueue("tuned", { leaseDuration: "90s" });
   await open("/queues/tuned/settings", async (page) => {
     await page.getByRole("button", { name: "lease_duration: 1 min 30 s. Change" }).click();
@@ -58,20 +59,20 @@ test("a setting is changed, and a value that the server refuses is explained", a
     await page.getByRole("dialog").getByRole("alert").filter({ hasText: "lease_duration" }).waitFor();
     await field.fill("1h 30m");
     await page.keyboard.press("Enter");
-    await said(page, "lease_duration of tuned is now 1 h 30 min.");
+    await waitForStatus(page, "lease_duration of tuned is now 1 h 30 min.");
     const { queue } = await call("AdminService/GetQueue", { name: "tuned" });
     assert.equal(queue.settings.leaseDuration, "5400s");
   });
 });
 
-test("a test message is published, and a refused one says why", async () => {
+test("a test message is published, and a rejected one shows the error", async () => {
   await createQueue("tried", { maxMessages: "1" });
   await open("/queues/tried", async (page) => {
     await button(page, "Publish a message").click();
     await page.getByRole("textbox", { name: "Body" }).fill("héllo");
     await page.getByRole("textbox", { name: "Attributes" }).fill("kind=test\nregion = eu");
     await button(page, "Publish").click();
-    await said(page, "Published message 1.");
+    await waitForStatus(page, "Published message 1.");
     const { messages } = await call("AdminService/PeekMessages", { queue: "tried" });
     assert.deepEqual(messages[0].message.attributes, { kind: "test", region: "eu" });
     assert.deepEqual(await bodies("tried"), ["héllo"]);
@@ -81,18 +82,18 @@ test("a test message is published, and a refused one says why", async () => {
   });
 });
 
-test("all messages are deleted only after a question", async () => {
+test("all messages are deleted only after confirmation", async () => {
   await createQueue("purged");
   await publish("purged", "a", "b");
   await open("/queues/purged", async (page) => {
     await button(page, "Delete all messages").click();
-    await page.getByRole("dialog").getByText("2 messages will be gone for good.").waitFor();
+    await page.getByRole("dialog").getByText("2 messages will be deleted permanently.").waitFor();
     await page.keyboard.press("Escape");
     await page.getByRole("dialog").waitFor({ state: "hidden" });
     assert.deepEqual(await bodies("purged"), ["a", "b"]);
     await button(page, "Delete all messages").click();
     await button(page, "Delete all").click();
-    await said(page, "Deleted 2 messages.");
+    await waitForStatus(page, "Deleted 2 messages.");
     assert.deepEqual(await bodies("purged"), []);
   });
 });

@@ -1,4 +1,7 @@
-// The server under test, as its JSON calls see it: fills queues before somebody looks at them.
+// JSON calls to the server under test, to set up queues and check results, and a proxy in front of it.
+
+import { once } from "node:events";
+import { connect, createServer } from "node:net";
 
 export const address = process.env.BBQ_PAGE;
 export const token = process.env.BBQ_TOKEN;
@@ -10,9 +13,9 @@ export async function call(method, request = {}) {
     headers,
     body: JSON.stringify(request),
   });
-  const answer = await response.json();
-  if (!response.ok) throw new Error(`${method}: ${answer.code}: ${answer.message}`);
-  return answer;
+  const body = await response.json();
+  if (!response.ok) throw new Error(`${method}: ${body.code}: ${body.message}`);
+  return body;
 }
 
 export const createQueue = (name, settings = {}) => call("AdminService/CreateQueue", { name, settings });
@@ -31,8 +34,8 @@ export async function receive(queue, maxMessages = 10) {
   return (await call("QueueService/Receive", request)).deliveries;
 }
 
-/** A queue with dead letters that came from `source`, one for each body. */
-export async function giveUp(source, failed, reason, ...bodies) {
+/** Creates `source` with the dead-letter queue `failed`, and dead-letters one message per body. */
+export async function deadLetter(source, failed, reason, ...bodies) {
   await createQueue(failed);
   await createQueue(source, { deadLetterQueue: failed });
   await publish(source, ...bodies);
@@ -40,14 +43,52 @@ export async function giveUp(source, failed, reason, ...bodies) {
   await call("QueueService/Nack", { queue: source, receipts, deadLetter: true, reason });
 }
 
-/** A token that may do only this. */
+/** Creates a token with one grant and returns its secret. */
 export async function tokenFor(permission, queuePattern = "") {
   const grants = [{ permission: `PERMISSION_${permission}`, queuePattern }];
   return (await call("AdminService/CreateToken", { name: permission.toLowerCase(), grants })).secret;
 }
 
-/** What a queue holds, as text. */
+/** The bodies of a queue's messages, as text. */
 export async function bodies(queue) {
   const { messages = [] } = await call("AdminService/PeekMessages", { queue, pageSize: 1000 });
   return messages.map(({ message }) => Buffer.from(message.body ?? "", "base64").toString());
+}
+
+/** A TCP proxy between the page and the server, to simulate a lost connection. */
+export class TcpProxy {
+  #sockets = new Set();
+  #server = createServer((from) => {
+    const to = connect({ host: new URL(address).hostname, port: new URL(address).port });
+    for (const [one, other] of [
+      [from, to],
+      [to, from],
+    ]) {
+      this.#sockets.add(one);
+      one.on("error", () => other.destroy()).on("close", () => this.#sockets.delete(one));
+      one.pipe(other);
+    }
+  });
+  #port = 0;
+
+  static async start() {
+    const proxy = new TcpProxy();
+    await proxy.listen();
+    return proxy;
+  }
+
+  get address() {
+    return `http://127.0.0.1:${this.#port}`;
+  }
+
+  async listen() {
+    this.#server.listen(this.#port, "127.0.0.1");
+    await once(this.#server, "listening");
+    this.#port = this.#server.address().port;
+  }
+
+  disconnect() {
+    this.#server.close();
+    this.#sockets.forEach((socket) => socket.destroy());
+  }
 }

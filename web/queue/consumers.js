@@ -1,13 +1,12 @@
-// Who holds which message, since when, and until when.
+// The consumers tab of a queue: which consumer holds which lease, since when and until when.
 
-import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
-import { draw } from "../draw.js";
-import { age, count, since, some, until } from "../figures.js";
-import { Rounds } from "../rounds.js";
-import { call } from "../server.js";
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { Poller, call } from "../api.js";
+import { age, count, plural, since, until } from "../format.js";
+import { dimmed, errorMessage, requestRender } from "../ui.js";
 
-const PAGE = 200;
+const PAGE_SIZE = 200;
 
 export class Consumers {
   readAt = 0;
@@ -15,24 +14,24 @@ export class Consumers {
   #leases = [];
   #hasMore = false;
   #error = "";
-  #rounds = null;
+  #poller = null;
 
   constructor(queue) {
     this.#queue = queue;
   }
 
   open() {
-    const refused = (error) => ((this.#error = error.message), draw());
-    this.#rounds = new Rounds(
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    this.#poller = new Poller(
       (signal) => this.#read(signal),
       () => 2000,
-      refused,
+      onError,
     );
   }
 
   close() {
-    this.#rounds?.end();
-    this.#rounds = null;
+    this.#poller?.stop();
+    this.#poller = null;
   }
 
   keys() {
@@ -40,37 +39,42 @@ export class Consumers {
   }
 
   async #read(signal) {
-    const answer = await call("AdminService/ListLeases", { queue: this.#queue, pageSize: PAGE }, signal);
-    this.#leases = answer.leases ?? [];
-    this.#hasMore = Boolean(answer.nextPageToken);
+    const response = await call(
+      "AdminService/ListLeases",
+      { queue: this.#queue, pageSize: PAGE_SIZE },
+      signal,
+    );
+    this.#leases = response.leases ?? [];
+    this.#hasMore = Boolean(response.nextPageToken);
     this.readAt = Date.now();
     this.#error = "";
-    draw();
+    requestRender();
   }
 
   template({ consumers, leased }) {
-    if (this.#error) return html`<p class="refusal" role="alert">${this.#error}</p>`;
-    if (!this.readAt) return html`<p class="empty">Reading…</p>`;
-    const connected = `${some(consumers, "consumer")} connected`;
-    if (!this.#leases.length) return html`<p class="empty">${connected}. Nobody holds a message.</p>`;
+    if (this.#error) return errorMessage(this.#error);
+    if (!this.readAt) return html`<p class="empty">Loading…</p>`;
+    const connected = `${plural(consumers, "consumer")} connected`;
+    if (!this.#leases.length) return html`<p class="empty">${connected}. No message is leased.</p>`;
     return html`
       <p class="hint">
-        ${connected}, ${some(leased, "message")} leased${this.#hasMore ? `; these are the first ${count(PAGE)}` : ""}.
+        ${connected}, ${plural(leased, "message")}
+        leased${this.#hasMore ? `; these are the first ${count(PAGE_SIZE)}` : ""}.
       </p>
       <div class="frame">
         <table>
-          <caption class="unseen">
-            Who holds which message
+          <caption class="visually-hidden">
+            Leases
           </caption>
           <thead>
             <tr>
-              <th class="figure" scope="col">message</th>
+              <th class="numeric" scope="col">message</th>
               <th scope="col">consumer</th>
               <th scope="col">address</th>
-              <th class="figure" scope="col">attempt</th>
-              <th class="figure" scope="col">held for</th>
-              <th class="figure" scope="col">lease ends in</th>
-              <th scope="col">given back</th>
+              <th class="numeric" scope="col">attempt</th>
+              <th class="numeric" scope="col">held for</th>
+              <th class="numeric" scope="col">lease ends in</th>
+              <th scope="col">requeued</th>
             </tr>
           </thead>
           <tbody>
@@ -84,11 +88,11 @@ export class Consumers {
 
 const row = (lease) =>
   html`<tr>
-    <th class="figure" scope="row">${lease.sequence}</th>
-    <td>${lease.consumerName ? html`<bdi>${lease.consumerName}</bdi>` : html`<span class="zero">no name</span>`}</td>
+    <th class="numeric" scope="row">${lease.sequence}</th>
+    <td>${lease.consumerName ? html`<bdi>${lease.consumerName}</bdi>` : dimmed("no name")}</td>
     <td>${lease.peer} ${lease.transport ? html`<span class="hint">${lease.transport}</span>` : nothing}</td>
-    <td class="figure">${lease.attempt}</td>
-    <td class="figure">${age(since(lease.leasedAt))}</td>
-    <td class="figure">${age(until(lease.expiresAt))}</td>
+    <td class="numeric">${lease.attempt}</td>
+    <td class="numeric">${age(since(lease.leasedAt))}</td>
+    <td class="numeric">${age(until(lease.expiresAt))}</td>
     <td>${lease.viaReceive ? "when the lease ends" : "when its connection ends"}</td>
   </tr>`;

@@ -1,45 +1,44 @@
-// One message: why it is where it is, why it was given up, what it carries.
+// The details of one message: its state, dead-letter reason, body and metadata.
+//
+// Invariant: bodies and attributes are untrusted, and are only ever rendered as text.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { draw } from "../draw.js";
-import { explained } from "../explanation.js";
-import { age, duration, milliseconds, moment, since, some } from "../figures.js";
-import { place } from "../place.js";
-import { call } from "../server.js";
-import { Body } from "./body.js";
-import { preview } from "./bytes.js";
+import { call } from "../api.js";
+import { age, dateTime, duration, milliseconds, plural, since, size } from "../format.js";
+import { routes } from "../navigation.js";
+import { explanation, requestRender } from "../ui.js";
 
 const DEAD_LETTER = "bbq-dead-letter-";
 
 /** `MESSAGE_STATE_READY` is `ready`. */
 export const stateName = (state = "") => state.replace("MESSAGE_STATE_", "").toLowerCase();
 
-/** Whether the message was given up in another queue and is here because of that. */
+/** Whether the message was dead-lettered from another queue. */
 export const isDeadLetter = ({ message }) => `${DEAD_LETTER}queue` in (message?.attributes ?? {});
 
-/** The server's reasons. A consumer may have given another one in its own words. */
+/** The server's dead-letter reasons. A consumer's own reason is shown as it is. */
 const REASONS = {
   max_attempts: "no attempt succeeded",
-  nack: "a consumer gave it up",
-  time_to_live: "no consumer took it in time",
+  nack: "a consumer dead-lettered it",
+  time_to_live: "its time to live expired",
 };
 
-/** Why it was given up. */
+/** Why the message was dead-lettered. */
 export function reasonOf({ message }) {
   const reason = message?.attributes?.[`${DEAD_LETTER}reason`] ?? "";
   return REASONS[reason] ?? reason;
 }
 
-/** The beginning of the body, in one line. */
+/** The start of the body, on one line. */
 export const bodyStart = ({ message }) => preview(message?.body);
 
-/** The message that the reader looks at. */
-export class OpenMessage {
+/** The message in the details pane. */
+export class MessageDetails {
   #queue;
   #peeked;
   #body;
   #explanation = null;
-  #isThere = true;
+  #isListed = true;
 
   constructor(queue, peeked) {
     this.#queue = queue;
@@ -51,9 +50,9 @@ export class OpenMessage {
     return this.#peeked.sequence;
   }
 
-  /** What the list has of it now; nothing if it is no longer there. */
-  found(peeked) {
-    this.#isThere = Boolean(peeked);
+  /** Updates it from the reloaded list. `peeked` is undefined if the message is no longer listed. */
+  update(peeked) {
+    this.#isListed = Boolean(peeked);
     this.#peeked = peeked ?? this.#peeked;
   }
 
@@ -61,26 +60,28 @@ export class OpenMessage {
   async explain(signal) {
     const request = { queue: this.#queue, sequence: this.sequence };
     this.#explanation = await call("AdminService/ExplainDelivery", request, signal).catch(() => null);
-    draw();
+    requestRender();
   }
 
-  /** `actions` are there if the reader may change messages. */
+  /** `actions` is false if the user may not change messages. */
   template(actions) {
     const { sequence, state } = this.#peeked;
     return html`
       <div class="heading">
         <h2>Message ${sequence}</h2>
-        <span class="hint">${this.#isThere ? stateName(state) : "no longer in this list"}</span>
+        <span class="hint">${this.#isListed ? stateName(state) : "no longer in this list"}</span>
       </div>
-      ${explained(this.#explanation, isDeadLetter(this.#peeked))}
-      ${isDeadLetter(this.#peeked) ? givenUp(this.#peeked) : nothing}
-      ${actions && this.#isThere ? this.#buttons(actions) : nothing} ${this.#body.template()} ${facts(this.#peeked)}
+      ${explanation(this.#explanation, isDeadLetter(this.#peeked))}
+      ${isDeadLetter(this.#peeked) ? deadLetterInfo(this.#peeked) : nothing}
+      ${actions && this.#isListed ? this.#buttons(actions) : nothing} ${this.#body.template()}
+      ${metadata(this.#peeked)}
     `;
   }
 
   #buttons(actions) {
     const one = { sequences: [this.sequence] };
-    const button = (name, action) => html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
+    const button = (name, action) =>
+      html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
     return html`<div class="actions">
       ${isDeadLetter(this.#peeked) ? button("Retry", "retry") : nothing}
       ${this.#peeked.state === "MESSAGE_STATE_DELAYED" ? button("Promote", "promote") : nothing}
@@ -89,9 +90,9 @@ export class OpenMessage {
   }
 }
 
-function facts({ attempt = 0, publishedAt, message = {} }) {
+function metadata({ attempt = 0, publishedAt, message = {} }) {
   const own = Object.entries(message.attributes ?? {}).filter(([name]) => !name.startsWith(DEAD_LETTER));
-  const fact = (name, value) =>
+  const field = (name, value) =>
     value
       ? html`<dt>${name}</dt>
           <dd><bdi>${value}</bdi></dd>`
@@ -109,23 +110,168 @@ function facts({ attempt = 0, publishedAt, message = {} }) {
             </dl>`
         : nothing
     }
-    <h3>Facts</h3>
+    <h3>Metadata</h3>
     <dl>
-      ${fact("published", `${moment(publishedAt)}, ${age(since(publishedAt))} ago`)}
-      ${fact("attempts", String(attempt))} ${fact("ordering key", message.orderingKey)}
-      ${fact("priority", message.priority && String(message.priority))}
-      ${fact("delay", message.delay && duration(milliseconds(message.delay)))}
-      ${fact("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}
-      ${fact("deduplication id", message.deduplicationId)}
+      ${field("published", `${dateTime(publishedAt)}, ${age(since(publishedAt))} ago`)}
+      ${field("attempts", String(attempt))} ${field("ordering key", message.orderingKey)}
+      ${field("priority", message.priority && String(message.priority))}
+      ${field("delay", message.delay && duration(milliseconds(message.delay)))}
+      ${field("time to live", message.timeToLive && duration(milliseconds(message.timeToLive)))}
+      ${field("deduplication id", message.deduplicationId)}
     </dl>
   `;
 }
 
-function givenUp(peeked) {
-  const told = (name) => peeked.message.attributes[DEAD_LETTER + name];
-  const source = told("queue");
-  return html`<p class="died">
-    Given up in <a href=${place.queue(source)}>${source}</a> after ${some(told("attempts") ?? 0, "attempt")}:
+function deadLetterInfo(peeked) {
+  const attribute = (name) => peeked.message.attributes[DEAD_LETTER + name];
+  const source = attribute("queue");
+  return html`<p class="dead-letter">
+    Dead-lettered in <a href=${routes.queue(source)}>${source}</a> after
+    ${plural(attribute("attempts") ?? 0, "attempt")}:
     <bdi>${reasonOf(peeked) || "no reason given"}</bdi>
   </p>`;
+}
+
+/** A longer body is truncated until the user asks for all of it. */
+const SHOWN_BYTES = 32 * 1024;
+
+const FORMATS = { json: "JSON", text: "Text", hex: "Hex" };
+
+/** A message body, shown as JSON, text or hex. The initial format is the first that fits. */
+class Body {
+  #bytes;
+  #text;
+  #json;
+  #format;
+  #isExpanded = false;
+
+  constructor(base64) {
+    this.#bytes = bytesOf(base64);
+    this.#text = textOf(this.#bytes);
+    this.#json = this.#text && /^\s*[{[]/.test(this.#text) ? prettyJson(this.#text) : null;
+    this.#format = this.#json ? "json" : this.#text === null ? "hex" : "text";
+  }
+
+  template() {
+    const available = { json: this.#json !== null, text: this.#text !== null, hex: true };
+    const length = this.#bytes.length;
+    return html`
+      <div class="heading">
+        <h3>Body <span class="hint">${size(length)}</span></h3>
+        <div class="choice" role="group" aria-label="Show the body as">
+          ${Object.entries(FORMATS).map(
+            ([format, name]) =>
+              html`<button
+                type="button"
+                aria-pressed=${format === this.#format}
+                ?disabled=${!available[format]}
+                @click=${() => this.#show(format)}
+              >
+                ${name}
+              </button>`,
+          )}
+        </div>
+      </div>
+      ${
+        length
+          ? html`<pre class="body" tabindex="0" aria-label="Body">${this.#content()}</pre>`
+          : html`<p class="hint">The body is empty.</p>`
+      }
+      ${
+        length > SHOWN_BYTES && !this.#isExpanded
+          ? html`<button type="button" @click=${() => ((this.#isExpanded = true), requestRender())}>
+              These are the first ${size(SHOWN_BYTES)}. Show all
+            </button>`
+          : nothing
+      }
+    `;
+  }
+
+  #show(format) {
+    this.#format = format;
+    requestRender();
+  }
+
+  #content() {
+    const end = this.#isExpanded ? undefined : SHOWN_BYTES;
+    if (this.#format === "hex") return hexDump(this.#bytes.subarray(0, end));
+    return (this.#format === "json" ? this.#json : this.#text).slice(0, end);
+  }
+}
+
+const PREVIEW_BYTES = 150;
+const HEX_ROW_BYTES = 16;
+
+function bytesOf(base64 = "") {
+  const text = atob(base64);
+  const bytes = new Uint8Array(text.length);
+  for (let index = 0; index < text.length; index++) bytes[index] = text.charCodeAt(index);
+  return bytes;
+}
+
+/** The decoded length of base64, without decoding it. */
+export const lengthOf = (base64 = "") =>
+  (base64.length / 4) * 3 - (base64.endsWith("==") ? 2 : base64.endsWith("=") ? 1 : 0);
+
+/** Decodes UTF-8; null if it is invalid. `isTruncated` allows a partial character at the end. */
+function textOf(bytes, isTruncated = false) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isTruncated });
+  } catch {
+    return null;
+  }
+}
+
+/** The start of a body, on one line. */
+function preview(base64 = "") {
+  const start = bytesOf(base64.slice(0, (PREVIEW_BYTES / 3) * 4));
+  const text = textOf(start, true);
+  if (text === null) return [...start.subarray(0, 24)].map(hexByte).join(" ");
+  // Control and format characters could reverse or break the line.
+  return text.replace(/\s+/g, " ").replace(/[\p{Cc}\p{Cf}]/gu, "·");
+}
+
+/** Pretty-prints JSON; null if it is invalid. Works on tokens, so large numbers keep their precision. */
+function prettyJson(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return null;
+  }
+  const tokens = text.match(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g);
+  let [depth, result] = [0, ""];
+  const line = () => `\n${"  ".repeat(depth)}`;
+  tokens.forEach((token, index) => {
+    const isEmpty = /[{[]/.test(tokens[index - 1]) && tokens[index - 1].length === 1;
+    if (token === "}" || token === "]") {
+      depth--;
+      result += isEmpty ? token : line() + token;
+    } else if (token === "{" || token === "[") {
+      depth++;
+      result += token + (/^[}\]]$/.test(tokens[index + 1]) ? "" : line());
+    } else if (token === ",") {
+      result += token + line();
+    } else {
+      result += token === ":" ? ": " : token;
+    }
+  });
+  return result;
+}
+
+const hexByte = (byte) => byte.toString(16).padStart(2, "0");
+
+/** A hex dump: offset, 16 bytes and their ASCII per row. */
+function hexDump(bytes) {
+  const rows = [];
+  for (let from = 0; from < bytes.length; from += HEX_ROW_BYTES) {
+    const row = [...bytes.subarray(from, from + HEX_ROW_BYTES)];
+    const ascii = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    rows.push(
+      `${from.toString(16).padStart(6, "0")}  ${row
+        .map(hexByte)
+        .join(" ")
+        .padEnd(HEX_ROW_BYTES * 3 - 1)}  ${ascii}`,
+    );
+  }
+  return rows.join("\n");
 }

@@ -1,22 +1,16 @@
-// The messages of a queue: look through them, and retry, delete or promote one, some, or all that match a filter.
+// The messages tab of a queue: browse, filter and select messages, and retry, promote or delete them.
 
-import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
-import { may } from "../caller.js";
-import { draw } from "../draw.js";
-import { age, count, since } from "../figures.js";
-import { failed } from "../notice.js";
-import { Rounds } from "../rounds.js";
-import { call } from "../server.js";
-import { parsed } from "./attributes.js";
-import { lengthOf } from "./bytes.js";
-import { Actions } from "./actions.js";
-import { isLimited } from "./changes.js";
-import { OpenMessage, bodyStart, isDeadLetter, reasonOf, stateName } from "./message.js";
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { Poller, call, hasPermission } from "../api.js";
+import { age, count, parseAttributes, since } from "../format.js";
+import { errorMessage, requestRender, showError } from "../ui.js";
+import { Actions, hasFilter } from "./actions.js";
+import { MessageDetails, bodyStart, isDeadLetter, lengthOf, reasonOf, stateName } from "./message.js";
 
-const PAGE = 50;
-/** The list is read again and again only if that is cheap. */
-const CHEAP_BYTES = 256 * 1024;
+const PAGE_SIZE = 50;
+/** The list is reloaded periodically only while its bodies are smaller than this in total. */
+const AUTO_RELOAD_BYTES_MAX = 256 * 1024;
 const STATES = ["READY", "DELAYED", "LEASED", "BLOCKED", "DEAD"].map((state) => `MESSAGE_STATE_${state}`);
 
 export class Messages {
@@ -25,157 +19,168 @@ export class Messages {
   #state = "";
   #text = "";
   #attributes = {};
-  /** Whether the text could be read. If not, nothing may be changed by it. */
-  #isFilter = true;
+  /** Whether the filter text is valid. If not, the bulk action buttons are hidden. */
+  #isFilterValid = true;
   #list = [];
-  #next = "";
+  #nextPageToken = "";
   #selected = new Set();
-  #open = null;
+  #details = null;
   #error = "";
-  #rounds = null;
+  #poller = null;
   #actions;
 
-  /** `changed` hears when messages were changed. */
+  /** `changed` is called after an action has changed messages. */
   constructor(queue, changed) {
     this.#queue = queue;
     this.#actions = new Actions(queue, () => {
       this.#selected.clear();
-      this.again();
+      this.refresh();
       changed();
     });
   }
 
   open() {
-    const refused = (error) => ((this.#error = error.message), (this.readAt ||= Date.now()), draw());
-    this.#rounds = new Rounds(
+    const onError = (error) => ((this.#error = error.message), (this.readAt ||= Date.now()), requestRender());
+    this.#poller = new Poller(
       (signal) => this.#read(signal),
-      () => (this.#isCheap ? 3000 : 3_600_000),
-      refused,
+      () => (this.#autoReloads ? 3000 : 3_600_000),
+      onError,
     );
   }
 
   close() {
-    this.#rounds?.end();
-    this.#rounds = null;
+    this.#poller?.stop();
+    this.#poller = null;
   }
 
-  /** Reads the list anew. */
-  again() {
-    this.#rounds?.again();
+  refresh() {
+    this.#poller?.refresh();
   }
 
-  /** A key changes what is selected, or else the open message. All that match takes a button, and a question. */
+  /** Shortcuts act on the selection, or else on the open message; never on all that match a filter. */
   keys() {
-    const key = (does, act) => ({ does, act: () => this.#chosenByKey && act(this.#chosenByKey) });
-    if (!may("MANAGE", this.#queue)) return {};
+    const key = (description, run) => ({
+      description,
+      run: () => this.#keyboardSelection && run(this.#keyboardSelection),
+    });
+    if (!hasPermission("MANAGE", this.#queue)) return {};
     return {
-      x: { does: "select the message", act: () => this.#open && this.#toggle(this.#open.sequence) },
-      r: key("retry dead letters", (chosen) => this.hasDeadLetters && this.#actions.retry(chosen)),
-      f: key("promote delayed messages", (chosen) => this.#actions.promote(chosen)),
-      Delete: key("delete messages", (chosen) => this.#actions.delete(chosen)),
+      x: {
+        description: "select the message",
+        run: () => this.#details && this.#toggle(this.#details.sequence),
+      },
+      r: key("retry dead letters", (selection) => this.hasDeadLetters && this.#actions.retry(selection)),
+      f: key("promote delayed messages", (selection) => this.#actions.promote(selection)),
+      Delete: key("delete messages", (selection) => this.#actions.delete(selection)),
     };
   }
 
-  get #chosenByKey() {
-    if (this.#selected.size) return this.#chosen;
-    return this.#open ? { sequences: [this.#open.sequence] } : null;
+  get #keyboardSelection() {
+    if (this.#selected.size) return this.#selection;
+    return this.#details ? { sequences: [this.#details.sequence] } : null;
   }
 
-  get #isCheap() {
+  get #autoReloads() {
     const bytes = this.#list.reduce((sum, { message }) => sum + lengthOf(message?.body), 0);
-    return this.#list.length <= PAGE && bytes < CHEAP_BYTES;
+    return this.#list.length <= PAGE_SIZE && bytes < AUTO_RELOAD_BYTES_MAX;
   }
 
   get #filter() {
     const hasAttributes = Object.keys(this.#attributes).length > 0;
-    return { ...(this.#state && { state: this.#state }), ...(hasAttributes && { attributes: this.#attributes }) };
+    return {
+      ...(this.#state && { state: this.#state }),
+      ...(hasAttributes && { attributes: this.#attributes }),
+    };
   }
 
-  /** What the buttons above the list are about. */
-  get #chosen() {
+  /** What the buttons above the list act on. */
+  get #selection() {
     return this.#selected.size ? { sequences: [...this.#selected] } : { filter: this.#filter };
   }
 
-  /** Whether the queue takes what others gave up. */
+  /** Whether the list contains dead letters. */
   get hasDeadLetters() {
     return this.#list.some(isDeadLetter);
   }
 
-  /** Without a choice, everything is removed by the button for that. */
+  /** Without a selection or filter, deleting is left to the "Delete all messages" button. */
   get #canDelete() {
-    return this.#selected.size > 0 || isLimited(this.#filter);
+    return this.#selected.size > 0 || hasFilter(this.#filter);
   }
 
   async #read(signal) {
     this.#list = await this.#page("", signal);
-    const there = new Set(this.#list.map((message) => message.sequence));
-    this.#selected.forEach((sequence) => there.has(sequence) || this.#selected.delete(sequence));
+    const listed = new Set(this.#list.map((message) => message.sequence));
+    this.#selected.forEach((sequence) => listed.has(sequence) || this.#selected.delete(sequence));
     this.readAt = Date.now();
     this.#error = "";
-    const open = this.#list.find((message) => message.sequence === this.#open?.sequence);
-    this.#open?.found(open);
-    draw();
-    await this.#open?.explain(signal);
+    const open = this.#list.find((message) => message.sequence === this.#details?.sequence);
+    this.#details?.update(open);
+    requestRender();
+    await this.#details?.explain(signal);
   }
 
-  /** A page with at least one message, if there is one: a filter may leave pages empty. */
+  /** Reads the next non-empty page, if there is one. With a filter, the server may return empty pages. */
   async #page(pageToken, signal) {
     let messages = [];
     do {
-      const request = { queue: this.#queue, ...this.#filter, pageToken, pageSize: PAGE };
+      const request = { queue: this.#queue, ...this.#filter, pageToken, pageSize: PAGE_SIZE };
       const page = await call("AdminService/PeekMessages", request, signal);
       messages = page.messages ?? [];
       pageToken = page.nextPageToken ?? "";
     } while (pageToken && !messages.length);
-    this.#next = pageToken;
+    this.#nextPageToken = pageToken;
     return messages;
   }
 
-  async #more() {
+  async #loadMore() {
     try {
-      this.#list = [...this.#list, ...(await this.#page(this.#next))];
+      this.#list = [...this.#list, ...(await this.#page(this.#nextPageToken))];
     } catch (error) {
-      failed("No more messages could be read", error);
+      showError("Loading more messages failed", error);
     }
-    draw();
+    requestRender();
   }
 
-  #look(peeked) {
-    if (this.#open?.sequence === peeked.sequence) return;
-    this.#open = new OpenMessage(this.#queue, peeked);
-    draw();
-    this.#open.explain();
+  #showDetails(peeked) {
+    if (this.#details?.sequence === peeked.sequence) return;
+    this.#details = new MessageDetails(this.#queue, peeked);
+    requestRender();
+    this.#details.explain();
   }
 
   #toggle(sequence) {
     if (!this.#selected.delete(sequence)) this.#selected.add(sequence);
-    draw();
+    requestRender();
   }
 
   #toggleAll() {
     const isAll = this.#selected.size === this.#list.length;
     this.#selected = new Set(isAll ? [] : this.#list.map((message) => message.sequence));
-    draw();
+    requestRender();
   }
 
   #filterBy({ state = this.#state, text = this.#text }) {
     if (state === this.#state && text === this.#text) return undefined;
     [this.#state, this.#text] = [state, text];
     try {
-      this.#attributes = parsed(text);
-      this.#isFilter = true;
+      this.#attributes = parseAttributes(text);
+      this.#isFilterValid = true;
     } catch (error) {
-      this.#isFilter = false;
+      this.#isFilterValid = false;
       this.#error = error.message;
-      return draw();
+      return requestRender();
     }
     this.#error = "";
     this.#selected.clear();
-    this.again();
-    draw();
+    this.refresh();
+    requestRender();
   }
 
   template(stats) {
+    const option = (state) =>
+      html`<option value=${state} ?selected=${state === this.#state}>${stateName(state)}</option>`;
+    const details = this.#details?.template(hasPermission("MANAGE", this.#queue) && this.#actions);
     return html`
       <div class="bar">
         <select
@@ -184,7 +189,7 @@ export class Messages {
           @change=${(event) => this.#filterBy({ state: event.target.value })}
         >
           <option value="">every state</option>
-          ${STATES.map((state) => html`<option value=${state} ?selected=${state === this.#state}>${stateName(state)}</option>`)}
+          ${STATES.map(option)}
         </select>
         <input
           type="search"
@@ -194,16 +199,16 @@ export class Messages {
           .value=${this.#text}
           @change=${(event) => this.#filterBy({ text: event.target.value })}
         />
-        ${may("MANAGE", this.#queue) && this.#isFilter ? this.#buttons(stats) : nothing}
+        ${hasPermission("MANAGE", this.#queue) && this.#isFilterValid ? this.#buttons(stats) : nothing}
         <span class="gap"></span>
-        <button type="button" @click=${() => this.again()}>
-          Read again${this.#isCheap || !this.readAt ? nothing : ` (${age(Date.now() - this.readAt)} old)`}
+        <button type="button" @click=${() => this.refresh()}>
+          Reload${this.#autoReloads || !this.readAt ? nothing : ` (${age(Date.now() - this.readAt)} old)`}
         </button>
       </div>
-      ${this.#error ? html`<p class="refusal" role="alert">${this.#error}</p>` : nothing}
+      ${errorMessage(this.#error)}
       <div class="split">
         <div class="frame">${this.#table()}</div>
-        ${this.#open ? html`<section class="details" aria-label="Message">${this.#open.template(may("MANAGE", this.#queue) && this.#actions)}</section>` : nothing}
+        ${details ? html`<section class="details" aria-label="Message">${details}</section>` : nothing}
       </div>
     `;
   }
@@ -211,7 +216,7 @@ export class Messages {
   #buttons(stats) {
     const which = this.#selected.size
       ? `${count(this.#selected.size)} selected`
-      : isLimited(this.#filter)
+      : hasFilter(this.#filter)
         ? "all that match"
         : "all";
     const buttons = [
@@ -221,23 +226,29 @@ export class Messages {
     ].filter(Boolean);
     return buttons.map(
       ([verb, action]) =>
-        html`<button type="button" @click=${() => this.#actions[action](this.#chosen)}>${verb} ${which}</button>`,
+        html`<button type="button" @click=${() => this.#actions[action](this.#selection)}>
+          ${verb} ${which}
+        </button>`,
     );
   }
 
   #table() {
     if (!this.#list.length) {
-      if (!this.readAt) return html`<p class="empty">Reading…</p>`;
+      if (!this.readAt) return html`<p class="empty">Loading…</p>`;
       return this.#error
         ? nothing
-        : html`<p class="empty">${isLimited(this.#filter) ? "No message matches." : "The queue is empty."}</p>`;
+        : html`<p class="empty">
+            ${hasFilter(this.#filter) ? "No message matches." : "The queue is empty."}
+          </p>`;
     }
-    const mayChange = may("MANAGE", this.#queue);
+    const mayChange = hasPermission("MANAGE", this.#queue);
     const withReasons = this.#list.some(reasonOf);
-    const head = ["state", "attempt", "age", ...(withReasons ? ["given up because"] : []), "body"];
+    const more = html`<button type="button" class="more" @click=${() => this.#loadMore()}>
+      More messages
+    </button>`;
     return html`
       <table class="messages">
-        <caption class="unseen">
+        <caption class="visually-hidden">
           Messages
         </caption>
         <thead>
@@ -254,8 +265,12 @@ export class Messages {
                   </th>`
                 : nothing
             }
-            <th class="figure" scope="col">number</th>
-            ${head.map((name) => html`<th scope="col" class=${name === "attempt" || name === "age" ? "figure" : ""}>${name}</th>`)}
+            <th class="numeric" scope="col">number</th>
+            <th scope="col">state</th>
+            <th class="numeric" scope="col">attempt</th>
+            <th class="numeric" scope="col">age</th>
+            ${withReasons ? html`<th scope="col">dead-letter reason</th>` : nothing}
+            <th scope="col">body</th>
           </tr>
         </thead>
         <tbody>
@@ -266,7 +281,7 @@ export class Messages {
           )}
         </tbody>
       </table>
-      ${this.#next ? html`<button type="button" class="more" @click=${() => this.#more()}>More messages</button>` : nothing}
+      ${this.#nextPageToken ? more : nothing}
     `;
   }
 
@@ -274,9 +289,9 @@ export class Messages {
     const { sequence, state, attempt = 0, publishedAt } = peeked;
     return html`<tr
       data-row
-      aria-current=${this.#open?.sequence === sequence ? "true" : nothing}
-      @focusin=${() => this.#look(peeked)}
-      @click=${() => this.#look(peeked)}
+      aria-current=${this.#details?.sequence === sequence ? "true" : nothing}
+      @focusin=${() => this.#showDetails(peeked)}
+      @click=${() => this.#showDetails(peeked)}
     >
       ${
         mayChange
@@ -290,10 +305,10 @@ export class Messages {
             </td>`
           : nothing
       }
-      <th class="figure" scope="row"><button type="button" data-open>${sequence}</button></th>
+      <th class="numeric" scope="row"><button type="button" data-open>${sequence}</button></th>
       <td>${stateName(state)}</td>
-      <td class="figure">${attempt}</td>
-      <td class="figure">${age(since(publishedAt))}</td>
+      <td class="numeric">${attempt}</td>
+      <td class="numeric">${age(since(publishedAt))}</td>
       ${withReasons ? html`<td class="text"><bdi>${reasonOf(peeked)}</bdi></td>` : nothing}
       <td class="text"><bdi>${bodyStart(peeked)}</bdi></td>
     </tr>`;

@@ -1,16 +1,99 @@
-// A queue's settings, in the words of docs/queues.md. One at a time can be changed, as far as the server allows it.
+// The settings tab of a queue: a table of all settings, and a dialog that changes one.
+//
+// Each setting has a value type with three functions: `display` for the table, `toInput` for the form, and
+// `parse` for the API. An empty input means the default.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { may } from "../caller.js";
-import { close, openDialog } from "../dialog.js";
-import { draw } from "../draw.js";
-import { moment } from "../figures.js";
-import { done } from "../notice.js";
-import { place } from "../place.js";
-import { call } from "../server.js";
-import { backoff, choice, flag, number, size, text, time } from "./values.js";
+import { call, hasPermission } from "../api.js";
+import { count, dateTime, duration, milliseconds, size as formatSize } from "../format.js";
+import { routes } from "../navigation.js";
+import { closeDialog, errorMessage, openDialog, requestRender, showSuccess } from "../ui.js";
 
-/** The name in the API's JSON, the kind of value, and what it means. */
+const SECONDS = { ms: 0.001, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
+const PART = /(\d+(?:\.\d+)?)\s*(ms|min|[smhd])\s*/g;
+
+/** Converts `"1h 30m"` to `"5400s"`. */
+function parseDuration(text) {
+  if (!text) return undefined;
+  if (text.replace(PART, "") !== "")
+    throw new Error(`"${text}" is not a duration: use a form like 30s, 5m or 1h 30m`);
+  const sum = [...text.matchAll(PART)].reduce((sum, [, number, unit]) => sum + number * SECONDS[unit], 0);
+  return `${Number(sum.toFixed(3))}s`;
+}
+
+const displayDuration = (value) => duration(milliseconds(value));
+
+/** The display form, unless that would lose precision. */
+const durationInput = (value) =>
+  parseDuration(displayDuration(value)) === value ? displayDuration(value) : value;
+
+const text = { display: (value) => value || "none", toInput: (value = "") => value, parse: (text) => text };
+
+const time = (none) => ({
+  display: (value) => (value ? displayDuration(value) : none),
+  toInput: (value) => (value ? durationInput(value) : ""),
+  parse: parseDuration,
+  hint: `Such as 30s, 5m or 1h 30m. Empty: ${none}.`,
+});
+
+const number = {
+  display: (value) => (Number(value) ? count(value) : "no limit"),
+  toInput: (value) => (Number(value) ? String(value) : ""),
+  parse(text) {
+    if (!/^\d*$/.test(text)) throw new Error(`"${text}" is not a whole number`);
+    return text || undefined;
+  },
+  hint: "Empty: no limit.",
+};
+
+const size = {
+  ...number,
+  display: (value) => (Number(value) ? formatSize(value) : "no limit"),
+  hint: "In bytes. Empty: no limit.",
+};
+
+const flag = {
+  choices: ["no", "yes"],
+  display: (value) => (value ? "yes" : "no"),
+  toInput: (value) => (value ? "yes" : "no"),
+  parse: (text) => text === "yes",
+};
+
+const choice = (prefix, ...choices) => ({
+  choices,
+  display: (value = "") => value.replace(prefix, ""),
+  toInput: (value = "") => value.replace(prefix, ""),
+  parse: (text) => prefix + text,
+});
+
+const backoff = {
+  display(value) {
+    if (!value?.initial) return "none";
+    const max = value.max ? displayDuration(value.max) : "12 h";
+    const growth = `, then ${value.multiplier} times longer each time, up to ${max}`;
+    return displayDuration(value.initial) + (value.multiplier > 1 ? growth : "");
+  },
+  toInput: (value) =>
+    value?.initial
+      ? [
+          displayDuration(value.initial),
+          value.multiplier ?? 1,
+          value.max ? displayDuration(value.max) : "",
+        ].join(", ")
+      : "",
+  parse(text) {
+    if (!text) return undefined;
+    const [initial, multiplier, max] = text.split(",").map((part) => part.trim());
+    return {
+      initial: parseDuration(initial),
+      ...(multiplier && { multiplier: Number(multiplier) }),
+      ...(max && { max: parseDuration(max) }),
+    };
+  },
+  hint: "Initial delay, multiplier and maximum delay: 1s, 2, 10m. Empty: none.",
+};
+
+/** Each setting's JSON name, value type and description. */
 const SETTINGS = [
   ["description", text, "what the queue is for"],
   [
@@ -21,50 +104,57 @@ const SETTINGS = [
   [
     "delivery",
     choice("DELIVERY_MODE_", "AT_LEAST_ONCE", "AT_MOST_ONCE"),
-    "with AT_MOST_ONCE a message is gone as soon as it is handed out",
+    "with AT_MOST_ONCE a message is gone as soon as it is delivered",
   ],
-  ["durability", choice("DURABILITY_", "SYNCED", "BUFFERED"), "with SYNCED a confirmed message survives a power cut"],
+  [
+    "durability",
+    choice("DURABILITY_", "SYNCED", "BUFFERED"),
+    "with SYNCED a confirmed message survives a power cut",
+  ],
   ["leaseDuration", time("30 s"), "how long a consumer may keep a message before it has to extend the lease"],
-  ["maxAttempts", number, "after so many attempts a message becomes a dead letter"],
+  ["maxAttempts", number, "after this many attempts a message becomes a dead letter"],
   ["retryBackoff", backoff, "how long a failed message waits"],
   ["deadLetterQueue", text, "where dead letters go; without one they are deleted"],
   ["timeToLive", time("no limit"), "how long a message may wait for a consumer"],
-  ["singleActiveConsumer", flag, "only the consumer that came first gets messages"],
-  ["paused", flag, "publishing goes on, delivery stops"],
+  ["singleActiveConsumer", flag, "only the first consumer gets messages"],
+  ["paused", flag, "publishing continues, delivery stops"],
   ["maxMessages", number, "how many messages the queue may hold"],
   ["maxBytes", size, "how many bytes the queue may hold"],
   [
     "overflow",
     choice("OVERFLOW_", "REJECT", "DROP_OLDEST"),
-    "a full queue refuses publishes, or deletes its oldest ready messages",
+    "a full queue rejects publishes, or deletes its oldest ready messages",
   ],
   ["deduplicationWindow", time("none"), "for how long a repeated deduplication id is ignored"],
 ];
 
-/** `leaseDuration` is `lease_duration` everywhere but in JSON. */
-const named = (field) => field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+/** Converts a JSON name such as `leaseDuration` to the documented `lease_duration`. */
+const snakeCase = (field) => field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 
-/** `changed(queue)` gets the queue as it stands after a change. */
+/** `changed(queue)` receives the updated queue. */
 export function settingsTable(queue, changed) {
   const { name, settings, createdAt } = queue;
-  const cell = (field, kind, meaning) => {
-    const shown = html`<bdi>${kind.shown(settings[field])}</bdi>`;
-    if (!may("MANAGE", name)) return shown;
-    const label = `${named(field)}: ${kind.shown(settings[field])}. Change`;
+  const cell = (field, kind, description) => {
+    const display = html`<bdi>${kind.display(settings[field])}</bdi>`;
+    if (!hasPermission("MANAGE", name)) return display;
+    const label = `${snakeCase(field)}: ${kind.display(settings[field])}. Change`;
     return html`<button
       type="button"
       class="plain"
       aria-label=${label}
-      @click=${() => change(queue, field, kind, meaning, changed)}
+      @click=${() => change(queue, field, kind, description, changed)}
     >
-      ${shown}
+      ${display}
     </button>`;
   };
-  const dead = settings.deadLetterQueue;
+  const { deadLetterQueue } = settings;
+  const link = deadLetterQueue
+    ? html`<a href=${routes.queue(deadLetterQueue)}>Open ${deadLetterQueue}</a>`
+    : nothing;
   return html`
     <div class="frame">
       <table class="settings">
-        <caption class="unseen">
+        <caption class="visually-hidden">
           Settings
         </caption>
         <thead>
@@ -76,66 +166,63 @@ export function settingsTable(queue, changed) {
         </thead>
         <tbody>
           ${SETTINGS.map(
-            ([field, kind, meaning]) =>
+            ([field, kind, description]) =>
               html`<tr data-row>
-                <th scope="row">${named(field)}</th>
-                <td>${cell(field, kind, meaning)}</td>
-                <td class="hint">
-                  ${meaning}
-                  ${field === "deadLetterQueue" && dead ? html`<a href=${place.queue(dead)}>Open ${dead}</a>` : nothing}
-                </td>
+                <th scope="row">${snakeCase(field)}</th>
+                <td>${cell(field, kind, description)}</td>
+                <td class="hint">${description} ${field === "deadLetterQueue" ? link : nothing}</td>
               </tr>`,
           )}
         </tbody>
       </table>
-      ${createdAt ? html`<p class="hint">Created ${moment(createdAt)}.</p>` : nothing}
+      ${createdAt ? html`<p class="hint">Created ${dateTime(createdAt)}.</p>` : nothing}
     </div>
   `;
 }
 
-function change({ name, settings }, field, kind, meaning, changed) {
+function change({ name, settings }, field, kind, description, changed) {
   let error = "";
+  const option = (name) => html`<option ?selected=${name === kind.toInput(settings[field])}>${name}</option>`;
 
   async function submit(event) {
     event.preventDefault();
     try {
-      const value = kind.read(new FormData(event.target).get("value").trim());
+      const value = kind.parse(new FormData(event.target).get("value").trim());
       const request = { name, settings: { [field]: value }, updateMask: field };
       const { queue } = await call("AdminService/UpdateQueue", request);
-      close();
-      done(`${named(field)} of ${name} is now ${kind.shown(queue.settings[field])}.`);
+      closeDialog();
+      showSuccess(`${snakeCase(field)} of ${name} is now ${kind.display(queue.settings[field])}.`);
       changed(queue);
-    } catch (refusal) {
-      error = refusal.message;
-      draw();
+    } catch (failure) {
+      error = failure.message;
+      requestRender();
     }
   }
 
   openDialog(
-    `${named(field)} of ${name}`,
+    `${snakeCase(field)} of ${name}`,
     () => html`
       <form @submit=${submit}>
         <label>
-          ${meaning}
+          ${description}
           ${
             kind.choices
               ? html`<select name="value" autofocus>
-                  ${kind.choices.map((one) => html`<option ?selected=${one === kind.written(settings[field])}>${one}</option>`)}
+                  ${kind.choices.map(option)}
                 </select>`
               : html`<input
                   name="value"
-                  value=${kind.written(settings[field])}
+                  value=${kind.toInput(settings[field])}
                   spellcheck="false"
                   autocomplete="off"
                   autofocus
                 />`
           }
         </label>
-        ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing}
-        ${error ? html`<p class="refusal" role="alert">${error}</p>` : nothing}
+        ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing} ${errorMessage(error)}
         <footer>
-          <button type="button" @click=${() => close()}>Cancel</button>
-          <button type="submit" class="main">Change</button>
+          <button type="button" @click=${() => closeDialog()}>Cancel</button>
+          <button type="submit" class="primary">Change</button>
         </footer>
       </form>
     `,

@@ -1,172 +1,271 @@
-// The list of all queues: filter, sort, and see where something is wrong.
+// The queue list: live statistics of all queues, with filters and sorting.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { afterDrawing, draw } from "../draw.js";
-import { count, some } from "../figures.js";
-import { go, place } from "../place.js";
-import { Rounds } from "../rounds.js";
-import { onScreen, rows, scrollTo, scrolled, scrolling } from "../rows.js";
-import { Catalogue } from "./catalogue.js";
-import { columns, deadLetters, isForsaken, isPaused } from "./columns.js";
+import { Poller } from "../api.js";
+import { age, count, plural, rate, since } from "../format.js";
+import { navigate, routes } from "../navigation.js";
+import {
+  afterRender,
+  dimmed,
+  errorMessage,
+  requestRender,
+  scrollContainer,
+  scrollPosition,
+  scrollTo,
+  sparkline,
+  virtualRows,
+  visibleRange,
+} from "../ui.js";
+import { Catalog } from "./catalog.js";
 
-const KINDS = {
+const countColumn = (name) => ({
+  value: (queue) => queue.stats[name] ?? 0,
+  cell: (queue) => zero(queue.stats[name]),
+});
+
+/** Zeros are dimmed, because there are many. */
+const zero = (number, format = count) => (number ? format(number) : dimmed("0"));
+
+const rateColumn = (name) => ({
+  value: (queue) => queue[name] ?? 0,
+  cell: (queue) =>
+    html`${sparkline(queue.samples[name])} ${queue[name] === undefined ? "" : zero(queue[name], rate)}`,
+});
+
+/** Messages are ready but no consumer is connected. That is normal for a dead-letter queue. */
+const lacksConsumer = (queue) =>
+  queue.stats.ready > 0 && queue.stats.consumers === 0 && !queue.isDeadLetterQueue;
+
+const isPaused = (queue) => Boolean(queue.settings?.paused);
+
+/**
+ * A queue's dead letters: those in its dead-letter queue, plus those waiting to be moved there. The messages
+ * of a shared dead-letter queue count for that queue, because they may come from any source.
+ */
+function deadLetters(queue, queues) {
+  const target = queues.get(queue.settings?.deadLetterQueue);
+  const stats = queue.isShared ? queue.stats : target?.isShared ? null : target?.stats;
+  return queue.stats.dead + (stats ? stats.ready + stats.leased + stats.delayed + stats.blocked : 0);
+}
+
+/** The table's columns. `value` is the sort key, and `cell` renders a queue. */
+const columns = (queues) => ({
+  name: {
+    header: "queue",
+    isText: true,
+    value: (queue) => queue.name,
+    cell: (queue) =>
+      html`<a data-open href=${routes.queue(queue.name)} title=${queue.settings?.description || nothing}
+          >${queue.name}</a
+        >${isPaused(queue) ? html`<span class="badge">paused</span>` : nothing}`,
+  },
+  ready: { header: "ready", ...countColumn("ready") },
+  leased: { header: "leased", ...countColumn("leased") },
+  delayed: { header: "delayed", ...countColumn("delayed") },
+  blocked: { header: "blocked", ...countColumn("blocked") },
+  dead: {
+    header: "dead letters",
+    value: (queue) => deadLetters(queue, queues),
+    cell: (queue) => {
+      const number = deadLetters(queue, queues);
+      const target = queue.settings?.deadLetterQueue;
+      if (!number) return zero(0);
+      return target
+        ? html`<a class="dead" href=${routes.queue(target)} title=${`in ${target}`}>${count(number)}</a>`
+        : count(number);
+    },
+  },
+  oldest: {
+    header: "oldest",
+    title: "The age of the oldest message that has never been delivered",
+    value: (queue) => (queue.oldest ? since(queue.oldest) : 0),
+    cell: (queue) => (queue.oldest ? age(since(queue.oldest)) : nothing),
+  },
+  published: { header: "published/s", ...rateColumn("published") },
+  acked: { header: "acked/s", ...rateColumn("acked") },
+  consumers: {
+    header: "consumers",
+    value: (queue) => queue.stats.consumers ?? 0,
+    cell: (queue) =>
+      lacksConsumer(queue)
+        ? html`<span class="alarm" title="Messages are ready, but no consumer is connected">0</span>`
+        : zero(queue.stats.consumers),
+  },
+});
+
+const FILTERS = {
   all: { name: "All", has: () => true },
-  forsaken: { name: "No consumer", has: isForsaken },
+  noConsumer: { name: "No consumer", has: lacksConsumer },
   dead: { name: "Dead letters", has: (queue, queues) => deadLetters(queue, queues) > 0 },
   paused: { name: "Paused", has: isPaused },
 };
 
-/** Above so many queues, their order is made anew every few seconds only. */
-const MANY = 5000;
-const PAUSE_OF_MANY = 5000;
+/** With more queues than this, the list is sorted at most once per RESORT_INTERVAL milliseconds. */
+const LARGE_LIST = 5000;
+const RESORT_INTERVAL = 5000;
 
 export class QueuesView {
   title = "Queues";
-  #catalogue = new Catalogue();
-  #columns = columns(this.#catalogue.queues);
+  #catalog = new Catalog();
+  #columns = columns(this.#catalog.queues);
   #text = "";
   #kind = "all";
-  #sort = { column: "name", isDown: false };
+  #sort = { column: "name", isDescending: false };
   #shown = [];
   #counts = {};
-  #arrangedAt = 0;
+  #sortedAt = 0;
   #error = "";
-  #rounds = [];
-  #took = 0;
-  #scrolled = 0;
-  /** The queue that the reader looked at last. */
-  #last = "";
-  /** Whether somebody scrolled to the last queue that is here. */
+  #pollers = [];
+  #loadTime = 0;
+  #scrollPosition = 0;
+  /** The name of the queue that the user came back from. */
+  #lastQueue = "";
+  /** Whether the user has scrolled to the last loaded queue. */
   #isAtEnd = false;
 
-  /** `before` is the view that the reader comes from. */
+  /** `before` is the previous view. */
   open(before) {
-    this.#last = before?.name ?? "";
-    afterDrawing(() => (scrollTo(this.#scrolled), draw()));
-    const refused = (error) => ((this.#error = error.message), draw());
-    const heard = () => this.#heard();
-    this.#rounds = [
-      new Rounds(
-        (signal) => this.#catalogue.follow(this.#prefix, signal, heard),
+    this.#lastQueue = before?.name ?? "";
+    afterRender(() => (scrollTo(this.#scrollPosition), requestRender()));
+    const onError = (error) => ((this.#error = error.message), requestRender());
+    const onUpdate = () => this.#onUpdate();
+    this.#pollers = [
+      new Poller(
+        (signal) => this.#catalog.watch(this.#prefix, signal, onUpdate),
         () => 1000,
-        refused,
+        onError,
       ),
-      new Rounds(
-        (signal) => this.#list(signal, heard),
-        // The live report has the figures. Only the settings may have changed.
-        () => Math.max(this.#needsAll ? 10_000 : 30_000, 20 * this.#took),
-        refused,
+      new Poller(
+        (signal) => this.#list(signal, onUpdate),
+        // The live report has the statistics, so this only picks up changed settings.
+        () => Math.max(this.#needsAll ? 10_000 : 30_000, 20 * this.#loadTime),
+        onError,
       ),
-      new Rounds(
+      new Poller(
         (signal) => this.#refresh(signal),
         () => 1000,
-        refused,
+        onError,
       ),
     ];
   }
 
   close() {
-    this.#scrolled = scrolled();
-    this.#rounds.forEach((rounds) => rounds.end());
+    this.#scrollPosition = scrollPosition();
+    this.#pollers.forEach((poller) => poller.stop());
   }
 
-  /** The row from which the reader went to a queue. */
+  /** The element to focus: the link of the queue that the user came back from. */
   focused() {
-    return this.#last ? document.querySelector(`a[href="${place.queue(this.#last)}"]`) : null;
+    return this.#lastQueue ? document.querySelector(`a[href="${routes.queue(this.#lastQueue)}"]`) : null;
   }
 
   get readAt() {
-    return this.#catalogue.readAt;
+    return this.#catalog.readAt;
   }
 
   keys() {
-    return { Escape: { does: "show all queues again", act: () => this.#look({ text: "", kind: "all" }) } };
+    return {
+      Escape: { description: "show all queues again", run: () => this.#setFilter({ text: "", kind: "all" }) },
+    };
   }
 
-  /** The server can look for beginnings only; it does so where there are too many queues to have them all. */
+  /** The server filters by prefix only. That is used when the live report cannot cover all queues. */
   get #prefix() {
-    return this.#catalogue.isTruncated ? this.#text.trim() : "";
+    return this.#catalog.isTruncated ? this.#text.trim() : "";
   }
 
-  /** The first queues by name are enough until somebody looks for others. */
+  /** The first page is enough until the user sorts, filters or scrolls to the end. */
   get #needsAll() {
     return this.#isAtEnd || this.#text !== "" || this.#kind !== "all" || this.#sort.column !== "name";
   }
 
-  async #list(signal, heard) {
+  async #list(signal, onUpdate) {
     const from = performance.now();
-    if (this.#prefix) await this.#catalogue.list(this.#prefix, () => false, signal, heard);
-    await this.#catalogue.list("", () => this.#needsAll, signal, heard);
-    this.#took = performance.now() - from;
-    this.#arrange();
-    draw();
+    if (this.#prefix) await this.#catalog.list(this.#prefix, () => false, signal, onUpdate);
+    await this.#catalog.list("", () => this.#needsAll, signal, onUpdate);
+    this.#loadTime = performance.now() - from;
+    this.#filterAndSort();
+    requestRender();
   }
 
   async #refresh(signal) {
-    const [from, to] = onScreen(this.#shown.length);
+    const [from, to] = visibleRange(this.#shown.length);
     const names = this.#shown.slice(from, to).map((queue) => queue.name);
-    if (!this.#isAtEnd && !this.#catalogue.isWhole && to === this.#shown.length && to > 0) {
+    if (!this.#isAtEnd && !this.#catalog.isComplete && to === this.#shown.length && to > 0) {
       this.#isAtEnd = true;
-      this.#rounds[1].again();
+      this.#pollers[1].refresh();
     }
     const next = async () => {
       for (let name = names.pop(); name; name = names.pop()) {
-        await this.#catalogue.refresh(name, signal).catch((error) => {
+        await this.#catalog.refresh(name, signal).catch((error) => {
           if (error.code !== "not_found") throw error;
         });
       }
     };
+    // Two requests at a time.
     await Promise.all([next(), next()]);
   }
 
-  #heard() {
+  #onUpdate() {
     this.#error = "";
-    const isDue = this.#catalogue.queues.size < MANY || Date.now() - this.#arrangedAt > PAUSE_OF_MANY;
-    if (isDue) this.#arrange();
-    draw();
+    const isDue = this.#catalog.queues.size < LARGE_LIST || Date.now() - this.#sortedAt > RESORT_INTERVAL;
+    if (isDue) this.#filterAndSort();
+    requestRender();
   }
 
-  /** Changes what is shown. */
-  #look({ text = this.#text, kind = this.#kind, sort = this.#sort }) {
+  /** Changes the filter or the sort order. */
+  #setFilter({ text = this.#text, kind = this.#kind, sort = this.#sort }) {
     const hadPrefix = this.#prefix;
-    const isOther = text !== this.#text || kind !== this.#kind || sort !== this.#sort;
+    const hasChanged = text !== this.#text || kind !== this.#kind || sort !== this.#sort;
     [this.#text, this.#kind, this.#sort] = [text, kind, sort];
-    this.#arrange();
-    if (isOther) scrollTo(0);
-    if (this.#catalogue.isTruncated && isOther) {
-      if (hadPrefix !== this.#prefix) this.#rounds[0].again();
-      this.#rounds[1].again();
+    this.#filterAndSort();
+    if (hasChanged) scrollTo(0);
+    if (this.#catalog.isTruncated && hasChanged) {
+      if (hadPrefix !== this.#prefix) this.#pollers[0].refresh();
+      this.#pollers[1].refresh();
     }
-    draw();
+    requestRender();
   }
 
-  #arrange() {
-    const { queues } = this.#catalogue;
+  #filterAndSort() {
+    const { queues } = this.#catalog;
     const text = this.#text.trim().toLowerCase();
     const found = [...queues.values()].filter((queue) => queue.name.toLowerCase().includes(text));
     const { value } = this.#columns[this.#sort.column];
-    const sign = this.#sort.isDown ? -1 : 1;
+    const sign = this.#sort.isDescending ? -1 : 1;
     const byName = (a, b) => (a.name < b.name ? -1 : 1);
-    const keyed = found.filter((queue) => KINDS[this.#kind].has(queue, queues)).map((queue) => [value(queue), queue]);
+    const keyed = found
+      .filter((queue) => FILTERS[this.#kind].has(queue, queues))
+      .map((queue) => [value(queue), queue]);
     keyed.sort(([a, one], [b, other]) => (a < b ? -sign : a > b ? sign : byName(one, other)));
     this.#shown = keyed.map(([, queue]) => queue);
     this.#counts = Object.fromEntries(
-      Object.entries(KINDS).map(([kind, { has }]) => [kind, found.filter((queue) => has(queue, queues)).length]),
+      Object.entries(FILTERS).map(([kind, { has }]) => [
+        kind,
+        found.filter((queue) => has(queue, queues)).length,
+      ]),
     );
-    this.#arrangedAt = Date.now();
+    this.#sortedAt = Date.now();
   }
 
-  /** Whether queues are still being read that the reader asks for. */
-  get #isReading() {
-    return this.#catalogue.isTruncated && !this.#catalogue.isWhole && this.#needsAll;
+  /** Whether queues that the current filter needs are still loading. */
+  get #isLoading() {
+    return this.#catalog.isTruncated && !this.#catalog.isComplete && this.#needsAll;
   }
 
   #sortBy(column) {
-    const isDown = this.#sort.column === column ? !this.#sort.isDown : !this.#columns[column].isText;
-    this.#look({ sort: { column, isDown } });
+    const isDescending =
+      this.#sort.column === column ? !this.#sort.isDescending : !this.#columns[column].isText;
+    this.#setFilter({ sort: { column, isDescending } });
+  }
+
+  #openFirst() {
+    if (this.#shown[0]) navigate(routes.queue(this.#shown[0].name));
   }
 
   template() {
+    const total = (kind) =>
+      count(this.#counts[kind] ?? 0) + (!this.#catalog.isComplete && kind === "all" ? "+" : "");
     const all = Object.entries(this.#columns);
     return html`
       <header class="bar">
@@ -177,42 +276,42 @@ export class QueuesView {
           placeholder="Filter by name"
           spellcheck="false"
           .value=${this.#text}
-          @input=${(event) => this.#look({ text: event.target.value })}
-          @keydown=${(event) => event.key === "Enter" && this.#shown[0] && go(place.queue(this.#shown[0].name))}
+          @input=${(event) => this.#setFilter({ text: event.target.value })}
+          @keydown=${(event) => event.key === "Enter" && this.#openFirst()}
         />
         <div class="choice" role="group" aria-label="Which queues">
-          ${Object.entries(KINDS).map(
+          ${Object.entries(FILTERS).map(
             ([kind, { name }]) =>
               html`<button
                 type="button"
                 aria-pressed=${kind === this.#kind}
-                class=${kind === "forsaken" && this.#counts[kind] ? "alarm" : ""}
-                @click=${() => this.#look({ kind })}
+                class=${kind === "noConsumer" && this.#counts[kind] ? "alarm" : ""}
+                @click=${() => this.#setFilter({ kind })}
               >
                 ${name}
-                <span>${count(this.#counts[kind] ?? 0)}${!this.#catalogue.isWhole && kind === "all" ? "+" : ""}</span>
+                <span>${total(kind)}</span>
               </button>`,
           )}
         </div>
       </header>
       ${
-        this.#isReading
-          ? html`<p class="hint">Reading all queues: ${count(this.#catalogue.queues.size)} so far.</p>`
+        this.#isLoading
+          ? html`<p class="hint">Loading all queues: ${count(this.#catalog.queues.size)} so far.</p>`
           : nothing
       }
-      ${this.#error ? html`<p class="refusal" role="alert">${this.#error}</p>` : nothing}
-      ${scrolling(html`
+      ${errorMessage(this.#error)}
+      ${scrollContainer(html`
         <table class="queues" aria-rowcount=${this.#shown.length + 1}>
-          <caption class="unseen">
-            ${some(this.#shown.length, "queue")}
+          <caption class="visually-hidden">
+            ${plural(this.#shown.length, "queue")}
           </caption>
           <thead>
             <tr>
-              ${all.map(([name, column]) => this.#head(name, column))}
+              ${all.map(([name, column]) => this.#header(name, column))}
             </tr>
           </thead>
           <tbody>
-            ${rows(
+            ${virtualRows(
               this.#shown,
               all.length,
               (queue) => queue.name,
@@ -227,27 +326,30 @@ export class QueuesView {
             )}
           </tbody>
         </table>
-        ${this.#shown.length ? nothing : this.#nothing()}
+        ${this.#shown.length ? nothing : this.#emptyState()}
       `)}
     `;
   }
 
-  #head(name, { head, title, isText }) {
+  #header(name, { header, title, isText }) {
     const isSorted = this.#sort.column === name;
-    const order = this.#sort.isDown ? "descending" : "ascending";
+    const order = this.#sort.isDescending ? "descending" : "ascending";
     return html`<th
       scope="col"
-      class=${isText ? "" : "figure"}
+      class=${isText ? "" : "numeric"}
       aria-sort=${isSorted ? order : "none"}
       title=${title ?? nothing}
     >
-      <button type="button" @click=${() => this.#sortBy(name)}>${head}</button>
+      <button type="button" @click=${() => this.#sortBy(name)}>${header}</button>
     </th>`;
   }
 
-  #nothing() {
-    if (!this.#catalogue.readAt || this.#isReading) return html`<p class="empty">Reading…</p>`;
-    if (this.#text || this.#kind !== "all") return html`<p class="empty">No queue fits. Escape shows all.</p>`;
-    return html`<p class="empty">There are no queues yet. <code>bbq queue create jobs</code> makes one.</p>`;
+  #emptyState() {
+    if (!this.#catalog.readAt || this.#isLoading) return html`<p class="empty">Loading…</p>`;
+    if (this.#text || this.#kind !== "all")
+      return html`<p class="empty">No queue matches. Escape shows all.</p>`;
+    return html`<p class="empty">
+      There are no queues yet. <code>bbq queue create jobs</code> creates one.
+    </p>`;
   }
 }

@@ -183,8 +183,7 @@ async function connected(node: Node): Promise<Node> {
 /** Enlarges the window, so that a slow stream cannot block the others. Works around two connect-node bugs. */
 function prepare(session: Http2Session): void {
   session.setLocalWindowSize(CONNECTION_WINDOW);
-  // connect-node removes its listener when a call follows a ping timeout. The next error would end the
-  // process.
+  // connect-node drops its listener when a call follows a ping timeout, so an error would end the process.
   session.on("error", () => {});
   // connect-node pings a destroyed session if its last stream ends later. Node.js would then throw from a
   // timer, which ends the process.
@@ -201,13 +200,13 @@ interface Endpoint {
 }
 
 /** Parses all of a profile's addresses. Throws PROFILE if one is unusable. */
-function endpoints(profile: Profile, certificateSource: Certificates): [Endpoint, ...Endpoint[]] {
-  const parse = (url: string) => ({ url, ...endpoint({ ...profile, url }, certificateSource) });
+function endpoints(profile: Profile, certificates: Certificates): [Endpoint, ...Endpoint[]] {
+  const parse = (url: string) => ({ url, ...endpoint({ ...profile, url }, certificates) });
   const [first = "", ...others] = profile.url.split(",").map((url) => url.trim());
   return [parse(first), ...others.map(parse)];
 }
 
-function endpoint(profile: Profile, certificateSource: Certificates): Omit<Endpoint, "url"> {
+function endpoint(profile: Profile, certificates: Certificates): Omit<Endpoint, "url"> {
   const invalid = (problem: string) => new BbqError("PROFILE", `the profile for ${profile.url}: ${problem}`);
   if (profile.transport === "http3")
     throw invalid('Node.js has no HTTP/3; use transport = "auto" or "http2"');
@@ -246,7 +245,7 @@ function endpoint(profile: Profile, certificateSource: Certificates): Omit<Endpo
   const secure = () => ({
     ...address,
     ...(isIP(address.host) === 0 ? { servername: address.host } : {}),
-    secureContext: certificateSource(),
+    secureContext: certificates(),
     ALPNProtocols: ["h2"],
   });
   return {

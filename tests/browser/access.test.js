@@ -1,80 +1,82 @@
-// Who may see and do what, and how: tokens, the keyboard, screen readers.
+// Tokens and permissions, a lost connection, and accessibility.
 
 import test from "node:test";
 import assert from "node:assert/strict";
 import { open, row, violations } from "./browser.js";
-import { Relay } from "./relay.js";
-import { call, createQueue, giveUp, publish, tokenFor } from "./server.js";
+import { TcpProxy, call, createQueue, deadLetter, publish, tokenFor } from "./server.js";
 
-test("a wrong token leads back to the login, in the server's words", async () => {
-  const look = async (page) => {
+test("a wrong token returns to the login with the server's error", async () => {
+  const scenario = async (page) => {
     await page.getByLabel("Token").fill("bbq_wrong");
     await page.keyboard.press("Enter");
     await page.getByRole("alert").filter({ hasText: "the bearer token is unknown" }).waitFor();
     await page.getByLabel("Token").waitFor();
   };
-  await open("/queues", look, { as: "" });
+  await open("/queues", scenario, { as: "" });
 });
 
-test("a token in the address is taken and removed, and one that is revoked leads to the login", async () => {
+test("a token in the URL is used and removed, and a revoked one returns to the login", async () => {
   const secret = await tokenFor("MANAGE");
-  const look = async (page) => {
+  const scenario = async (page) => {
     assert.ok(!page.url().includes(secret));
     const { tokens } = await call("AdminService/ListTokens");
     await call("AdminService/RevokeToken", { id: tokens.find((token) => secret.includes(token.id)).id });
     await page.getByLabel("Token").waitFor();
     await page.getByRole("alert").filter({ hasText: "revoked" }).waitFor();
   };
-  await open("/queues", look, { as: secret });
+  await open("/queues", scenario, { as: secret });
 });
 
-test("a token that may only look sees no buttons that change something", async () => {
+test("a token without write permissions sees no buttons that change anything", async () => {
   await createQueue("looked-at");
   await publish("looked-at", "a");
-  const look = async (page) => {
+  const scenario = async (page) => {
     await page.getByText("ready", { exact: true }).first().waitFor();
     await page.getByRole("alert").filter({ hasText: "lacks the permission" }).waitFor();
-    for (const name of [/^Publish/, "Pause", /^Delete/, /^Retry/, /^Bring/]) {
+    for (const name of [/^Publish/, "Pause", /^Delete/, /^Retry/, /^Promote/]) {
       assert.equal(await page.getByRole("button", { name }).count(), 0, `${name}`);
     }
   };
-  await open("/queues/looked-at", look, { as: await tokenFor("CONSUME") });
+  await open("/queues/looked-at", scenario, { as: await tokenFor("CONSUME") });
 });
 
-test("a lost connection is said, with the age of the figures, and comes back", async () => {
+test("a lost connection is shown with the age of the data, and recovers", async () => {
   await createQueue("away");
-  const relay = await Relay.start();
-  const look = async (page) => {
+  const proxy = await TcpProxy.start();
+  const scenario = async (page) => {
     await row(page, "away", "0");
-    relay.cut();
+    proxy.disconnect();
     const lost = page.getByRole("alert").filter({ hasText: "No connection" });
     await lost.waitFor();
-    await page.getByText(/^figures \d+ s old$/).waitFor();
+    await page.getByText(/^data \d+ s old$/).waitFor();
     await page.getByRole("button", { name: "Try now" }).waitFor();
-    await relay.mend();
+    await proxy.listen();
     await lost.waitFor({ state: "hidden" });
     await publish("away", "a");
     await row(page, "away", "1");
   };
-  await open("/queues", look, { at: relay.address });
-  relay.cut();
+  await open("/queues", scenario, { at: proxy.address });
+  proxy.disconnect();
 });
 
-// Dark pages differ in their colours only.
+// The dark theme differs only in its colours.
 for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
-  test(`axe-core finds nothing wrong, ${colorScheme}`, async () => {
+  test(`axe-core finds no violations, ${colorScheme}`, async () => {
     const [queue, failed] = [`seen-${colorScheme}`, `seen-${colorScheme}-failed`];
-    await giveUp(queue, failed, "timeout", "one", '{"two": 2}');
+    await deadLetter(queue, failed, "timeout", "one", '{"two": 2}');
     await publish(queue, "waits");
     await call("AdminService/CreateTopic", { name: `topic-${colorScheme}` });
-    await call("AdminService/CreateBinding", { topic: `topic-${colorScheme}`, binding: { queue, pattern: "eu.#" } });
-    const look = async (page) => {
+    await call("AdminService/CreateBinding", {
+      topic: `topic-${colorScheme}`,
+      binding: { queue, pattern: "eu.#" },
+    });
+    const scenario = async (page) => {
       const check = async (what) => assert.deepEqual(await violations(page, ...rules), [], what);
       await row(page, queue, "1");
       await check("queues");
       for (const path of ["/topics", "/cluster", `/queues/${queue}/settings`, `/queues/${queue}/consumers`]) {
         await page.evaluate((path) => (location.hash = path), path);
-        await page.getByText("Reading…").waitFor({ state: "hidden" });
+        await page.getByText("Loading…").waitFor({ state: "hidden" });
         await check(path);
       }
       await page.evaluate((path) => (location.hash = path), `/queues/${failed}`);
@@ -88,6 +90,6 @@ for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
       await page.getByLabel("Token").waitFor();
       await check("the login");
     };
-    await open("/queues", look, { colorScheme });
+    await open("/queues", scenario, { colorScheme });
   });
 }

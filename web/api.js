@@ -1,0 +1,277 @@
+// Access to the server: the session, the connection status, calls and polling.
+//
+// Calls use the Connect protocol with JSON. They throw `ApiError` if the server rejects them, and
+// `ConnectionError` if it does not respond. An unauthenticated response logs the user out.
+
+import { requestRender } from "./ui.js";
+
+const TOKEN_KEY = "bbq-token";
+
+/** The token and what it allows. The token is kept for this tab only. */
+export const session = {
+  token: sessionStorage.getItem(TOKEN_KEY) ?? "",
+  /** The response of GetServer; null until it arrives. */
+  server: null,
+  /** The error to show on the login form, if any. */
+  loginError: "",
+};
+
+/** Logs in with the token in `#token=...`, and removes it from the URL and the tab's history. */
+export function logInFromUrl() {
+  const found = /^#token=([^&]+)/.exec(location.hash);
+  if (!found) return;
+  logIn(decodeURIComponent(found[1]));
+  history.replaceState(null, "", location.pathname + location.search);
+}
+
+export function logIn(token) {
+  session.token = token;
+  session.server = null;
+  session.loginError = "";
+  sessionStorage.setItem(TOKEN_KEY, token);
+  requestRender();
+}
+
+export function logOut(reason = "") {
+  session.token = "";
+  session.server = null;
+  session.loginError = reason;
+  sessionStorage.removeItem(TOKEN_KEY);
+  requestRender();
+}
+
+const covers = (pattern = "", queue) =>
+  pattern === "" || pattern === queue || (pattern.endsWith("*") && queue.startsWith(pattern.slice(0, -1)));
+
+/** Whether the token has a permission on a queue: `PUBLISH` or `MANAGE`. */
+export function hasPermission(permission, queue) {
+  const wanted = [permission, "MANAGE"].map((name) => `PERMISSION_${name}`);
+  return (session.server?.grants ?? []).some(
+    (grant) =>
+      grant.permission === "PERMISSION_ADMIN" ||
+      (wanted.includes(grant.permission) && covers(grant.queuePattern, queue)),
+  );
+}
+
+/** Whether the server is reachable. Times are by the browser's clock. */
+export const connection = {
+  /** When the connection was lost; 0 while connected. */
+  lostSince: 0,
+  reason: "",
+  /** When the next retry is due; 0 if none is scheduled. */
+  retryAt: 0,
+};
+
+let failures = 0;
+let waiting = [];
+
+function onConnected() {
+  if (!connection.lostSince) return;
+  failures = 0;
+  connection.lostSince = 0;
+  retryNow();
+}
+
+function onDisconnected(reason) {
+  connection.reason = reason;
+  connection.lostSince ||= Date.now();
+  requestRender();
+}
+
+/** Wakes everything that is waiting for a retry. */
+export function retryNow() {
+  const ready = waiting;
+  waiting = [];
+  connection.retryAt = 0;
+  ready.forEach((wake) => wake());
+  requestRender();
+}
+
+/** Waits for the next retry, which all callers share. The backoff doubles from 1 s to 8 s. */
+export function waitForRetry() {
+  if (!connection.retryAt) {
+    const delay = Math.min(8000, 1000 * 2 ** failures++);
+    connection.retryAt = Date.now() + delay;
+    setTimeout(retryNow, delay);
+  }
+  return new Promise((wake) => waiting.push(wake));
+}
+
+/** The server responded with an error. */
+class ApiError extends Error {
+  constructor(code, message) {
+    super(message);
+    this.code = code;
+  }
+}
+
+/** The server did not respond. */
+export class ConnectionError extends Error {}
+
+const RESPONSE_TIMEOUT = 30_000;
+const END_STREAM_FLAG = 2;
+
+/** A unary call: `call("AdminService/GetQueue", { name })`. */
+export async function call(method, request = {}, signal) {
+  const timeout = AbortSignal.timeout(RESPONSE_TIMEOUT);
+  const abort = signal ? AbortSignal.any([signal, timeout]) : timeout;
+  const response = await post(method, "application/json", JSON.stringify(request), abort, signal);
+  return guarded(() => response.json(), signal);
+}
+
+/** A server-streaming call. It throws `ConnectionError` after `idleTimeout` ms without data. */
+export async function* stream(method, request, signal, idleTimeout = RESPONSE_TIMEOUT) {
+  const idle = new AbortController();
+  let timer = setTimeout(() => idle.abort(), idleTimeout);
+  try {
+    const abort = AbortSignal.any([signal, idle.signal]);
+    const response = await post(method, "application/connect+json", encodeEnvelope(request), abort, signal);
+    const reader = response.body.getReader();
+    let bytes = new Uint8Array();
+    for (;;) {
+      const { done, value } = await guarded(() => reader.read(), signal);
+      if (done) throw connectionError("the server's response ended early");
+      clearTimeout(timer);
+      timer = setTimeout(() => idle.abort(), idleTimeout);
+      onConnected();
+      bytes = concat(bytes, value);
+      for (let next = decodeEnvelope(bytes); next; next = decodeEnvelope(bytes)) {
+        bytes = next.rest;
+        if (next.flags & END_STREAM_FLAG) {
+          if (next.content.error) throw apiError(next.content.error);
+          return;
+        }
+        yield next.content;
+      }
+    }
+  } finally {
+    clearTimeout(timer);
+    idle.abort();
+  }
+}
+
+async function post(method, type, body, abort, signal) {
+  const headers = { "content-type": type, "connect-protocol-version": "1" };
+  if (session.token) headers.authorization = `Bearer ${session.token}`;
+  // A relative URL, so that a proxy can serve the page under a path prefix.
+  const request = { method: "POST", headers, body, signal: abort, cache: "no-store", credentials: "omit" };
+  const response = await guarded(() => fetch(`bbq.v1.${method}`, request), signal);
+  if (response.ok) {
+    onConnected();
+    return response;
+  }
+  const error = await response.json().catch(() => null);
+  if (!error?.code) throw connectionError(`the response was HTTP ${response.status}`);
+  onConnected();
+  throw apiError(error);
+}
+
+/** Turns a failure of `read` into a `ConnectionError`, unless the caller aborted it. */
+async function guarded(read, signal) {
+  try {
+    return await read();
+  } catch (error) {
+    if (signal?.aborted) throw error;
+    throw connectionError(
+      error.name === "TypeError" ? "the server can't be reached" : "the server doesn't respond",
+    );
+  }
+}
+
+function connectionError(reason) {
+  onDisconnected(reason);
+  return new ConnectionError(reason);
+}
+
+function apiError({ code, message }) {
+  if (code === "unauthenticated") logOut(message);
+  return new ApiError(code, message || code);
+}
+
+/** Connect's envelope: one byte of flags, four of length, then JSON. */
+function encodeEnvelope(content) {
+  const text = new TextEncoder().encode(JSON.stringify(content));
+  const bytes = new Uint8Array(5 + text.length);
+  new DataView(bytes.buffer).setUint32(1, text.length);
+  bytes.set(text, 5);
+  return bytes;
+}
+
+function decodeEnvelope(bytes) {
+  if (bytes.length < 5) return null;
+  const end = 5 + new DataView(bytes.buffer, bytes.byteOffset).getUint32(1);
+  if (bytes.length < end) return null;
+  const content = JSON.parse(new TextDecoder().decode(bytes.subarray(5, end)));
+  return { flags: bytes[0], content, rest: bytes.subarray(end) };
+}
+
+function concat(a, b) {
+  const bytes = new Uint8Array(a.length + b.length);
+  bytes.set(a);
+  bytes.set(b, a.length);
+  return bytes;
+}
+
+/** Repeats a task while a view is open. It pauses while the tab is hidden or the server is unreachable. */
+export class Poller {
+  #controller = new AbortController();
+  #isStopped = false;
+  #onVisibilityChange = () => document.hidden && this.refresh();
+
+  /**
+   * `work(signal)` is the task, `interval()` returns the milliseconds between runs, and `onError` receives
+   * the server's errors.
+   */
+  constructor(work, interval, onError) {
+    document.addEventListener("visibilitychange", this.#onVisibilityChange);
+    this.#run(work, interval, onError);
+  }
+
+  /** Aborts the current run and starts the next one immediately. */
+  refresh() {
+    this.#controller.abort();
+  }
+
+  stop() {
+    this.#isStopped = true;
+    document.removeEventListener("visibilitychange", this.#onVisibilityChange);
+    this.#controller.abort();
+  }
+
+  async #run(work, interval, onError) {
+    while (!this.#isStopped) {
+      this.#controller = new AbortController();
+      const { signal } = this.#controller;
+      try {
+        await untilVisible(signal);
+        await work(signal);
+        await sleep(interval(), signal);
+      } catch (error) {
+        if (signal.aborted) continue;
+        if (error instanceof ConnectionError) {
+          await waitForRetry();
+        } else if (error instanceof ApiError) {
+          onError(error);
+          await sleep(Math.max(interval(), 5000), signal).catch(() => {});
+        } else {
+          throw error;
+        }
+      }
+    }
+  }
+}
+
+function sleep(milliseconds, signal) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(resolve, milliseconds);
+    signal.addEventListener("abort", () => (clearTimeout(timer), reject(signal.reason)), { once: true });
+  });
+}
+
+function untilVisible(signal) {
+  if (!document.hidden) return undefined;
+  return new Promise((resolve, reject) => {
+    document.addEventListener("visibilitychange", resolve, { once: true, signal });
+    signal.addEventListener("abort", () => reject(signal.reason), { once: true });
+  });
+}

@@ -1,0 +1,134 @@
+// The cache of queues and their statistics behind the queue list.
+//
+// WatchStats reports live on the first 1,000 names only. The others are listed page by page, and only when
+// the user sorts, filters or scrolls to the end, because there may be 100,000.
+
+import { call, stream } from "../api.js";
+import { syncClock } from "../format.js";
+import { pushSample } from "../ui.js";
+
+const PAGE_SIZE = 1000;
+/** Statistics count as live for this many milliseconds. */
+const LIVE_FOR = 5000;
+
+export class Catalog {
+  /** By name: `{ name, settings, stats, oldest, published, acked, samples, readAt, listedIn }`. */
+  queues = new Map();
+  /** Whether there are more queues than the live report has. */
+  isTruncated = false;
+  /** Whether all queues have been listed. */
+  isComplete = false;
+  /** When the latest report arrived, by the browser's clock. */
+  readAt = 0;
+  #listingId = 0;
+
+  /** Follows the live report of the queues with this prefix. */
+  async watch(prefix, signal, onUpdate) {
+    const request = { prefix, interval: "2s" };
+    for await (const report of stream("AdminService/WatchStats", request, signal, 10_000)) {
+      this.#report(report, prefix);
+      onUpdate();
+    }
+  }
+
+  /** Lists the queues with this prefix, page by page while `wantsMore()` holds. */
+  async list(prefix, wantsMore, signal, onUpdate) {
+    const listingId = ++this.#listingId;
+    let pageToken = "";
+    do {
+      const page = await call("AdminService/ListQueues", { prefix, pageToken, pageSize: PAGE_SIZE }, signal);
+      for (const queue of page.queues ?? []) this.store(queue).listedIn = listingId;
+      for (const { name, settings } of page.queues ?? []) {
+        if (!settings.deadLetterQueue) continue;
+        const target = this.#entry(settings.deadLetterQueue);
+        target.isDeadLetterQueue = true;
+        target.isShared ||= (target.source ??= name) !== name;
+      }
+      pageToken = page.nextPageToken ?? "";
+      onUpdate();
+    } while (pageToken && wantsMore());
+    if (!prefix) this.isComplete = !pageToken;
+    if (pageToken) return;
+    for (const [name, queue] of this.queues) {
+      if (name.startsWith(prefix) && queue.listedIn !== listingId) this.queues.delete(name);
+    }
+    onUpdate();
+  }
+
+  /** Stores a queue from ListQueues. */
+  store({ name, settings, stats }) {
+    const queue = this.#entry(name);
+    queue.settings = settings;
+    // The live report's statistics are newer.
+    if (Date.now() - queue.readAt > LIVE_FOR) setStats(queue, stats);
+    return queue;
+  }
+
+  /** Reloads one queue if its statistics are stale or the age of its oldest message is unknown. */
+  async refresh(name, signal) {
+    const queue = this.queues.get(name);
+    const isKnown = queue?.oldest !== undefined || !queue?.stats.ready;
+    if (
+      !queue ||
+      (isKnown && Date.now() - queue.readAt < LIVE_FOR) ||
+      Date.now() - queue.requestedAt < LIVE_FOR
+    )
+      return;
+    queue.requestedAt = Date.now();
+    const { queue: response } = await call("AdminService/GetQueue", { name }, signal);
+    setStats(queue, response.stats);
+    queue.oldest = response.stats?.oldestPublishedAt ?? null;
+    queue.settings = response.settings;
+  }
+
+  #report({ at, queues = [], truncated = false }, prefix) {
+    syncClock(at);
+    this.readAt = Date.now();
+    if (!prefix) this.isTruncated = truncated;
+    for (const report of queues) {
+      const queue = this.#entry(report.queue);
+      setStats(queue, report.stats);
+      queue.readAt = this.readAt;
+      queue.published = report.publishedPerSecond ?? 0;
+      queue.acked = report.ackedPerSecond ?? 0;
+      pushSample(queue.samples.published, queue.published);
+      pushSample(queue.samples.acked, queue.acked);
+    }
+    if (truncated) return;
+    for (const [name, queue] of this.queues) {
+      if (name.startsWith(prefix) && queue.readAt !== this.readAt) this.queues.delete(name);
+    }
+  }
+
+  #entry(name) {
+    let queue = this.queues.get(name);
+    if (!queue) {
+      queue = {
+        name,
+        settings: null,
+        stats: {},
+        readAt: 0,
+        requestedAt: 0,
+        samples: { published: [], acked: [] },
+      };
+      this.queues.set(name, queue);
+    }
+    return queue;
+  }
+}
+
+function setStats(queue, stats = {}) {
+  const number = (name) => Number(stats[name] ?? 0);
+  const before = queue.stats.ready;
+  queue.stats = {
+    ready: number("ready"),
+    leased: number("leased"),
+    delayed: number("delayed"),
+    blocked: number("blocked"),
+    dead: number("dead"),
+    bytes: number("bytes"),
+    consumers: number("consumers"),
+  };
+  if (stats.oldestPublishedAt) queue.oldest = stats.oldestPublishedAt;
+  else if (queue.stats.ready !== before) queue.oldest = undefined;
+}

@@ -1,0 +1,209 @@
+// Rendering, and the components that views share: dialogs, notices, virtual rows and sparklines.
+//
+// Invariant: only `requestRender` writes to the document, from lit-html templates, so untrusted text such as
+// a message body can never become markup.
+
+import { repeat } from "./vendor/lit-html/directives/repeat.js";
+import { html, nothing, render } from "./vendor/lit-html/lit-html.js";
+
+let page = () => "";
+let isScheduled = false;
+let callbacks = [];
+
+/** Sets the function that returns the page's template. */
+export function mount(template) {
+  page = template;
+  requestRender();
+}
+
+/** Schedules a render, at most one per frame. */
+export function requestRender() {
+  if (isScheduled) return;
+  isScheduled = true;
+  requestAnimationFrame(() => {
+    isScheduled = false;
+    const due = callbacks;
+    callbacks = [];
+    render(page(), document.body);
+    due.forEach((callback) => callback());
+  });
+}
+
+/** Renders, then runs a callback that needs the new elements, such as moving the focus. */
+export function afterRender(callback) {
+  callbacks.push(callback);
+  requestRender();
+}
+
+let currentDialog = null;
+
+const dialogElement = () => document.querySelector("dialog");
+
+/** Shows a modal dialog, replacing any other. Resolves to the value of `closeDialog`; undefined on Escape. */
+export function openDialog(title, content) {
+  closeDialog();
+  return new Promise((resolve) => {
+    currentDialog = { title, content, resolve };
+    afterRender(() => {
+      dialogElement().showModal();
+      // Select a prefilled value, so that typing replaces it.
+      document.activeElement.select?.();
+    });
+  });
+}
+
+export function closeDialog(value) {
+  if (!currentDialog) return;
+  const { resolve } = currentDialog;
+  currentDialog = null;
+  dialogElement().close();
+  requestRender();
+  resolve(value);
+}
+
+/** Asks for confirmation of an irreversible action. */
+export const confirmAction = (title, text, label) =>
+  openDialog(
+    title,
+    () => html`
+      <p>${text}</p>
+      <footer>
+        <button type="button" @click=${() => closeDialog(false)}>Cancel</button>
+        <button type="button" class="danger" @click=${() => closeDialog(true)}>${label}</button>
+      </footer>
+    `,
+  );
+
+export const dialog = () => html`
+  <dialog aria-labelledby="dialog-title" @cancel=${(event) => (event.preventDefault(), closeDialog())}>
+    ${
+      currentDialog
+        ? html`<h2 id="dialog-title">${currentDialog.title}</h2>
+            ${currentDialog.content()}`
+        : nothing
+    }
+  </dialog>
+`;
+
+export const errorMessage = (text) => (text ? html`<p class="error" role="alert">${text}</p>` : nothing);
+
+/** Text that matters less than its neighbours, such as a placeholder. */
+export const dimmed = (text) => html`<span class="dimmed">${text}</span>`;
+
+/** How long a success notice is shown, in milliseconds. */
+const NOTICE_DURATION = 8000;
+
+let notice = null;
+
+/** Shows a notice that disappears after a while. */
+export function showSuccess(text) {
+  const shown = (notice = { text });
+  setTimeout(() => notice === shown && dismissNotice(), NOTICE_DURATION);
+  requestRender();
+}
+
+/** Shows a notice that stays until it is replaced. */
+export function showProgress(text) {
+  notice = { text };
+  requestRender();
+}
+
+/** Shows an error until the user closes it, navigates, or another notice replaces it. */
+export function showError(label, error) {
+  notice = { text: `${label}: ${error.message}`, isFailure: true };
+  requestRender();
+}
+
+export function dismissNotice() {
+  notice = null;
+  requestRender();
+}
+
+export const notices = () => html`
+  <div class="notice" role="status">
+    ${notice && !notice.isFailure ? html`<p>${notice.text}</p>` : nothing}
+  </div>
+  <div class="notice failure" role="alert">
+    ${
+      notice?.isFailure
+        ? html`<p>${notice.text}</p>
+            <button type="button" @click=${dismissNotice}>Close</button>`
+        : nothing
+    }
+  </div>
+`;
+
+/** The row height in pixels; must match tables.css. */
+const ROW_HEIGHT = 30;
+/** Rows rendered above and below the viewport, so that the focus can move there. */
+const OVERSCAN = 10;
+
+const frame = () => document.querySelector(".frame");
+
+/** The range `[from, to)` of rows to render. */
+export function visibleRange(length) {
+  const { scrollTop = 0, clientHeight = 1000 } = frame() ?? {};
+  const first = Math.floor(scrollTop / ROW_HEIGHT);
+  const from = Math.max(0, Math.min(first, length) - OVERSCAN);
+  return [from, Math.min(length, first + Math.ceil(clientHeight / ROW_HEIGHT) + OVERSCAN)];
+}
+
+/** Renders only the visible rows of a long table. `row(item, ariaRowIndex)` renders one. */
+export function virtualRows(items, columns, key, row) {
+  const [from, to] = visibleRange(items.length);
+  const spacer = (count) =>
+    html`<tr class="spacer" aria-hidden="true">
+      <td colspan=${columns} .style=${`height: ${count * ROW_HEIGHT}px`}></td>
+    </tr>`;
+  return html`
+    ${from > 0 ? spacer(from) : ""}
+    ${repeat(items.slice(from, to), key, (item, index) => row(item, from + index + 2))}
+    ${to < items.length ? spacer(items.length - to) : ""}
+  `;
+}
+
+/** The scroll container of the page. */
+export const scrollContainer = (content) =>
+  html`<div class="frame" @scroll=${requestRender}>${content}</div>`;
+
+export const scrollPosition = () => frame()?.scrollTop ?? 0;
+
+export function scrollTo(top) {
+  frame()?.scrollTo(0, top);
+}
+
+/** The number of samples in a sparkline. */
+const SAMPLES_MAX = 30;
+
+/** Appends a sample, dropping the oldest if there are too many. */
+export function pushSample(samples, value) {
+  samples.push(value);
+  if (samples.length > SAMPLES_MAX) samples.shift();
+}
+
+/** A sparkline, scaled to `top`. It stands beside its number, so screen readers skip it. */
+export function sparkline(samples, top = Math.max(...samples)) {
+  if (samples.length < 2 || !samples.some((value) => value > 0)) return nothing;
+  const from = SAMPLES_MAX - samples.length;
+  const points = samples.map((value, index) => `${from + index},${(15 - (14 * value) / top).toFixed(1)}`);
+  return html`<svg
+    class="sparkline"
+    viewBox="0 0 ${SAMPLES_MAX - 1} 16"
+    preserveAspectRatio="none"
+    aria-hidden="true"
+  >
+    <polyline points=${points.join(" ")}></polyline>
+  </svg>`;
+}
+
+/** Not shown for dead letters, which are expected to have no consumer. */
+const NO_CONSUMER = "BLOCKED_REASON_NO_CONSUMER";
+
+/** Renders an ExplainDelivery response, with the parts in backticks as code. */
+export function explanation(response, isDeadLetter = false) {
+  if (!response?.explanation || (isDeadLetter && response.blockedReason === NO_CONSUMER)) return nothing;
+  const parts = `${response.explanation} ${response.advice ?? ""}`.split("`");
+  return html`<p class="explanation">
+    ${parts.map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}
+  </p>`;
+}
