@@ -26,7 +26,8 @@ func TestARefusedClientCertificateEndsOnlyANewSubscription(t *testing.T) {
 	certificate, key := selfSigned()
 	profile := &Profile{URL: "https://" + udp.LocalAddr().String(), Transport: "http3", CA: certificate}
 	use := func(certificate, key string) {
-		profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate), writeFile(directory, "key", key)
+		profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate),
+			writeFile(directory, "key", key)
 	}
 	use(certificate, key)
 	config := must(profile.tls())
@@ -50,7 +51,8 @@ func TestARefusedClientCertificateEndsOnlyANewSubscription(t *testing.T) {
 	use(selfSigned())
 	_ = (<-connections).CloseWithError(0, "")
 	_, err := client.Subscribe(t.Context(), "other").Next(t.Context())
-	if err == nil || !strings.Contains(err.Error(), "`client_certificate`") || strings.Contains(err.Error(), "`ca`") {
+	if err == nil || !strings.Contains(err.Error(), "`client_certificate`") ||
+		strings.Contains(err.Error(), "`ca`") {
 		t.Error(err)
 	}
 	until(t, "it warns", func() bool { return logs.lines("`client_certificate`") > 0 })

@@ -82,11 +82,13 @@ func (p *Profile) Connect(ctx context.Context) (*Client, error) {
 }
 
 func newClient(connection *connection) *Client {
-	client := &Client{connection: connection, closing: make(chan struct{}), settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
+	client := &Client{connection: connection, closing: make(chan struct{}),
+		settlers: map[string]*batcher[tracedSettlement, struct{}]{}}
 	client.ctx, client.cancel = context.WithCancelCause(context.Background())
 	client.producer = newProducer(client.ctx.Done())
 	interceptor := interceptor{ctx: client.ctx, credentials: connection.credentials}
-	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor), connect.WithAcceptCompression("gzip", nil, nil)}
+	options := []connect.ClientOption{connect.WithGRPC(), connect.WithInterceptors(interceptor),
+		connect.WithAcceptCompression("gzip", nil, nil)}
 	transport := &http.Client{Transport: connection}
 	address := connection.nodes[0].address
 	client.Queues = bbqv1connect.NewQueueServiceClient(transport, address, options...)
@@ -183,14 +185,17 @@ func waitAll(bound time.Duration, all ...<-chan struct{}) bool {
 // Receive long-polls for up to wait (at most 60 s) and returns up to count messages (at most 1,000), or none.
 // Their leases last for the queue's lease duration, or for [LeaseDuration], and are not extended
 // automatically.
-func (c *Client) Receive(ctx context.Context, queue string, count uint32, wait time.Duration, options ...ReceiveOption) ([]*Delivery, error) {
-	var consumerOptions consumerOptions
+func (c *Client) Receive(
+	ctx context.Context, queue string, count uint32, wait time.Duration, options ...ReceiveOption,
+) ([]*Delivery, error) {
+	var opts consumerOptions
 	for _, option := range options {
-		option.apply(&consumerOptions)
+		option.apply(&opts)
 	}
 	ctx, span := startReceive(ctx, queue)
 	response, err := c.Queues.Receive(ctx, &bbqv1.ReceiveRequest{
-		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(consumerOptions.lease), ConsumerName: consumerOptions.name,
+		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(opts.lease),
+		ConsumerName: opts.name,
 	})
 	if err != nil {
 		span.end(err)

@@ -75,7 +75,8 @@ func (c *connection) RoundTrip(request *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	if sent, ok := request.Context().Value(sentKey{}).(*atomic.Bool); ok && !sent.CompareAndSwap(false, true) {
+	if sent, ok := request.Context().Value(sentKey{}).(*atomic.Bool); ok &&
+		!sent.CompareAndSwap(false, true) {
 		return nil, dialError{context.Canceled}
 	}
 	isCluster, ctx := c.isCluster(), request.Context()
@@ -269,7 +270,8 @@ func (c *connection) discover(advertised string) {
 	list := strings.Split(advertised, ",")
 	for _, host := range list[:min(len(list), discoveredMax)] {
 		address, err := c.profile.address("https://" + strings.TrimSpace(host))
-		if err != nil || slices.ContainsFunc(nodes, func(node *node) bool { return node.to.Host == address.Host }) {
+		if err != nil ||
+			slices.ContainsFunc(nodes, func(node *node) bool { return node.to.Host == address.Host }) {
 			continue
 		}
 		if known[address.Host] == nil {

@@ -19,12 +19,15 @@ import (
 )
 
 func TestPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
-	for _, url := range []string{"http://example.com", "http://10.0.0.1:6789", "http://127.0.0.1.example.com"} {
-		if _, err := (&Profile{URL: url, Token: "secret"}).Connect(t.Context()); err == nil || !strings.Contains(err.Error(), "in the clear") {
+	for _, url := range []string{"http://example.com", "http://10.0.0.1:6789",
+		"http://127.0.0.1.example.com"} {
+		if _, err := (&Profile{URL: url, Token: "secret"}).Connect(t.Context()); err == nil ||
+			!strings.Contains(err.Error(), "in the clear") {
 			t.Fatal(url, err)
 		}
 	}
-	for _, url := range []string{"http://127.0.0.1:1", "http://localhost", "http://[::1]:1", "http://127.1.2.3"} {
+	for _, url := range []string{"http://127.0.0.1:1", "http://localhost", "http://[::1]:1",
+		"http://127.1.2.3"} {
 		if _, err := (&Profile{URL: url}).addresses(); err != nil {
 			t.Fatal(err)
 		}
@@ -33,9 +36,11 @@ func TestPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
 
 func TestConnectFailsWithoutAServer(t *testing.T) {
 	for _, transport := range []string{"http2", "auto"} {
-		_, err := dualStack(t, &Profile{URL: "https://127.0.0.1:1", Transport: transport}).connect(t.Context())
+		_, err := dualStack(t,
+			&Profile{URL: "https://127.0.0.1:1", Transport: transport}).connect(t.Context())
 		own, ok := errors.AsType[*Error](err)
-		if !ok || own.Code != connect.CodeUnavailable || !own.Unprocessed() || !strings.Contains(own.Message, "is the server running") {
+		if !ok || own.Code != connect.CodeUnavailable || !own.Unprocessed() ||
+			!strings.Contains(own.Message, "is the server running") {
 			t.Fatal(transport, err)
 		}
 	}
@@ -160,7 +165,8 @@ func refuse(conn net.Conn, with func() http2.ErrCode) {
 
 func TestARefusedStreamIsUnprocessed(t *testing.T) {
 	for code, unprocessed := range map[string]bool{"REFUSED_STREAM": true, "INTERNAL_ERROR": false} {
-		reset := connect.NewError(connect.CodeUnavailable, errors.New("stream error: stream ID 3; "+code+"; received from peer"))
+		reset := connect.NewError(connect.CodeUnavailable,
+			errors.New("stream error: stream ID 3; "+code+"; received from peer"))
 		if own := toError(t.Context(), reset); own.Unprocessed() != unprocessed {
 			t.Fatal(code, own)
 		}
@@ -178,7 +184,7 @@ func dualStack(t *testing.T, profile *Profile) *connection {
 	return connection
 }
 
-// overUDP says whether the connection is HTTP/3; HTTP/2 is tried after the head start.
+// overUDP reports whether the connection is HTTP/3; HTTP/2 is tried after the head start.
 func (c *connection) overUDP(t *testing.T, headStart time.Duration) bool {
 	t.Helper()
 	c.nodes[0].headStart = headStart

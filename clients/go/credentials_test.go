@@ -45,7 +45,8 @@ func TestAProfileHasOneUsableToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv(profileVariable, writeFile(directory, "client.toml", "url = 'https://a'\ntoken = 't'"))
-	for _, file := range []string{"missing", writeFile(directory, "empty", "\n"), writeFile(directory, "long", "two\nlines")} {
+	for _, file := range []string{"missing", writeFile(directory, "empty", "\n"),
+		writeFile(directory, "long", "two\nlines")} {
 		t.Setenv(tokenFileVariable, file)
 		if _, err := newConnection(must(FindProfile())); err == nil || !strings.Contains(err.Error(), file) {
 			t.Fatal(file, err)
@@ -57,7 +58,8 @@ func TestATokenFileIsReadAgain(t *testing.T) {
 	var sent atomic.Value
 	directory := t.TempDir()
 	writeFile(directory, "token", "old\n")
-	client := connected(t, must(LoadProfile(writeFile(directory, "client.toml", "token_file = 'token'\nurl = '"+listening(t, recordingAuthorization(&sent))+"'"))))
+	client := connected(t, must(LoadProfile(writeFile(directory, "client.toml",
+		"token_file = 'token'\nurl = '"+listening(t, recordingAuthorization(&sent))+"'"))))
 	for _, text := range []string{"new\n", ""} {
 		writeFile(directory, "token", text)
 		client.connection.credentials.readAt = time.Now().Add(-2 * tokenAgeMax)
@@ -70,10 +72,12 @@ func TestATokenFileIsReadAgain(t *testing.T) {
 // selfSigned returns a certificate for 127.0.0.1 and its key.
 func selfSigned() (certificate, key string) {
 	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
+	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour),
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
 	signed := must(x509.CreateCertificate(rand.Reader, template, template, public, private))
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: signed})),
-		string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(private))}))
+		string(pem.EncodeToMemory(
+			&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(private))}))
 }
 
 func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
@@ -87,9 +91,11 @@ func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
 			renew := func() {
 				certificate, key := selfSigned()
 				profile.CA = writeFile(directory, "ca", certificate)
-				profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate), writeFile(directory, "key", key)
+				profile.ClientCertificate, profile.ClientKey = writeFile(directory, "chain", certificate),
+					writeFile(directory, "key", key)
 				config := must(profile.tls())
-				config.ClientAuth, config.ClientCAs, config.NextProtos = tls.RequireAndVerifyClientCert, config.RootCAs, []string{"h2"}
+				config.ClientAuth, config.ClientCAs, config.NextProtos = tls.RequireAndVerifyClientCert,
+					config.RootCAs, []string{"h2"}
 				current.Store(config)
 			}
 			renewHalf := func() {
@@ -98,8 +104,12 @@ func TestANewConnectionHasTheLastGoodCertificates(t *testing.T) {
 			}
 			renew()
 			var sent atomic.Value
-			config := &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return current.Load(), nil }}
-			overTCP, overUDP := &http.Server{Handler: recordingAuthorization(&sent)}, &http3.Server{Handler: recordingAuthorization(&sent), TLSConfig: config}
+			config := &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config,
+				error) {
+				return current.Load(), nil
+			}}
+			overTCP, overUDP := &http.Server{Handler: recordingAuthorization(&sent)},
+				&http3.Server{Handler: recordingAuthorization(&sent), TLSConfig: config}
 			go func() { _ = overTCP.Serve(tls.NewListener(tcp, config)) }()
 			go func() { _ = overUDP.Serve(udp) }()
 			t.Cleanup(func() { _, _, _ = overTCP.Close(), overUDP.Close(), udp.Close() })

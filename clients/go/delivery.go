@@ -116,7 +116,9 @@ func (d *Delivery) AckAndPublish(ctx context.Context, queue string, messages ...
 }
 
 // AckAndPublishToTopic is [Delivery.AckAndPublish] for a topic.
-func (d *Delivery) AckAndPublishToTopic(ctx context.Context, topic, routingKey string, messages ...Message) error {
+func (d *Delivery) AckAndPublishToTopic(
+	ctx context.Context, topic, routingKey string, messages ...Message,
+) error {
 	return d.transact(ctx, toTopic(topic, routingKey, messages))
 }
 
@@ -156,7 +158,9 @@ func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
 
 // startSettlement queues a settlement unless there is one already, and returns the one that counts. onFailure
 // may be nil, and is called only for a settlement that this call queued.
-func (d *Delivery) startSettlement(ctx context.Context, disposition disposition, onFailure func(error)) *settleResult {
+func (d *Delivery) startSettlement(
+	ctx context.Context, disposition disposition, onFailure func(error),
+) *settleResult {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()
 	if d.settled != nil {
@@ -169,7 +173,8 @@ func (d *Delivery) startSettlement(ctx context.Context, disposition disposition,
 		resume = d.subscription.pause()
 	}
 	_, span := startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
-	d.client.settler(d.Queue).put(tracedSettlement{settlement{d.Receipt, disposition}, span.SpanContext()}, func(outcome outcome[struct{}]) {
+	item := tracedSettlement{settlement{d.Receipt, disposition}, span.SpanContext()}
+	d.client.settler(d.Queue).put(item, func(outcome outcome[struct{}]) {
 		span.end(outcome.err)
 		// The lease was extended until now, while the response was pending.
 		d.leases.release(d.Receipt)
@@ -224,7 +229,8 @@ func (d *Delivery) transact(ctx context.Context, publish *bbqv1.PublishRequest) 
 // callTransact makes the Transact call, with one span for the publish and one for the ack.
 func (d *Delivery) callTransact(ctx context.Context, request *bbqv1.TransactRequest) (err error) {
 	publish := request.GetPublishes()[0]
-	callCtx, sending := startSend(ctx, cmp.Or(publish.GetQueue(), publish.GetTopic()), publish.GetMessages(), true)
+	destination := cmp.Or(publish.GetQueue(), publish.GetTopic())
+	callCtx, sending := startSend(ctx, destination, publish.GetMessages(), true)
 	defer func() { sending.end(err) }()
 	if len(request.GetAcks()) > 0 {
 		_, acking := startDeliverySpan(ctx, trace.SpanKindClient, "settle", "ack", d)

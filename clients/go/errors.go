@@ -63,7 +63,8 @@ var (
 )
 
 func closedError(message string) *Error {
-	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, permanent: true, cause: ErrClosed}
+	return &Error{Code: connect.CodeCanceled, Message: message, unprocessed: true, permanent: true,
+		cause: ErrClosed}
 }
 
 // Error returns Message and, for a publish, whether anything was stored.
@@ -86,12 +87,14 @@ func (e *Error) Unprocessed() bool { return e.unprocessed }
 
 // isTransient reports whether a retry may succeed.
 func (e *Error) isTransient() bool {
-	return !e.permanent && (e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
+	return !e.permanent &&
+		(e.Code == connect.CodeUnavailable || (e.Code == connect.CodeResourceExhausted && e.RetryAfter > 0))
 }
 
 // endsSubscription reports whether reopening a stream that failed with this error would fail again.
 func (e *Error) endsSubscription() bool {
-	return e.permanent || (isRejection(e.Code) && e.Code != connect.CodeResourceExhausted && e.Code != connect.CodeAborted)
+	return e.permanent ||
+		(isRejection(e.Code) && e.Code != connect.CodeResourceExhausted && e.Code != connect.CodeAborted)
 }
 
 // ReceiptError means that the server rejected a receipt, so the message was not settled or its lease not
@@ -104,7 +107,8 @@ type ReceiptError struct {
 }
 
 func receiptError(failure *bbqv1.ReceiptFailure) *ReceiptError {
-	return &ReceiptError{failure.GetReceipt(), strings.TrimPrefix(failure.GetReason().String(), "RECEIPT_FAILURE_REASON_")}
+	return &ReceiptError{failure.GetReceipt(),
+		strings.TrimPrefix(failure.GetReason().String(), "RECEIPT_FAILURE_REASON_")}
 }
 
 // Error names the receipt and the reason.
@@ -117,8 +121,8 @@ func (e *ReceiptError) Unwrap() error { return ErrLeaseLost }
 
 // CodeOf returns the code of an *[Error], or connect.CodeUnknown for any other error.
 func CodeOf(err error) connect.Code {
-	if converted, ok := errors.AsType[*Error](err); ok {
-		return converted.Code
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.Code
 	}
 	return connect.CodeUnknown
 }
@@ -126,9 +130,9 @@ func CodeOf(err error) connect.Code {
 // isRejection reports whether the server uses this code only for calls that changed nothing.
 func isRejection(code connect.Code) bool {
 	switch code {
-	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists, connect.CodePermissionDenied,
-		connect.CodeResourceExhausted, connect.CodeFailedPrecondition, connect.CodeAborted, connect.CodeOutOfRange,
-		connect.CodeUnimplemented, connect.CodeUnauthenticated:
+	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists,
+		connect.CodePermissionDenied, connect.CodeResourceExhausted, connect.CodeFailedPrecondition,
+		connect.CodeAborted, connect.CodeOutOfRange, connect.CodeUnimplemented, connect.CodeUnauthenticated:
 		return true
 	default:
 		return false
@@ -138,51 +142,53 @@ func isRejection(code connect.Code) bool {
 // dialError is a failure to connect, so the request was not sent.
 type dialError struct{ error }
 
-func (u dialError) Unwrap() error { return u.error }
+func (e dialError) Unwrap() error { return e.error }
 
 // toError converts any error to a new *Error, which the caller may modify.
 func toError(ctx context.Context, err error) *Error {
-	if converted, ok := errors.AsType[*Error](err); ok {
-		copied := *converted
+	if e, ok := errors.AsType[*Error](err); ok {
+		copied := *e
 		return &copied
 	}
 	_, unsent := errors.AsType[dialError](err)
 	if errors.Is(context.Cause(ctx), ErrClosed) {
-		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", unprocessed: unsent, permanent: true, cause: ErrClosed}
+		return &Error{Code: connect.CodeCanceled, Message: "the client was closed", unprocessed: unsent,
+			permanent: true, cause: ErrClosed}
 	}
-	converted := &Error{Code: connect.CodeOf(err), Message: err.Error(), cause: err}
+	e := &Error{Code: connect.CodeOf(err), Message: err.Error(), cause: err}
 	wire, ok := errors.AsType[*connect.Error](err)
 	if ok {
-		converted.Message = strings.Join(strings.Fields(wire.Message()), " ")
-		converted.details(wire)
+		e.Message = strings.Join(strings.Fields(wire.Message()), " ")
+		e.details(wire)
 	}
 	if ok && connect.IsWireError(err) {
-		converted.unprocessed = isRejection(converted.Code) || converted.Reason == "DRAINING" || converted.Reason == "NO_LEADER"
-		return converted
+		e.unprocessed = isRejection(e.Code) || e.Reason == "DRAINING" || e.Reason == "NO_LEADER"
+		return e
 	}
 	reset, wasReset := errors.AsType[*http3.Error](err)
 	// net/http has no error type for REFUSED_STREAM, and reports it only after its own retries.
 	refused := strings.Contains(err.Error(), "; REFUSED_STREAM;")
-	converted.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
-	converted.permanent = isCertificateError(err)
+	e.unprocessed = unsent || refused || (wasReset && reset.ErrorCode == http3.ErrCodeRequestRejected)
+	e.permanent = isCertificateError(err)
 	if isClientCertificateError(err) {
-		converted.Message += clientCertificateHint
+		e.Message += clientCertificateHint
 	}
 	switch {
-	case converted.Code == connect.CodeInternal && errors.Is(err, proto.Error):
+	case e.Code == connect.CodeInternal && errors.Is(err, proto.Error):
 		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
-		converted.Code, converted.unprocessed, converted.permanent = connect.CodeInvalidArgument, true, true
-	case converted.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
-		converted.Code = connect.CodeInternal
+		e.Code, e.unprocessed, e.permanent = connect.CodeInvalidArgument, true, true
+	case e.Code == connect.CodeInvalidArgument && errors.Is(err, proto.Error):
+		e.Code = connect.CodeInternal
 	case errors.Is(ctx.Err(), context.Canceled):
-		converted.Code, converted.cause, converted.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
-	case ctx.Err() != nil, converted.Code == connect.CodeDeadlineExceeded && !unsent:
-		converted.Code, converted.cause, converted.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded, "no response within the deadline"
-	case converted.Code != connect.CodeResourceExhausted:
+		e.Code, e.cause, e.Message = connect.CodeCanceled, context.Canceled, "the call was cancelled"
+	case ctx.Err() != nil, e.Code == connect.CodeDeadlineExceeded && !unsent:
+		e.Code, e.cause, e.Message = connect.CodeDeadlineExceeded, context.DeadlineExceeded,
+			"no response within the deadline"
+	case e.Code != connect.CodeResourceExhausted:
 		// The server sent no status: the connection failed or broke, or the stream was reset.
-		converted.Code = connect.CodeUnavailable
+		e.Code = connect.CodeUnavailable
 	}
-	return converted
+	return e
 }
 
 func (e *Error) details(wire *connect.Error) {

@@ -95,7 +95,9 @@ type sentKey struct{}
 type batchedKey struct{}
 
 // retry repeats a call until it succeeds, fails permanently, or has no time left for another attempt.
-func (c interceptor) retry(ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc) (connect.AnyResponse, *Error) {
+func (c interceptor) retry(
+	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
+) (connect.AnyResponse, *Error) {
 	end, _ := ctx.Deadline()
 	window, retries := deduplicationWindow(request), newBackoff()
 	// The start time of the first failed attempt that may have taken effect.
@@ -122,7 +124,8 @@ func (c interceptor) retry(ctx context.Context, request connect.AnyRequest, next
 			return nil, failure
 		}
 		delay, ok := retries.before(end, failure)
-		if !ok || !failure.isTransient() || (!failure.unprocessed && time.Since(firstUnknownAt)+delay > window) {
+		if !ok || !failure.isTransient() ||
+			(!failure.unprocessed && time.Since(firstUnknownAt)+delay > window) {
 			return nil, failure
 		}
 		if err := sleep(ctx, delay); err != nil {

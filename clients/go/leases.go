@@ -37,7 +37,8 @@ type lease struct {
 
 func newLeases(client *Client, queue string, length time.Duration) *leases {
 	return &leases{
-		client: client, queue: queue, length: max(length, leaseMin), held: map[string]*lease{}, changed: make(chan struct{}, 1),
+		client: client, queue: queue, length: max(length, leaseMin), held: map[string]*lease{},
+		changed: make(chan struct{}, 1),
 	}
 }
 
@@ -53,7 +54,8 @@ func (l *leases) hold(delivery *Delivery, remaining time.Duration) {
 	}
 	l.length, l.used = max(l.length, remaining), true
 	now := time.Now()
-	l.held[delivery.Receipt] = &lease{delivery: delivery, due: now.Add(remaining / 2), expiresAt: now.Add(remaining)}
+	l.held[delivery.Receipt] = &lease{delivery: delivery, due: now.Add(remaining / 2),
+		expiresAt: now.Add(remaining)}
 	select {
 	case l.changed <- struct{}{}:
 	default:

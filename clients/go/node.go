@@ -124,8 +124,9 @@ func newHTTP2(to *url.URL, credentials *credentials, idleTimeout time.Duration) 
 		return &countedConn{Conn: conn, open: &open}, nil
 	}
 	transport := &http.Transport{
-		Protocols:   protocols,
-		HTTP2:       &http.HTTP2Config{SendPingTimeout: idleTimeout * 3 / 10, PingTimeout: idleTimeout * 7 / 10},
+		Protocols: protocols,
+		HTTP2: &http.HTTP2Config{SendPingTimeout: idleTimeout * 3 / 10,
+			PingTimeout: idleTimeout * 7 / 10},
 		DialContext: dial,
 		DialTLSContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
 			conn, err := dial(ctx, network, addr)
@@ -230,7 +231,8 @@ func (n *node) unreachable(link *link, cause error) error {
 	case isClientCertificateError(cause):
 		hint = clientCertificateHint
 	case isCertificateError(cause):
-		hint = "; the profile's `ca` did not sign this server's certificate, or the certificate does not name this host"
+		hint = "; the profile's `ca` did not sign this server's certificate, " +
+			"or the certificate does not name this host"
 	case strings.Contains(problem, "refused"):
 		hint = "; is the server running? start it with `bbq serve`"
 	case isTimeout(cause):
@@ -254,7 +256,8 @@ func isCertificateError(err error) bool {
 	return verification || strings.Contains(strings.ToLower(err.Error()), "certificate")
 }
 
-const clientCertificateHint = "; the server refused the profile's `client_certificate`: it may be missing, expired, revoked or from another authority"
+const clientCertificateHint = "; the server refused the profile's `client_certificate`: " +
+	"it may be missing, expired, revoked or from another authority"
 
 // isClientCertificateError reports whether the server rejected the client's certificate.
 func isClientCertificateError(err error) bool {

@@ -25,7 +25,10 @@ func TestAProfileMayNameSeveralNodes(t *testing.T) {
 		all = append(all, address.String())
 	}
 	same(t, "addresses", all, []string{"https://one:7001", "https://[::1]:6789", "http://localhost:1"})
-	for url, why := range map[string]string{"https://one,": `url is ""`, "https://one,http://two": "http://two would send everything in the clear"} {
+	for url, why := range map[string]string{
+		"https://one,":           `url is ""`,
+		"https://one,http://two": "http://two would send everything in the clear",
+	} {
 		if _, err := (&Profile{URL: url}).addresses(); err == nil || !strings.Contains(err.Error(), why) {
 			t.Fatal(url, err)
 		}
@@ -80,7 +83,8 @@ func TestACallThatFoundNoConnectionStoredNothing(t *testing.T) {
 	defer cancel()
 	_, err = client.Publish(ctx, "q", Message{})
 	own, ok := errors.AsType[*Error](err)
-	if !ok || own.Code != connect.CodeDeadlineExceeded || !own.Unprocessed() || !strings.Contains(err.Error(), "nothing was stored") {
+	if !ok || own.Code != connect.CodeDeadlineExceeded || !own.Unprocessed() ||
+		!strings.Contains(err.Error(), "nothing was stored") {
 		t.Fatal(err)
 	}
 }

@@ -8,7 +8,7 @@ import (
 
 // WorkOption is an option of [Client.Work].
 type WorkOption interface {
-	apply(consumerOptions *consumerOptions)
+	apply(opts *consumerOptions)
 }
 
 // SubscribeOption is an option of [Client.Subscribe] and [Client.Work].
@@ -52,18 +52,18 @@ type consumerOptions struct {
 	name                  string
 }
 
-func (g GraceTime) apply(consumerOptions *consumerOptions) { consumerOptions.grace = time.Duration(g) }
-func (c Concurrency) apply(consumerOptions *consumerOptions) {
-	consumerOptions.concurrency = max(uint32(c), 1)
+func (g GraceTime) apply(opts *consumerOptions) { opts.grace = time.Duration(g) }
+func (c Concurrency) apply(opts *consumerOptions) {
+	opts.concurrency = max(uint32(c), 1)
 }
-func (m MaxInFlight) apply(consumerOptions *consumerOptions) { consumerOptions.inFlight = uint32(m) }
-func (m MaxInFlightBytes) apply(consumerOptions *consumerOptions) {
-	consumerOptions.inFlightBytes = uint64(m)
+func (m MaxInFlight) apply(opts *consumerOptions) { opts.inFlight = uint32(m) }
+func (m MaxInFlightBytes) apply(opts *consumerOptions) {
+	opts.inFlightBytes = uint64(m)
 }
-func (l LeaseDuration) apply(consumerOptions *consumerOptions) {
-	consumerOptions.lease = time.Duration(l)
+func (l LeaseDuration) apply(opts *consumerOptions) {
+	opts.lease = time.Duration(l)
 }
-func (c ConsumerName) apply(consumerOptions *consumerOptions) { consumerOptions.name = string(c) }
+func (c ConsumerName) apply(opts *consumerOptions) { opts.name = string(c) }
 
 func (Concurrency) forSubscribe()      {}
 func (MaxInFlight) forSubscribe()      {}
@@ -74,14 +74,14 @@ func (ConsumerName) forSubscribe()     {}
 func (LeaseDuration) forReceive() {}
 func (ConsumerName) forReceive()  {}
 
-func (t consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
+func (o consumerOptions) subscribe(queue string) *bbqv1.SubscribeRequest {
 	return &bbqv1.SubscribeRequest{
 		Queue:            queue,
-		MaxInFlight:      t.inFlight,
-		MaxInFlightBytes: t.inFlightBytes,
-		LeaseDuration:    duration(t.lease),
-		ConsumerName:     t.name,
-		Concurrency:      t.concurrency,
+		MaxInFlight:      o.inFlight,
+		MaxInFlightBytes: o.inFlightBytes,
+		LeaseDuration:    duration(o.lease),
+		ConsumerName:     o.name,
+		Concurrency:      o.concurrency,
 		Session:          randomID(),
 	}
 }

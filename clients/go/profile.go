@@ -52,7 +52,8 @@ func LoadProfile(path string) (*Profile, error) {
 	profile := new(Profile)
 	meta, err := toml.DecodeFile(path, profile)
 	if err != nil {
-		return nil, fmt.Errorf("cannot read the profile %s: %w; `bbq serve` writes one into its data directory", path, err)
+		return nil, fmt.Errorf(
+			"cannot read the profile %s: %w; `bbq serve` writes one into its data directory", path, err)
 	}
 	if unknown := meta.Undecoded(); len(unknown) > 0 {
 		return nil, fmt.Errorf("%s: %s is not a key of a profile", path, unknown[0])
@@ -65,7 +66,8 @@ func LoadProfile(path string) (*Profile, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, file := range []*string{&profile.CA, &profile.ClientCertificate, &profile.ClientKey, &profile.TokenFile} {
+	for _, file := range []*string{&profile.CA, &profile.ClientCertificate, &profile.ClientKey,
+		&profile.TokenFile} {
 		if *file != "" && !inline(*file) && !filepath.IsAbs(*file) {
 			*file = filepath.Join(directory, *file)
 		}
@@ -78,7 +80,8 @@ func LoadProfile(path string) (*Profile, error) {
 func FindProfile() (*Profile, error) {
 	path := os.Getenv(profileVariable)
 	if _, err := os.Stat(profilePath); path == "" && err != nil {
-		return nil, fmt.Errorf("there is no profile at ./%s; start a server here with `bbq serve`, or name a profile with %s",
+		return nil, fmt.Errorf(
+			"there is no profile at ./%s; start a server here with `bbq serve`, or name a profile with %s",
 			profilePath, profileVariable)
 	}
 	profile, err := LoadProfile(cmp.Or(path, profilePath))

@@ -48,7 +48,9 @@ func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Messa
 	return published, err
 }
 
-func (c *Client) publishToQueue(ctx context.Context, queue string, messages []*bbqv1.Message) ([]Published, error) {
+func (c *Client) publishToQueue(
+	ctx context.Context, queue string, messages []*bbqv1.Message,
+) ([]Published, error) {
 	results, err := c.publish(ctx, toQueue(queue, messages))
 	if err != nil {
 		return nil, err
@@ -61,7 +63,9 @@ func (c *Client) publishToQueue(ctx context.Context, queue string, messages []*b
 }
 
 // PublishToTopic publishes messages to a topic atomically, and returns for each the queues that received it.
-func (c *Client) PublishToTopic(ctx context.Context, topic, routingKey string, messages ...Message) ([][]Routed, error) {
+func (c *Client) PublishToTopic(
+	ctx context.Context, topic, routingKey string, messages ...Message,
+) ([][]Routed, error) {
 	request := toTopic(topic, routingKey, messages)
 	ctx, span := startSend(ctx, topic, request.GetMessages(), true)
 	results, err := c.publish(ctx, request)
@@ -98,13 +102,15 @@ func (c *Client) publish(ctx context.Context, request *bbqv1.PublishRequest) ([]
 		return nil, err
 	}
 	defer c.producer.end(sequence)
-	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, sequence, first
+	request.ProducerId, request.RequestSequence, request.FirstUnconfirmedSequence = c.producer.id, sequence,
+		first
 	response, err := c.Queues.Publish(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	if len(response.GetResults()) != len(request.GetMessages()) {
-		return nil, &Error{Code: connect.CodeInternal, Message: "the server's response does not have one result per message"}
+		return nil, &Error{Code: connect.CodeInternal,
+			Message: "the server's response does not have one result per message"}
 	}
 	return response.GetResults(), nil
 }

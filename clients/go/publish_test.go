@@ -34,7 +34,8 @@ func TestARetriedPublishKeepsItsSequenceNumber(t *testing.T) {
 			t.Fatalf("the producer is %q", call.GetProducerId())
 		}
 		if call.GetFirstUnconfirmedSequence() != call.GetRequestSequence() {
-			t.Fatalf("while %d was open, %d was the first", call.GetRequestSequence(), call.GetFirstUnconfirmedSequence())
+			t.Fatalf("while %d was open, %d was the first", call.GetRequestSequence(),
+				call.GetFirstUnconfirmedSequence())
 		}
 		calls = append(calls, call.GetRequestSequence())
 	}
@@ -93,14 +94,16 @@ func TestAnErrorSaysWhetherAnythingWasStored(t *testing.T) {
 	client := server.serve(t)
 	refused = rejection(connect.CodeResourceExhausted, "QUEUE_FULL")
 	_, err := client.Publish(t.Context(), "q", Message{})
-	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() || !strings.HasSuffix(err.Error(), "; nothing was stored") {
+	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() ||
+		!strings.HasSuffix(err.Error(), "; nothing was stored") {
 		t.Fatal(err)
 	}
 	refused = nil
 	ctx, cancel := context.WithTimeout(t.Context(), leaseMin/10)
 	defer cancel()
 	_, err = client.Publish(ctx, "q", Message{})
-	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() || !strings.Contains(err.Error(), "not known whether anything was stored") {
+	if own, ok := errors.AsType[*Error](err); !ok || own.Unprocessed() ||
+		!strings.Contains(err.Error(), "not known whether anything was stored") {
 		t.Fatal(err)
 	}
 }
@@ -130,8 +133,10 @@ func TestAPublishIsRetriedOnlyWithinTheDeduplicationWindow(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		started := time.Now()
-		_, err := interceptor{credentials: new(credentials)}.retry(ctx, connect.NewRequest(&bbqv1.PublishRequest{ProducerId: "p"}), lost)
-		if took := time.Since(started); err == nil || took > publishWindow || took < publishWindow-5*time.Second {
+		_, err := interceptor{credentials: new(credentials)}.retry(ctx,
+			connect.NewRequest(&bbqv1.PublishRequest{ProducerId: "p"}), lost)
+		if took := time.Since(started); err == nil || took > publishWindow ||
+			took < publishWindow-5*time.Second {
 			t.Fatal(took, err)
 		}
 	})

@@ -73,7 +73,8 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 	for _, option := range options {
 		option.limit(&limits)
 	}
-	publisher := &Publisher{client: c, queue: queue, window: make(chan struct{}, limits.unconfirmed), closing: make(chan struct{})}
+	publisher := &Publisher{client: c, queue: queue, window: make(chan struct{}, limits.unconfirmed),
+		closing: make(chan struct{})}
 	publisher.batcher = &batcher[*bbqv1.Message, Published]{
 		call:     publisher.call,
 		itemsMax: limits.callMessages,
@@ -85,7 +86,8 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 	// The reference is weak, so that a publisher that is dropped without Close does not leak.
 	reference := weak.Make(publisher)
 	c.publishers.Store(reference, nil)
-	runtime.AddCleanup(publisher, func(reference weak.Pointer[Publisher]) { c.publishers.Delete(reference) }, reference)
+	runtime.AddCleanup(publisher, func(reference weak.Pointer[Publisher]) { c.publishers.Delete(reference) },
+		reference)
 	return publisher
 }
 
@@ -180,7 +182,8 @@ func (p *Publisher) takeFailed() error {
 
 func (p *Publisher) call(messages []*bbqv1.Message) []outcome[Published] {
 	// The call belongs to the trace of its first message.
-	published, err := p.client.publishToQueue(contextOf(p.client.ctx, messages[0].GetAttributes()), p.queue, messages)
+	published, err := p.client.publishToQueue(contextOf(p.client.ctx, messages[0].GetAttributes()), p.queue,
+		messages)
 	outcomes := make([]outcome[Published], len(messages))
 	if err == nil {
 		for i := range outcomes {

@@ -31,7 +31,8 @@ func TestOneInvalidMessageDoesNotFailItsBatch(t *testing.T) {
 		t.Run(reason, func(t *testing.T) {
 			server := newServer()
 			server.onPublish = func(_ context.Context, messages []*bbqv1.Message) error {
-				if slices.ContainsFunc(messages, func(message *bbqv1.Message) bool { return string(message.GetBody()) == "bad" }) {
+				if slices.ContainsFunc(messages,
+					func(message *bbqv1.Message) bool { return string(message.GetBody()) == "bad" }) {
 					return rejection(code, reason)
 				}
 				return nil
@@ -156,7 +157,8 @@ func TestClosingTheClientFlushesPublishers(t *testing.T) {
 
 func TestSeveralCallsMayBeInFlight(t *testing.T) {
 	server := newServer()
-	began, goOn := make(chan string), map[string]chan struct{}{"a": make(chan struct{}), "b": make(chan struct{}), "c": make(chan struct{})}
+	began, goOn := make(chan string),
+		map[string]chan struct{}{"a": make(chan struct{}), "b": make(chan struct{}), "c": make(chan struct{})}
 	server.onPublish = func(_ context.Context, messages []*bbqv1.Message) error {
 		body := string(messages[0].GetBody())
 		began <- body

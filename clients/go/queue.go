@@ -117,7 +117,8 @@ func (m MaxAttempts) set(settings *bbqv1.QueueSettings) string {
 
 func (r RetryBackoff) set(settings *bbqv1.QueueSettings) string {
 	if r != (RetryBackoff{}) {
-		settings.RetryBackoff = &bbqv1.RetryBackoff{Initial: duration(r.Initial), Multiplier: r.Multiplier, Max: duration(r.Max)}
+		settings.RetryBackoff = &bbqv1.RetryBackoff{Initial: duration(r.Initial), Multiplier: r.Multiplier,
+			Max: duration(r.Max)}
 	}
 	return "retry_backoff"
 }
@@ -185,11 +186,13 @@ func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...Queue
 	}
 	// The server rejects some fields in the mask while the queue has messages, even if their value is
 	// unchanged.
-	paths = slices.DeleteFunc(paths, func(path string) bool { return fieldEqual(found.GetQueue().GetSettings(), wanted, path) })
+	paths = slices.DeleteFunc(paths,
+		func(path string) bool { return fieldEqual(found.GetQueue().GetSettings(), wanted, path) })
 	if len(paths) == 0 {
 		return nil
 	}
-	request := &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted, UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}}
+	request := &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
+		UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}}
 	_, err = c.Admin.UpdateQueue(ctx, request)
 	return err
 }

@@ -23,7 +23,9 @@ type admin struct {
 	updated  []string
 }
 
-func (a *admin) CreateQueue(_ context.Context, request *bbqv1.CreateQueueRequest) (*bbqv1.CreateQueueResponse, error) {
+func (a *admin) CreateQueue(
+	_ context.Context, request *bbqv1.CreateQueueRequest,
+) (*bbqv1.CreateQueueResponse, error) {
 	if a.settings != nil && !proto.Equal(a.settings, request.GetSettings()) {
 		return nil, rejection(connect.CodeAlreadyExists, "QUEUE_EXISTS")
 	}
@@ -35,7 +37,9 @@ func (a *admin) GetQueue(context.Context, *bbqv1.GetQueueRequest) (*bbqv1.GetQue
 	return &bbqv1.GetQueueResponse{Queue: &bbqv1.Queue{Settings: a.settings}}, nil
 }
 
-func (a *admin) UpdateQueue(_ context.Context, request *bbqv1.UpdateQueueRequest) (*bbqv1.UpdateQueueResponse, error) {
+func (a *admin) UpdateQueue(
+	_ context.Context, request *bbqv1.UpdateQueueRequest,
+) (*bbqv1.UpdateQueueResponse, error) {
 	from, to := request.GetSettings().ProtoReflect(), a.settings.ProtoReflect()
 	for _, path := range request.GetUpdateMask().GetPaths() {
 		a.updated = append(a.updated, path)
@@ -47,9 +51,11 @@ func (a *admin) UpdateQueue(_ context.Context, request *bbqv1.UpdateQueueRequest
 
 func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 	wanted := []QueueSetting{
-		MaxAttempts(5), DeadLetterQueue("dead"), LeaseDuration(time.Minute), Paused(false), RetryBackoff{Initial: time.Second},
+		MaxAttempts(5), DeadLetterQueue("dead"), LeaseDuration(time.Minute), Paused(false),
+		RetryBackoff{Initial: time.Second},
 	}
-	existing := &bbqv1.QueueSettings{MaxAttempts: 5, LeaseDuration: durationpb.New(time.Minute), Paused: true, MaxBytes: 7}
+	existing := &bbqv1.QueueSettings{MaxAttempts: 5, LeaseDuration: durationpb.New(time.Minute), Paused: true,
+		MaxBytes: 7}
 	for _, of := range []struct {
 		there   *bbqv1.QueueSettings
 		updated []string
@@ -67,7 +73,8 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 		}
 		slices.Sort(admin.updated)
 		same(t, "updated", admin.updated, of.updated)
-		if admin.settings.GetPaused() || admin.settings.GetDeadLetterQueue() != "dead" || admin.settings.GetMaxBytes() != of.there.GetMaxBytes() {
+		if admin.settings.GetPaused() || admin.settings.GetDeadLetterQueue() != "dead" ||
+			admin.settings.GetMaxBytes() != of.there.GetMaxBytes() {
 			t.Fatal(admin.settings)
 		}
 	}
@@ -75,8 +82,10 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
-		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1}, DeadLetterQueue("x"), TimeToLive(1),
-		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true), Description("x"),
+		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1},
+		DeadLetterQueue("x"), TimeToLive(1),
+		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true),
+		Description("x"),
 	}
 	fields := new(bbqv1.QueueSettings).ProtoReflect().Descriptor().Fields()
 	if len(all) != fields.Len() {

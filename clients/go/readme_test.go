@@ -44,7 +44,8 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 		if err := os.Mkdir(filepath.Join(directory, name), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		if err := os.WriteFile(filepath.Join(directory, name, "main.go"), []byte(program), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(directory, name, "main.go"), []byte(program),
+			0o600); err != nil {
 			t.Fatal(err)
 		}
 		run("go vet ./" + name)

@@ -59,8 +59,9 @@ type server struct {
 
 func newServer() *server {
 	return &server{
-		admin: bbqv1connect.UnimplementedAdminServiceHandler{}, outgoing: make(chan *bbqv1.SubscribeResponse, 1000),
-		traces: map[string]string{},
+		admin:    bbqv1connect.UnimplementedAdminServiceHandler{},
+		outgoing: make(chan *bbqv1.SubscribeResponse, 1000),
+		traces:   map[string]string{},
 	}
 }
 
@@ -86,7 +87,10 @@ func (s *server) Publish(ctx context.Context, request *bbqv1.PublishRequest) (*b
 	return response, nil
 }
 
-func (s *server) Subscribe(ctx context.Context, request *bbqv1.SubscribeRequest, stream *connect.ServerStream[bbqv1.SubscribeResponse]) error {
+func (s *server) Subscribe(
+	ctx context.Context, request *bbqv1.SubscribeRequest,
+	stream *connect.ServerStream[bbqv1.SubscribeResponse],
+) error {
 	s.mutex.Lock()
 	s.subscribed = append(s.subscribed, request)
 	refusing := s.refusing
@@ -155,10 +159,13 @@ func (s *server) Nack(ctx context.Context, request *bbqv1.NackRequest) (*bbqv1.N
 }
 
 func (s *server) Extend(ctx context.Context, request *bbqv1.ExtendRequest) (*bbqv1.ExtendResponse, error) {
-	return &bbqv1.ExtendResponse{}, s.settle(ctx, "extend by "+request.GetLeaseDuration().AsDuration().String(), request.GetReceipts())
+	return &bbqv1.ExtendResponse{},
+		s.settle(ctx, "extend by "+request.GetLeaseDuration().AsDuration().String(), request.GetReceipts())
 }
 
-func (s *server) Transact(ctx context.Context, request *bbqv1.TransactRequest) (*bbqv1.TransactResponse, error) {
+func (s *server) Transact(
+	ctx context.Context, request *bbqv1.TransactRequest,
+) (*bbqv1.TransactResponse, error) {
 	if s.onTransact != nil {
 		if err := s.onTransact(request); err != nil {
 			return nil, err
@@ -166,7 +173,8 @@ func (s *server) Transact(ctx context.Context, request *bbqv1.TransactRequest) (
 	}
 	how := "ack"
 	for _, publish := range request.GetPublishes() {
-		how += " and publish " + string(publish.GetMessages()[0].GetBody()) + " to " + publish.GetQueue() + publish.GetTopic()
+		how += " and publish " + string(publish.GetMessages()[0].GetBody()) + " to " + publish.GetQueue() +
+			publish.GetTopic()
 	}
 	return &bbqv1.TransactResponse{}, s.settle(ctx, how, request.GetAcks()[0].GetReceipts())
 }
@@ -221,7 +229,8 @@ func (s *server) deliver(receipts ...string) {
 	response := &bbqv1.SubscribeResponse{}
 	for i, receipt := range receipts {
 		response.Deliveries = append(response.Deliveries, &bbqv1.Delivery{
-			Receipt: receipt, Sequence: uint64(i), Message: &bbqv1.Message{Body: []byte(receipt)}, LeaseRemaining: durationpb.New(time.Hour),
+			Receipt: receipt, Sequence: uint64(i), Message: &bbqv1.Message{Body: []byte(receipt)},
+			LeaseRemaining: durationpb.New(time.Hour),
 		})
 	}
 	s.outgoing <- response
@@ -229,7 +238,8 @@ func (s *server) deliver(receipts ...string) {
 
 // markLost tells the consumer that it has lost a lease.
 func (s *server) markLost(receipt string) {
-	lost := &bbqv1.ReceiptFailure{Receipt: receipt, Reason: bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED}
+	lost := &bbqv1.ReceiptFailure{Receipt: receipt,
+		Reason: bbqv1.ReceiptFailureReason_RECEIPT_FAILURE_REASON_SUPERSEDED}
 	s.outgoing <- &bbqv1.SubscribeResponse{Lost: []*bbqv1.ReceiptFailure{lost}}
 }
 

@@ -86,38 +86,50 @@ func (c *Client) Ack(ctx context.Context, queue string, receipts []string) ([]*R
 }
 
 // Nack returns messages for another attempt. It returns the receipts that failed; all others succeeded.
-func (c *Client) Nack(ctx context.Context, queue string, receipts []string, options ...NackOption) ([]*ReceiptError, error) {
+func (c *Client) Nack(
+	ctx context.Context, queue string, receipts []string, options ...NackOption,
+) ([]*ReceiptError, error) {
 	return c.settleTraced(ctx, queue, receipts, nackDisposition(options))
 }
 
 // DeadLetter dead-letters messages by receipt. It returns the receipts that failed; all others succeeded.
-func (c *Client) DeadLetter(ctx context.Context, queue string, receipts []string, reason string) ([]*ReceiptError, error) {
+func (c *Client) DeadLetter(
+	ctx context.Context, queue string, receipts []string, reason string,
+) ([]*ReceiptError, error) {
 	return c.settleTraced(ctx, queue, receipts, disposition{deadLetter: true, reason: truncateReason(reason)})
 }
 
 // Extend makes leases end this long from now; 0 means the queue's lease duration. It returns the receipts
 // that failed.
-func (c *Client) Extend(ctx context.Context, queue string, receipts []string, lease time.Duration) ([]*ReceiptError, error) {
+func (c *Client) Extend(
+	ctx context.Context, queue string, receipts []string, lease time.Duration,
+) ([]*ReceiptError, error) {
 	return inChunks(receipts, func(part []string) ([]*bbqv1.ReceiptFailure, error) {
-		response, err := c.Queues.Extend(ctx, &bbqv1.ExtendRequest{Queue: queue, Receipts: part, LeaseDuration: duration(lease)})
+		response, err := c.Queues.Extend(ctx,
+			&bbqv1.ExtendRequest{Queue: queue, Receipts: part, LeaseDuration: duration(lease)})
 		return response.GetFailures(), err
 	})
 }
 
-func (c *Client) settleTraced(ctx context.Context, queue string, receipts []string, disposition disposition) ([]*ReceiptError, error) {
+func (c *Client) settleTraced(
+	ctx context.Context, queue string, receipts []string, disposition disposition,
+) ([]*ReceiptError, error) {
 	ctx, span := startSettle(ctx, queue, receipts, disposition)
 	failed, err := c.settle(ctx, queue, receipts, disposition)
 	span.end(err)
 	return failed, err
 }
 
-func (c *Client) settle(ctx context.Context, queue string, receipts []string, disposition disposition) ([]*ReceiptError, error) {
+func (c *Client) settle(
+	ctx context.Context, queue string, receipts []string, disposition disposition,
+) ([]*ReceiptError, error) {
 	return inChunks(receipts, func(part []string) ([]*bbqv1.ReceiptFailure, error) {
 		if disposition.ack {
 			response, err := c.Queues.Ack(ctx, &bbqv1.AckRequest{Queue: queue, Receipts: part})
 			return response.GetFailures(), err
 		}
-		request := &bbqv1.NackRequest{Queue: queue, Receipts: part, DeadLetter: disposition.deadLetter, Reason: disposition.reason, Unstarted: disposition.unstarted}
+		request := &bbqv1.NackRequest{Queue: queue, Receipts: part, DeadLetter: disposition.deadLetter,
+			Reason: disposition.reason, Unstarted: disposition.unstarted}
 		if disposition.delayed {
 			request.Delay = durationpb.New(disposition.delay)
 		}
@@ -127,7 +139,9 @@ func (c *Client) settle(ctx context.Context, queue string, receipts []string, di
 }
 
 // inChunks splits receipts into calls of at most receiptsMax.
-func inChunks(receipts []string, call func([]string) ([]*bbqv1.ReceiptFailure, error)) ([]*ReceiptError, error) {
+func inChunks(
+	receipts []string, call func([]string) ([]*bbqv1.ReceiptFailure, error),
+) ([]*ReceiptError, error) {
 	var failed []*ReceiptError
 	for part := range slices.Chunk(receipts, receiptsMax) {
 		more, err := call(part)
@@ -150,7 +164,8 @@ func (c *Client) settler(queue string) *batcher[tracedSettlement, struct{}] {
 		settle := func(batch []tracedSettlement) []outcome[struct{}] { return c.settleAll(queue, batch) }
 		// Without yielding, the first ack is sent by itself, and the acks of runnable handlers wait a whole
 		// round trip.
-		settler = &batcher[tracedSettlement, struct{}]{call: settle, itemsMax: receiptsMax, gather: runtime.Gosched}
+		settler = &batcher[tracedSettlement, struct{}]{call: settle, itemsMax: receiptsMax,
+			gather: runtime.Gosched}
 		c.settlers[queue] = settler
 	}
 	return settler
@@ -173,7 +188,8 @@ func (c *Client) settleAll(queue string, batch []tracedSettlement) []outcome[str
 	failed := map[settlement]error{}
 	for disposition, receipts := range groups {
 		running.Go(func() {
-			errs, err := c.settle(trace.ContextWithSpanContext(ctx, spans[disposition]), queue, receipts, disposition)
+			errs, err := c.settle(trace.ContextWithSpanContext(ctx, spans[disposition]), queue, receipts,
+				disposition)
 			mutex.Lock()
 			defer mutex.Unlock()
 			for _, failure := range errs {

@@ -90,7 +90,8 @@ func TestAckLaterIsBatched(t *testing.T) {
 }
 
 func TestDeliveryPausesUntilTheAckOfARetriedMessageCompletes(t *testing.T) {
-	for _, first := range []*bbqv1.Delivery{{Receipt: "a", Attempt: 2}, {Receipt: "a", Attempt: 1, LastAttempt: true}} {
+	for _, first := range []*bbqv1.Delivery{{Receipt: "a", Attempt: 2}, {Receipt: "a", Attempt: 1,
+		LastAttempt: true}} {
 		server := newServer()
 		subscription := server.serve(t).Subscribe(t.Context(), "q")
 		answer := make(chan struct{})
@@ -116,7 +117,10 @@ func TestDeliveryPausesUntilTheAckOfARetriedMessageCompletes(t *testing.T) {
 func TestAFailedAckLaterIsLoggedOnce(t *testing.T) {
 	server, logs := newServer(), logged(t)
 	subscription := server.serve(t).Subscribe(t.Context(), "q")
-	server.onSettle = func(context.Context) error { return rejection(connect.CodePermissionDenied, "NOT_ALLOWED") }
+	server.onSettle = func(
+		context.Context) error {
+		return rejection(connect.CodePermissionDenied, "NOT_ALLOWED")
+	}
 	server.deliver("a")
 	delivery := next(t, subscription)
 	delivery.AckLater(t.Context())
@@ -153,7 +157,8 @@ func TestAckAndPublishIsOneTransaction(t *testing.T) {
 		t.Fatalf("retried with different ids: %v", ids)
 	}
 	err := b.AckAndPublishToTopic(t.Context(), "topic", "key", Message{Body: []byte("y")})
-	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() || !strings.HasSuffix(err.Error(), "; nothing was stored") {
+	if own, ok := errors.AsType[*Error](err); !ok || !own.Unprocessed() ||
+		!strings.HasSuffix(err.Error(), "; nothing was stored") {
 		t.Fatal(err)
 	}
 	if b.Settled() {
@@ -162,11 +167,13 @@ func TestAckAndPublishIsOneTransaction(t *testing.T) {
 	if err := b.DeadLetter(t.Context(), "no room"); err != nil {
 		t.Fatal(err)
 	}
-	same(t, "settled", server.settlements(), []string{"ack and publish x to next a", `dead-letter "no room" b`})
+	same(t, "settled", server.settlements(),
+		[]string{"ack and publish x to next a", `dead-letter "no room" b`})
 }
 
 func TestAReasonIsTruncatedToValidUTF8(t *testing.T) {
-	for _, text := range []string{strings.Repeat("ж", 2000), "x" + strings.Repeat("🔥", 2000), strings.Repeat("x\xff", 2000)} {
+	for _, text := range []string{strings.Repeat("ж", 2000), "x" + strings.Repeat("🔥", 2000),
+		strings.Repeat("x\xff", 2000)} {
 		truncateReason := truncateReason(text)
 		if !utf8.ValidString(truncateReason) || len(truncateReason) > 1024 || len(truncateReason) < 1000 {
 			t.Fatalf("%d bytes, valid: %v", len(truncateReason), utf8.ValidString(truncateReason))

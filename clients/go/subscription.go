@@ -61,19 +61,19 @@ type Subscription struct {
 // Subscribe opens a subscription. If ctx ends, the server immediately requeues its unsettled messages. If the
 // server rejects the subscription, [Subscription.Next] returns that error.
 func (c *Client) Subscribe(ctx context.Context, queue string, options ...SubscribeOption) *Subscription {
-	consumerOptions := consumerOptions{concurrency: 1}
+	opts := consumerOptions{concurrency: 1}
 	for _, option := range options {
-		option.apply(&consumerOptions)
+		option.apply(&opts)
 	}
-	return c.subscribe(ctx, queue, consumerOptions)
+	return c.subscribe(ctx, queue, opts)
 }
 
-func (c *Client) subscribe(ctx context.Context, queue string, consumerOptions consumerOptions) *Subscription {
+func (c *Client) subscribe(ctx context.Context, queue string, opts consumerOptions) *Subscription {
 	ctx, cancel := context.WithCancel(ctx)
 	subscription := &Subscription{
 		client:   c,
-		request:  consumerOptions.subscribe(queue),
-		leases:   newLeases(c, queue, consumerOptions.lease),
+		request:  opts.subscribe(queue),
+		leases:   newLeases(c, queue, opts.lease),
 		ctx:      ctx,
 		cancel:   cancel,
 		readyMax: inFlightDefault,
@@ -83,8 +83,8 @@ func (c *Client) subscribe(ctx context.Context, queue string, consumerOptions co
 		emptied:  make(chan struct{}),
 		ended:    make(chan struct{}),
 	}
-	if consumerOptions.inFlight > 0 {
-		subscription.readyMax = int(consumerOptions.inFlight)
+	if opts.inFlight > 0 {
+		subscription.readyMax = int(opts.inFlight)
 	}
 	c.subscriptions.Store(subscription, nil)
 	subscription.tasks.Go(func() { subscription.leases.extendLoop(ctx) })
@@ -158,7 +158,8 @@ func (s *Subscription) stop() {
 	s.stopped = true
 	close(s.stopping)
 	for _, receipt := range s.dropReady() {
-		s.client.settler(s.request.GetQueue()).put(tracedSettlement{settlement: settlement{receipt, disposition{unstarted: true}}}, func(outcome[struct{}]) {})
+		item := tracedSettlement{settlement: settlement{receipt, disposition{unstarted: true}}}
+		s.client.settler(s.request.GetQueue()).put(item, func(outcome[struct{}]) {})
 	}
 	if !s.leases.wasUsed() {
 		s.cancel()
@@ -282,7 +283,8 @@ func (s *Subscription) streamLoop() error {
 		}
 		if failures++; failures == 2 || (awaitsRenewal && !warnedOfCertificate) {
 			warnedOfCertificate = awaitsRenewal
-			slog.Warn("bbq: subscription interrupted, reconnecting", "queue", s.request.GetQueue(), "error", failure)
+			slog.Warn("bbq: subscription interrupted, reconnecting",
+				"queue", s.request.GetQueue(), "error", failure)
 		}
 		_ = sleep(s.ctx, pause.after(failure))
 	}
@@ -343,7 +345,9 @@ func (s *Subscription) open(stopped bool) (*activeStream, error) {
 }
 
 // read buffers deliveries until the stream ends, and returns the reason.
-func (s *Subscription) read(ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse]) error {
+func (s *Subscription) read(
+	ctx context.Context, stream *connect.ServerStreamForClient[bbqv1.SubscribeResponse],
+) error {
 	defer func() { _ = stream.Close() }()
 	for stream.Receive() {
 		s.take(stream.Msg())

@@ -119,7 +119,8 @@ func TestReceiveSendsItsOptions(t *testing.T) {
 		if options != nil {
 			lease, name = time.Minute, "me"
 		}
-		if server.received.GetLeaseDuration().AsDuration() != lease || server.received.GetConsumerName() != name {
+		if server.received.GetLeaseDuration().AsDuration() != lease ||
+			server.received.GetConsumerName() != name {
 			t.Fatal(server.received)
 		}
 	}

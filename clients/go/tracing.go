@@ -64,7 +64,9 @@ func errorType(err error) string {
 }
 
 // startSend starts a send span, and adds its context to those messages that do not have one yet.
-func startSend(ctx context.Context, destination string, messages []*bbqv1.Message, batch bool) (context.Context, span) {
+func startSend(
+	ctx context.Context, destination string, messages []*bbqv1.Message, batch bool,
+) (context.Context, span) {
 	if isTracingOff() {
 		return ctx, noopSpan
 	}
@@ -81,7 +83,8 @@ func startSend(ctx context.Context, destination string, messages []*bbqv1.Messag
 		kind = trace.SpanKindClient
 	}
 	if batch {
-		options = append(options, trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(messages))))
+		options = append(options,
+			trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(messages))))
 	}
 	ctx, span := startSpan(ctx, kind, "send", "send", destination, options...)
 	carrier := propagation.MapCarrier{}
@@ -112,7 +115,9 @@ func (s span) recordReceived(deliveries []*Delivery) {
 }
 
 // startSettle starts the span of settling a list of receipts.
-func startSettle(ctx context.Context, queue string, receipts []string, disposition disposition) (context.Context, span) {
+func startSettle(
+	ctx context.Context, queue string, receipts []string, disposition disposition,
+) (context.Context, span) {
 	if isTracingOff() {
 		return ctx, noopSpan
 	}
@@ -120,8 +125,8 @@ func startSettle(ctx context.Context, queue string, receipts []string, dispositi
 	return startSpan(ctx, trace.SpanKindClient, "settle", disposition.name(), queue, count)
 }
 
-func (v disposition) name() string {
-	if v.ack {
+func (d disposition) name() string {
+	if d.ack {
 		return "ack"
 	}
 	return "nack"
@@ -129,12 +134,15 @@ func (v disposition) name() string {
 
 // startDeliverySpan starts a span for one delivery, linked to the message's send span. Its parent is the
 // current span if there is one, else the send span.
-func startDeliverySpan(ctx context.Context, kind trace.SpanKind, operation, name string, job *Delivery) (context.Context, span) {
+func startDeliverySpan(
+	ctx context.Context, kind trace.SpanKind, operation, name string, job *Delivery,
+) (context.Context, span) {
 	if isTracingOff() {
 		return ctx, noopSpan
 	}
 	created := creationContext(job.Attributes)
-	options := []trace.SpanStartOption{trace.WithAttributes(attribute.String("messaging.message.id", fmt.Sprint(job.Sequence)))}
+	id := attribute.String("messaging.message.id", fmt.Sprint(job.Sequence))
+	options := []trace.SpanStartOption{trace.WithAttributes(id)}
 	if created.IsValid() {
 		options = append(options, trace.WithLinks(trace.Link{SpanContext: created}))
 	}
@@ -144,7 +152,10 @@ func startDeliverySpan(ctx context.Context, kind trace.SpanKind, operation, name
 	return startSpan(ctx, kind, operation, name, job.Queue, options...)
 }
 
-func startSpan(ctx context.Context, kind trace.SpanKind, operation, name, destination string, options ...trace.SpanStartOption) (context.Context, span) {
+func startSpan(
+	ctx context.Context, kind trace.SpanKind, operation, name, destination string,
+	options ...trace.SpanStartOption,
+) (context.Context, span) {
 	options = append(options, trace.WithSpanKind(kind), trace.WithAttributes(
 		attribute.String("messaging.system", "bbq"),
 		attribute.String("messaging.operation.type", operation),

@@ -47,7 +47,8 @@ func finished(t *testing.T, name string) tracetest.SpanStub {
 // header formats the span as a W3C traceparent.
 func header(of tracetest.SpanStub) string {
 	carrier := propagation.MapCarrier{}
-	propagation.TraceContext{}.Inject(trace.ContextWithSpanContext(context.Background(), of.SpanContext), carrier)
+	propagation.TraceContext{}.Inject(trace.ContextWithSpanContext(context.Background(), of.SpanContext),
+		carrier)
 	return carrier["traceparent"]
 }
 
@@ -55,7 +56,8 @@ func header(of tracetest.SpanStub) string {
 func attributesOf(span tracetest.SpanStub) string {
 	var attributesOf []string
 	for _, one := range span.Attributes {
-		attributesOf = append(attributesOf, strings.TrimPrefix(string(one.Key), "messaging.")+"="+one.Value.Emit())
+		attributesOf = append(attributesOf,
+			strings.TrimPrefix(string(one.Key), "messaging.")+"="+one.Value.Emit())
 	}
 	slices.Sort(attributesOf)
 	return strings.Join(attributesOf, " ")
@@ -99,9 +101,11 @@ func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 		send := finished(t, "send "+queue)
 		is(t, "the parent", send.Parent.SpanID(), order.SpanContext().SpanID())
 		is(t, "the kind", send.SpanKind, trace.SpanKindProducer)
-		is(t, "the attributes", attributesOf(send), "destination.name="+queue+" message.id=1 operation.name=send operation.type=send system=bbq")
+		is(t, "the attributes", attributesOf(send),
+			"destination.name="+queue+" message.id=1 operation.name=send operation.type=send system=bbq")
 		carried := server.calls[len(server.calls)-1].GetMessages()[0].GetAttributes()
-		is(t, "what the message carries", fmt.Sprint(carried), fmt.Sprint(map[string]string{"color": "red", "traceparent": header(send)}))
+		is(t, "what the message carries", fmt.Sprint(carried),
+			fmt.Sprint(map[string]string{"color": "red", "traceparent": header(send)}))
 		is(t, "the trace of the call", server.traces["Publish"], header(send))
 	}
 	is(t, "the application's own map", len(attributes), 1)
@@ -114,7 +118,9 @@ func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	for i := range attributesMax {
 		full[fmt.Sprint(i)] = ""
 	}
-	_, err := server.serve(t).PublishAll(t.Context(), "q", Message{Attributes: map[string]string{"traceparent": elsewhere}}, Message{}, Message{Attributes: full})
+	_, err := server.serve(t).PublishAll(t.Context(), "q",
+		Message{Attributes: map[string]string{"traceparent": elsewhere}}, Message{},
+		Message{Attributes: full})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +132,8 @@ func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	same(t, "what the messages carry", carried, []string{elsewhere, header(send), ""})
 	is(t, "links", len(send.Links), 1)
 	is(t, "the link", send.Links[0].SpanContext.SpanID().String(), strings.Split(elsewhere, "-")[2])
-	is(t, "the attributes", attributesOf(send), "batch.message_count=3 destination.name=q operation.name=send operation.type=send system=bbq")
+	is(t, "the attributes", attributesOf(send),
+		"batch.message_count=3 destination.name=q operation.name=send operation.type=send system=bbq")
 }
 
 func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
@@ -145,7 +152,8 @@ func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
 	is(t, "the kind", process.SpanKind, trace.SpanKindConsumer)
 	is(t, "the parent of the ack", ack.Parent.SpanID(), process.SpanContext.SpanID())
 	is(t, "the parent of the publish", send.Parent.SpanID(), process.SpanContext.SpanID())
-	is(t, "the attributes", attributesOf(ack), "destination.name=q message.id=7 operation.name=ack operation.type=settle system=bbq")
+	is(t, "the attributes", attributesOf(ack),
+		"destination.name=q message.id=7 operation.name=ack operation.type=settle system=bbq")
 	is(t, "the trace of the call", server.traces["Transact"], header(send))
 
 	exporting().Reset()

@@ -26,7 +26,8 @@ type transacting struct {
 
 func newTransacting(t *testing.T) transacting {
 	server := newServer()
-	s := transacting{t, newTransactor(server.serve(t)), make(chan *bbqv1.TransactRequest, 10), make(chan error, 10)}
+	s := transacting{t, newTransactor(server.serve(t)), make(chan *bbqv1.TransactRequest, 10),
+		make(chan error, 10)}
 	t.Cleanup(func() { close(s.answers) })
 	server.onTransact = func(request *bbqv1.TransactRequest) error {
 		s.calls <- request
@@ -41,7 +42,8 @@ func newTransacting(t *testing.T) transacting {
 }
 
 func (s transacting) begin(ctx context.Context, receipt string) <-chan error {
-	job := &Delivery{Queue: "q", Receipt: receipt, client: s.transactor.client, transactor: s.transactor, batchUntil: time.Now().Add(time.Hour)}
+	job := &Delivery{Queue: "q", Receipt: receipt, client: s.transactor.client, transactor: s.transactor,
+		batchUntil: time.Now().Add(time.Hour)}
 	ended := make(chan error, 1)
 	go func() { ended <- job.AckAndPublish(ctx, "next", Message{Body: []byte(receipt)}) }()
 	return ended
@@ -96,16 +98,18 @@ func TestWaitingTransactionsShareOneRetryableCall(t *testing.T) {
 }
 
 func TestEachHandlerMakesItsOwnCallAfterARejection(t *testing.T) {
-	stale, full := rejection(connect.CodeAborted, "STALE_RECEIPT"), connect.NewError(connect.CodeResourceExhausted, nil)
+	stale, full := rejection(connect.CodeAborted, "STALE_RECEIPT"),
+		connect.NewError(connect.CodeResourceExhausted, nil)
 	retry, _ := connect.NewErrorDetail(&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Millisecond)})
 	full.AddDetail(retry)
 	for name, shared := range map[string]struct {
 		answers []error
 		words   string
 	}{
-		"a stale receipt":     {[]error{nil, stale, nil}, "nothing was stored"},
-		"a full queue":        {[]error{nil, full, nil}, "nothing was stored"},
-		"after a lost answer": {[]error{nil, rejection(connect.CodeUnavailable, "AWAY"), stale, nil}, "not known"},
+		"a stale receipt": {[]error{nil, stale, nil}, "nothing was stored"},
+		"a full queue":    {[]error{nil, full, nil}, "nothing was stored"},
+		"after a lost answer": {[]error{nil, rejection(connect.CodeUnavailable, "AWAY"), stale, nil},
+			"not known"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newTransacting(t)

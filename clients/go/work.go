@@ -46,12 +46,12 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 		// It would panic on, and so use up, every attempt of every message.
 		return errNilHandler
 	}
-	consumerOptions := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
+	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault}
 	for _, option := range options {
-		option.apply(&consumerOptions)
+		option.apply(&opts)
 	}
-	if consumerOptions.inFlight == 0 {
-		consumerOptions.inFlight = consumerOptions.concurrency + consumerOptions.concurrency/4
+	if opts.inFlight == 0 {
+		opts.inFlight = opts.concurrency + opts.concurrency/4
 	}
 	c.mutex.Lock()
 	if c.closed {
@@ -65,14 +65,15 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	// Handlers keep the values of ctx but must outlive it by the grace period.
 	handlerCtx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancel(nil)
-	worker := &worker{subscription: c.subscribe(context.WithoutCancel(ctx), queue, consumerOptions), handler: handler, ctx: handlerCtx}
-	if consumerOptions.concurrency > 1 {
+	worker := &worker{subscription: c.subscribe(context.WithoutCancel(ctx), queue, opts), handler: handler,
+		ctx: handlerCtx}
+	if opts.concurrency > 1 {
 		worker.transactor = newTransactor(c)
 	}
 	finished := make(chan struct{})
 	go func() {
 		defer close(finished)
-		worker.run(consumerOptions.concurrency)
+		worker.run(opts.concurrency)
 	}()
 	select {
 	case <-ctx.Done():
@@ -80,7 +81,7 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	case <-worker.subscription.ended:
 	}
 	worker.subscription.stop()
-	if !waitAll(consumerOptions.grace, finished) {
+	if !waitAll(opts.grace, finished) {
 		cancel(errGraceOver)
 		waitAll(cancelTimeout, finished)
 	}
@@ -159,7 +160,8 @@ func (w *worker) process(job *Delivery) {
 // handleFailure logs a handler's error and chooses the nack for it.
 func (w *worker) handleFailure(ctx context.Context, job *Delivery, err error) disposition {
 	if w.ctx.Err() != nil {
-		log(ctx, slog.LevelWarn, "bbq: a handler was interrupted, and its message returns to the queue", job, err)
+		log(ctx, slog.LevelWarn, "bbq: a handler was interrupted, and its message returns to the queue", job,
+			err)
 		return interrupted
 	}
 	disposition := disposition{reason: truncateReason(err.Error())}

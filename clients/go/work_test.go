@@ -88,8 +88,9 @@ func TestTheResultOfAHandlerSettlesItsMessage(t *testing.T) {
 		settled string
 		logged  int
 	}{
-		"nil":      {func(context.Context, *Delivery) error { return nil }, "ack a", 0},
-		"an error": {func(context.Context, *Delivery) error { return errors.New("it broke") }, `nack "it broke" a`, 1},
+		"nil": {func(context.Context, *Delivery) error { return nil }, "ack a", 0},
+		"an error": {func(context.Context, *Delivery) error { return errors.New("it broke") },
+			`nack "it broke" a`, 1},
 		"a permanent error": {func(context.Context, *Delivery) error {
 			return fmt.Errorf("reading it: %w", Permanent("no JSON"))
 		}, `dead-letter "reading it: no JSON" a`, 1},
@@ -132,7 +133,8 @@ func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
 	for i, expected := range []struct {
 		options               []WorkOption
 		concurrency, inFlight uint32
-	}{{nil, 8, 10}, {[]WorkOption{Concurrency(1)}, 1, 1}, {[]WorkOption{Concurrency(4), MaxInFlight(9)}, 4, 9}} {
+	}{{nil, 8, 10}, {[]WorkOption{Concurrency(1)}, 1, 1}, {[]WorkOption{Concurrency(4), MaxInFlight(9)}, 4,
+		9}} {
 		working := begin(t, client, nil, expected.options...)
 		until(t, "it subscribes", func() bool { return len(server.subscriptions()) > i })
 		working.end(t)
@@ -170,7 +172,10 @@ func TestAHandlerIsCancelledWhenItsLeaseIsLost(t *testing.T) {
 
 func TestALateTransactionLosesTheLease(t *testing.T) {
 	logs, server := logged(t), newServer()
-	server.onTransact = func(*bbqv1.TransactRequest) error { return rejection(connect.CodeAborted, "STALE_RECEIPT") }
+	server.onTransact = func(
+		*bbqv1.TransactRequest) error {
+		return rejection(connect.CodeAborted, "STALE_RECEIPT")
+	}
 	lost := make(chan error, 1)
 	working := begin(t, server.serve(t), func(ctx context.Context, job *Delivery) error {
 		err := job.AckAndPublish(ctx, "next", Message{})

@@ -69,7 +69,11 @@ impl Apply {
                 if !self.dry_run {
                     let failed = || {
                         let left = count - done;
-                        format!("{done} of {count} steps are done, {left} are not; fix this and apply the file again: {} {}", step.kind, step.name)
+                        format!(
+                            "{done} of {count} steps are done, {left} are not; fix this and apply the \
+                             file again: {} {}",
+                            step.kind, step.name
+                        )
                     };
                     step.apply(&client).await.with_context(failed)?;
                 }
@@ -243,7 +247,9 @@ impl ApplyStep {
         };
         let changes: Map<String, Value> = self.changes.iter().map(change).collect();
         let done = !dry_run && !matches!(self.operation, Operation::Nothing);
-        json!({"kind": self.kind, "name": self.name, "action": self.action(), "changes": changes, "done": done})
+        json!({
+            "kind": self.kind, "name": self.name, "action": self.action(), "changes": changes, "done": done,
+        })
     }
 }
 
@@ -356,7 +362,8 @@ mod tests {
         let Operation::UpdateQueue(settings) = step.operation else { panic!("expected an update") };
         assert_eq!(settings, backoff(2, 3.0, Some(10)));
         let none = changed(proto::QueueSettings::default());
-        let gone = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    retry_multiplier: 3.0 -> none";
+        let gone = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    \
+                    retry_multiplier: 3.0 -> none";
         assert_eq!(none.text(), gone);
     }
 

@@ -91,8 +91,8 @@ pub(super) fn grant(text: &str) -> Result<Grant, String> {
         // The server reads an empty pattern as all queues, which is unlikely to be the intent here.
         Some((permission, "")) => {
             return Err(format!(
-                "the queue pattern after the colon is empty; give `{permission}:NAME` or `{permission}:PREFIX*`, or `{permission}` \
-                 for every queue"
+                "the queue pattern after the colon is empty; give `{permission}:NAME` or \
+                 `{permission}:PREFIX*`, or `{permission}` for every queue"
             ));
         }
         Some((permission, queues)) => (permission, queues),

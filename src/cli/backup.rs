@@ -203,8 +203,8 @@ impl Check {
         let Findings { count, .. } = report.damage;
         if count > 0 {
             bail!(
-                "{shown} is damaged in {count} {places}; see above what to do about each. A backup can be restored into a new \
-                 directory (`bbq restore`)",
+                "{shown} is damaged in {count} {places}; see above what to do about each. A backup can be \
+                 restored into a new directory (`bbq restore`)",
                 places = if count == 1 { "place" } else { "places" }
             );
         }
@@ -217,7 +217,8 @@ fn finding_text(title: &str, Finding { file, place, what, advice }: &Finding) ->
 }
 
 fn finding_json(kind: &str, Finding { file, place, what, advice }: &Finding) -> Value {
-    json!({ "kind": kind, "file": file.display().to_string(), "location": place, "problem": what, "advice": advice })
+    let file = file.display().to_string();
+    json!({ "kind": kind, "file": file, "location": place, "problem": what, "advice": advice })
 }
 
 fn summary_text(report: &Report, shown: &str) -> String {

@@ -71,33 +71,20 @@ impl ClusterCommand {
             return force_new(data_dir, &mut output).await;
         }
         with_client(global, async |client| match self {
-            Self::Invite => {
-                let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
-                print_stderr(format_args!(
-                    "run this on the new node within an hour; the join token gives full access, so keep it secret:"
-                ));
-                let json = object([("join_token", join_token.clone().into()), ("expires_at", wire_time(expires_at).into())]);
-                output.record(format_args!("bbq serve --data-dir {} --join {join_token}", directory(node)), &json.into())
+            Self::Invite => invite(&client, &mut output).await,
+            Self::Status { wait: false, .. } => {
+                print_status(&client.with_deadline(STATUS_DEADLINE).cluster().await?, &mut output)
             }
-            Self::Status { wait, timeout } => {
-                let status = if wait {
-                    let waiting = wait_until_healthy(&client);
-                    match timeout {
-                        None => waiting.await?,
-                        Some(limit) => tokio::time::timeout(limit, waiting).await.context(
-                            "the cluster is not ready in time (--timeout); `bbq cluster status` shows which node is missing",
-                        )??,
-                    }
-                } else {
-                    client.with_deadline(STATUS_DEADLINE).cluster().await?
+            Self::Status { wait: true, timeout } => {
+                let healthy = wait_until_healthy(&client);
+                let status = match timeout {
+                    None => healthy.await?,
+                    Some(limit) => tokio::time::timeout(limit, healthy).await.context(
+                        "the cluster is not ready in time (--timeout); `bbq cluster status` shows which \
+                         node is missing",
+                    )??,
                 };
-                let rows = status.nodes.iter().map(|node| (cells(node), json(node).into())).collect::<Vec<_>>();
-                let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
-                output.rows(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
-                if !rows.is_empty() {
-                    print_stderr(format_args!("{}", describe_tolerance(&status)));
-                }
-                Ok(())
+                print_status(&status, &mut output)
             }
             Self::TransferLeader { node } => {
                 client.transfer_leader(node.unwrap_or_default()).await?;
@@ -108,12 +95,35 @@ impl ClusterCommand {
             }
             Self::Remove { node } => {
                 client.remove_node(node).await?;
-                output.record(format_args!("node {node} was removed from the cluster"), &json!({"removed": node}))
+                output.record(
+                    format_args!("node {node} was removed from the cluster"),
+                    &json!({"removed": node}),
+                )
             }
             Self::ForceNew { .. } => Ok(()),
         })
         .await
     }
+}
+
+async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> {
+    let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
+    print_stderr(
+        "run this on the new node within an hour; the join token gives full access, so keep it secret:",
+    );
+    let command = format!("bbq serve --data-dir {} --join {join_token}", directory(node));
+    let json = object([("join_token", join_token.into()), ("expires_at", wire_time(expires_at).into())]);
+    output.record(command, &json.into())
+}
+
+fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
+    let rows = status.nodes.iter().map(|node| (cells(node), json(node).into())).collect::<Vec<_>>();
+    let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
+    output.rows(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
+    if !rows.is_empty() {
+        print_stderr(describe_tolerance(status));
+    }
+    Ok(())
 }
 
 async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
@@ -126,7 +136,8 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
         "the other nodes were removed: never start them again, and give new nodes an empty data directory"
     ));
     let text = format!(
-        "node {node} is now the only node, with the log up to index {last}; start it: bbq serve --data-dir {shown}"
+        "node {node} is now the only node, with the log up to index {last}; start it: \
+         bbq serve --data-dir {shown}"
     );
     output.record(text, &json!({"node": node, "last_index": last, "data_dir": shown.to_string()}))
 }
@@ -169,8 +180,8 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
         {
             is_hint_shown = true;
             print_stderr(format_args!(
-                "if node {number} is permanently lost: bbq cluster remove {number}",
-                number = node.id
+                "if node {id} is permanently lost: bbq cluster remove {id}",
+                id = node.id
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -185,13 +196,13 @@ fn is_healthy(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> 
 /// Describes the first thing that `--wait` is still waiting for.
 fn pending(status: &proto::GetClusterResponse) -> Option<String> {
     if let Some(node) = status.nodes.iter().find(|node| !is_healthy(node, status)) {
-        let (number, address) = (node.id, &node.address);
+        let (id, address) = (node.id, &node.address);
         return Some(if node.reachable && node.disk_low {
-            format!("node {number} ({address}): its disk is nearly full")
+            format!("node {id} ({address}): its disk is nearly full")
         } else if node.reachable {
-            format!("node {number} ({address}): it is catching up")
+            format!("node {id} ({address}): it is catching up")
         } else {
-            format!("node {number} ({address}): it is unreachable")
+            format!("node {id} ({address}): it is unreachable")
         });
     }
     // One node may remain a learner, to keep the number of voters odd.

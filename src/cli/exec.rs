@@ -113,9 +113,9 @@ fn attributes(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
         let part = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         format!("BBQ_ATTR_{}", key.chars().map(part).collect::<String>())
     };
-    let possible = attributes.iter().filter(|(_, value)| !value.contains('\0'));
-    let in_order: BTreeMap<_, _> = possible.collect();
-    in_order.into_iter().map(|(key, value)| (name(key), value.clone())).collect()
+    let representable = attributes.iter().filter(|(_, value)| !value.contains('\0'));
+    let sorted: BTreeMap<_, _> = representable.collect();
+    sorted.into_iter().map(|(key, value)| (name(key), value.clone())).collect()
 }
 
 /// Runs the `--exec` command for each message, and settles the message by its exit code.
@@ -279,7 +279,7 @@ mod tests {
     // Only the integration tests spawn commands. Between fork and exec, a child of this process would hold
     // the file locks of other tests' stores.
 
-    fn named(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+    fn variables_of(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         let map: HashMap<_, _> =
             pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
         attributes(&map)
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn attributes_become_variables_unless_they_contain_nul() {
-        let variables = named(&[("content-type", "a b"), ("nul", "a\0b"), ("größe", "5")]);
+        let variables = variables_of(&[("content-type", "a b"), ("nul", "a\0b"), ("größe", "5")]);
         let expected = [("BBQ_ATTR_CONTENT_TYPE", "a b"), ("BBQ_ATTR_GR__E", "5")];
         assert_eq!(variables, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
@@ -296,7 +296,8 @@ mod tests {
     #[test]
     fn the_last_of_colliding_attribute_keys_wins() {
         for _ in 0..20 {
-            let variables = named(&[("a-b", "1"), ("a.b", "2"), ("a_b", "3"), ("A_B", "0"), ("a b", "4")]);
+            let variables =
+                variables_of(&[("a-b", "1"), ("a.b", "2"), ("a_b", "3"), ("A_B", "0"), ("a b", "4")]);
             assert!(variables.iter().all(|(name, _)| name == "BBQ_ATTR_A_B"), "{variables:?}");
             assert_eq!(variables.last().map(|(_, value)| value.as_str()), Some("3"));
         }

@@ -53,7 +53,8 @@ pub(super) struct Peek {
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
     /// The most messages to show
-    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = integer::<u32>(1..=u32::MAX.into()),
+    #[arg(long, value_name = "COUNT", default_value_t = 10,
+        value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     count: u32,
     /// Continue from the page token that an earlier peek printed
@@ -226,7 +227,8 @@ mod tests {
         });
         assert_eq!(cells, ["7", "leased", "2", "", "k", "3", "", "hello"]);
         let expected = json!({
-            "sequence": 7, "state": "leased", "attempt": 2, "body": "hello", "ordering_key": "k", "priority": 3,
+            "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
+            "ordering_key": "k", "priority": 3,
         });
         assert_eq!(json, expected);
     }

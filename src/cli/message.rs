@@ -37,7 +37,8 @@ pub(super) struct SelectionArgs {
     /// The queue
     queue: String,
     /// The messages' sequence numbers
-    #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX), conflicts_with_all = ["state", "attributes"])]
+    #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX),
+        conflicts_with_all = ["state", "attributes"])]
     messages: Vec<u64>,
     /// All messages in this state
     #[arg(long, value_enum)]

@@ -36,9 +36,8 @@ const BODY_BYTES_MAX: u64 = 256 << 20;
 const UNCONFIRMED_MAX: usize = 10_000;
 
 #[derive(Debug, Args)]
-#[command(
-    override_usage = "bbq publish [OPTIONS] <QUEUE> [BODY]...\n       bbq publish [OPTIONS] --topic <TOPIC> [BODY]..."
-)]
+#[command(override_usage = "bbq publish [OPTIONS] <QUEUE> [BODY]...\n       \
+                      bbq publish [OPTIONS] --topic <TOPIC> [BODY]...")]
 pub(super) struct Publish {
     /// The queue; omit it with --topic
     #[arg(required_unless_present = "topic", value_name = "QUEUE")]
@@ -79,7 +78,8 @@ struct Properties {
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     delay: Option<Duration>,
     /// How long each message may wait for a consumer
-    #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
+    #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = duration,
+        allow_hyphen_values = true)]
     time_to_live: Option<Duration>,
     /// Store the message only once within the queue's deduplication window; needs a single message
     #[arg(
@@ -135,8 +135,8 @@ impl Publish {
         }
         let other = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
         let message = format!(
-            "the argument '--deduplication-id <ID>' cannot be used with {other}: only the first message would be stored; \
-             publish each with its own id"
+            "the argument '--deduplication-id <ID>' cannot be used with {other}: only the first message \
+             would be stored; publish each with its own id"
         );
         Err(usage_error(ErrorKind::ArgumentConflict, message).into())
     }

@@ -29,7 +29,8 @@ pub(super) struct Redrive {
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
     messages: Vec<u64>,
     /// The most messages to move [default: all]
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
     count: Option<u64>,
     /// Only messages that came from this queue
     #[arg(long, value_name = "QUEUE", default_value = "", hide_default_value = true)]
@@ -92,7 +93,7 @@ impl Redrive {
         // Drawn on standard error, if that is a terminal.
         let bar = ProgressBar::no_length().with_style(ProgressStyle::default_bar());
         let mut moved = 0;
-        while let Some(progress) = updates.next().await.with_context(|| were_moved(moved))? {
+        while let Some(progress) = updates.next().await.with_context(|| moved_so_far(moved))? {
             moved = progress.moved;
             bar.set_length(progress.moved.saturating_add(progress.remaining));
             bar.set_position(progress.moved);
@@ -128,7 +129,7 @@ impl Remaining {
         self.ready + self.busy
     }
     /// Returns a heading and one line per reason, or nothing if the queue is empty.
-    fn reasons(&self, wanted: &str, target: &str) -> Vec<String> {
+    fn reasons(&self, source_filter: &str, target: &str) -> Vec<String> {
         if self.left() == 0 {
             return Vec::new();
         }
@@ -140,16 +141,17 @@ impl Remaining {
         }
         for (source, Origin { count, is_gone }) in &self.by_source {
             let reason = match source {
-                None if wanted.is_empty() && target.is_empty() => {
+                None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
                 }
                 None => "published there directly".to_owned(),
-                Some(source) if !wanted.is_empty() && source != wanted => {
-                    format!("from {source}, and --source is {wanted}")
+                Some(source) if !source_filter.is_empty() && source != source_filter => {
+                    format!("from {source}, and --source is {source_filter}")
                 }
                 Some(source) if *is_gone && target.is_empty() => {
                     format!(
-                        "from {source}, which is gone; --target QUEUE moves them elsewhere, or create it again"
+                        "from {source}, which is gone; --target QUEUE moves them elsewhere, or \
+                         create it again"
                     )
                 }
                 Some(source) => {
@@ -163,7 +165,7 @@ impl Remaining {
 }
 
 /// Says how many messages were moved before the failure.
-fn were_moved(moved: u64) -> String {
+fn moved_so_far(moved: u64) -> String {
     format!("{} moved", counted_was(moved, "message"))
 }
 

@@ -35,7 +35,8 @@ pub(super) struct SettingsArgs {
     #[serde(deserialize_with = "field::duration")]
     lease_duration: Option<Duration>,
     /// Dead-letter a message after this many attempts; 0 for no limit
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
+        allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_attempts: Option<u32>,
     /// The delay before the second attempt; 0s for none [default: none]
@@ -58,7 +59,8 @@ pub(super) struct SettingsArgs {
     #[serde(deserialize_with = "field::duration")]
     time_to_live: Option<Duration>,
     /// The most messages the queue may hold; 0 for no limit
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(0..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(0..=u64::MAX),
+        allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::count")]
     max_messages: Option<u64>,
     /// The most bytes the queue may hold, such as 64MiB; 0 for no limit

@@ -128,7 +128,8 @@ pub(super) struct Receive {
         allow_negative_numbers = true)]
     max: u32,
     /// How long to wait for the first message, up to 60s
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true, default_value = "0s")]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true,
+        default_value = "0s")]
     wait: Duration,
     /// How long each lease lasts, 1s to 12h [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]

@@ -42,7 +42,8 @@ pub(super) struct Subscribe {
     ///
     /// If the process is killed earlier, its messages may stay leased until their leases expire. Without
     /// --count, they are requeued when the server notices the disconnect.
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
     count: Option<u64>,
     /// Do not ack: messages stay leased until the command exits, and then return to the queue
     #[arg(long, conflicts_with = "exec")]
@@ -60,7 +61,8 @@ pub(super) struct Subscribe {
         allow_hyphen_values = true)]
     grace: Duration,
     /// The most messages leased at once [default: 100; with --exec, the value of --parallel]
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
+        allow_negative_numbers = true)]
     max_in_flight: Option<u32>,
     /// How long each lease lasts, 1s to 12h; extended as long as needed [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]

@@ -47,7 +47,8 @@ pub(super) struct CreateTokenArgs {
     grants: Vec<proto::Grant>,
     /// Instead of a secret, accept client certificates with this SPIFFE ID or DNS name, such as
     /// 'spiffe://prod/ns/mail/*' or '*.example.com'
-    #[arg(long = "for", value_name = "PATTERN", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long = "for", value_name = "PATTERN",
+        value_parser = clap::builder::NonEmptyStringValueParser::new())]
     certificate: Option<String>,
     /// How long the token is valid [default: forever, or the server's maximum]
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]

@@ -71,14 +71,17 @@ impl TopicSubcommand {
                 output.record(format_args!("topic {name} is deleted"), &json!({"deleted": name}))
             }
             Self::Bind(binding) => {
-                let (topic, queue, wire) = binding.parts();
-                client.create_binding(&topic, wire.clone()).await?;
-                output.record(format_args!("queue {queue} is bound to {topic}"), &binding_json(&topic, &wire))
+                let (topic, queue, binding_proto) = binding.parts();
+                client.create_binding(&topic, binding_proto.clone()).await?;
+                output.record(
+                    format_args!("queue {queue} is bound to {topic}"),
+                    &binding_json(&topic, &binding_proto),
+                )
             }
             Self::Unbind(binding) => {
-                let (topic, queue, wire) = binding.parts();
-                client.delete_binding(&topic, wire.clone()).await?;
-                let json = json!({"unbound": binding_json(&topic, &wire)});
+                let (topic, queue, binding_proto) = binding.parts();
+                client.delete_binding(&topic, binding_proto.clone()).await?;
+                let json = json!({"unbound": binding_json(&topic, &binding_proto)});
                 output.record(format_args!("queue {queue} is unbound from {topic}"), &json)
             }
         })

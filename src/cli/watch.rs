@@ -56,10 +56,12 @@ pub(super) struct WatchArgs {
     #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "name")]
     prefix: String,
     /// How often to report, 100ms to 1h
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true, default_value = "1s")]
+    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true,
+        default_value = "1s")]
     interval: Duration,
     /// Exit after this many reports
-    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
     count: Option<u64>,
 }
 

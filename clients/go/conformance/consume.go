@@ -70,7 +70,8 @@ func cancel(w *fixture) {
 	var again []*bbq.Delivery
 	for sequence := uint64(4); sequence <= 10; sequence++ {
 		delivery := w.next(second)
-		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)}, [2]uint64{sequence, 2})
+		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)},
+			[2]uint64{sequence, 2})
 		again = append(again, delivery)
 	}
 	for _, delivery := range again[:6] {
@@ -82,7 +83,8 @@ func cancel(w *fixture) {
 		must(other.Close())
 		third := w.subscribe(0)
 		delivery := w.next(third)
-		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)}, [2]uint64{10, attempt})
+		same("what comes back", [2]uint64{delivery.Sequence, uint64(delivery.Attempt)},
+			[2]uint64{10, attempt})
 		if time.Since(since) < atOnce {
 			must(delivery.Ack(w.ctx))
 			break

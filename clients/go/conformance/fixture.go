@@ -123,7 +123,8 @@ func (w *fixture) counts(ready, leased uint64) {
 }
 
 func (w *fixture) consumers(count uint64) {
-	w.until(fmt.Sprintf("%d consumers", count), func(stats *bbqv1.QueueStats) bool { return stats.GetConsumers() == count })
+	w.until(fmt.Sprintf("%d consumers", count),
+		func(stats *bbqv1.QueueStats) bool { return stats.GetConsumers() == count })
 }
 
 // until polls the queue's stats until fact holds.

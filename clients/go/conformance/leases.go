@@ -76,7 +76,8 @@ func staleReceipt(w *fixture) {
 	failed, ok := errors.AsType[*bbq.ReceiptError](second.Ack(w.ctx))
 	same("whether the ack is refused", ok, true)
 	same("the ack", *failed, bbq.ReceiptError{Receipt: second.Receipt, Reason: "SUPERSEDED"})
-	_, err := w.client.Queues.Transact(w.ctx, &bbqv1.TransactRequest{Acks: []*bbqv1.AckRequest{{Queue: w.queue, Receipts: old}}})
+	_, err := w.client.Queues.Transact(w.ctx,
+		&bbqv1.TransactRequest{Acks: []*bbqv1.AckRequest{{Queue: w.queue, Receipts: old}}})
 	refused("transact", err, connect.CodeAborted, "STALE_RECEIPT")
 	must(current.Ack(w.ctx))
 }

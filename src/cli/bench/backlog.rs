@@ -21,10 +21,12 @@ use super::{BenchDurability, TargetArgs};
 #[derive(Debug, Args)]
 pub(super) struct Backlog {
     /// The number of messages
-    #[arg(long, default_value_t = 1_000_000, value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 1_000_000, value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
     messages: u64,
     /// The size of each body in bytes
-    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(0..=4 << 20), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(0..=4 << 20),
+        allow_negative_numbers = true)]
     size: u32,
     /// The kind of message bodies
     #[arg(long, value_enum, default_value_t = Bodies::Text)]
@@ -105,7 +107,15 @@ impl Backlog {
                 while body.len() < size {
                     let (id, customer, cents): (u128, u32, u16) = random.random();
                     let order = format!(
-                        r#"{{"order_id":"{id:032x}","number":{number},"customer_id":{customer},"currency":"EUR","amount_cents":{cents},"items":[{{"sku":"A-{}","quantity":{}}}],"status":"created"}}"#,
+                        concat!(
+                            r#"{{"order_id":"{:032x}","number":{},"customer_id":{},"currency":"EUR","#,
+                            r#""amount_cents":{},"items":[{{"sku":"A-{}","quantity":{}}}],"#,
+                            r#""status":"created"}}"#,
+                        ),
+                        id,
+                        number,
+                        customer,
+                        cents,
                         cents % 977,
                         1 + cents % 5,
                     );

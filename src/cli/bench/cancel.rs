@@ -26,10 +26,12 @@ pub(super) struct Cancel {
     #[arg(long, default_value = "bench-cancel")]
     queue: String,
     /// The number of rounds
-    #[arg(long, default_value_t = 200, value_parser = integer::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 200, value_parser = integer::<u32>(1..=u32::MAX.into()),
+        allow_negative_numbers = true)]
     rounds: u32,
     /// The number of messages leased to the stream
-    #[arg(long, default_value_t = 10, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 10, value_parser = integer::<u32>(1..=10_000),
+        allow_negative_numbers = true)]
     held: u32,
     #[command(flatten)]
     target_args: TargetArgs,

@@ -67,7 +67,8 @@ impl BenchServer {
         let stats = made.stats.unwrap_or_default();
         if stats.ready + stats.leased > 0 {
             bail!(
-                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or name another with --queue"
+                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or name another \
+                 with --queue"
             );
         }
         Ok(())

@@ -41,10 +41,12 @@ pub(super) struct Workload {
     #[arg(long, default_value = "bench")]
     queue: String,
     /// The total number of messages
-    #[arg(long, default_value_t = 200_000, value_parser = integer::<u64>(1..=u64::MAX), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 200_000, value_parser = integer::<u64>(1..=u64::MAX),
+        allow_negative_numbers = true)]
     messages: u64,
     /// The size of each body in bytes, at least 8
-    #[arg(long, default_value_t = 1024, value_parser = integer::<u32>(8..=4 << 20), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 1024, value_parser = integer::<u32>(8..=4 << 20),
+        allow_negative_numbers = true)]
     size: u32,
     /// The number of producers, each with its own connection
     #[arg(long, default_value_t = 4, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
@@ -53,7 +55,8 @@ pub(super) struct Workload {
     #[arg(long, default_value_t = 4, value_parser = integer::<u32>(1..=1000), allow_negative_numbers = true)]
     consumers: u32,
     /// The most unconfirmed messages per producer, and unacked messages per consumer
-    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(1..=10_000), allow_negative_numbers = true)]
+    #[arg(long, default_value_t = 256, value_parser = integer::<u32>(1..=10_000),
+        allow_negative_numbers = true)]
     window: u32,
     /// The total messages per second [default: unlimited]
     #[arg(long, value_parser = positive, allow_negative_numbers = true)]
@@ -158,14 +161,14 @@ impl Workload {
     }
 
     fn options(&self) -> PublisherOptions {
-        let standard = PublisherOptions::default();
+        let defaults = PublisherOptions::default();
         let batch =
-            self.batch.map_or(standard.call_messages_max, |batch| usize::try_from(batch).unwrap_or(1));
+            self.batch.map_or(defaults.call_messages_max, |batch| usize::try_from(batch).unwrap_or(1));
         PublisherOptions {
             call_messages_max: batch,
             calls_in_flight: usize::try_from(self.calls).unwrap_or(1),
             unconfirmed_max: self.window,
-            ..standard
+            ..defaults
         }
     }
 }

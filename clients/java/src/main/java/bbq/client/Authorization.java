@@ -18,7 +18,8 @@ import java.time.Duration;
  * <p>An unusable token file is an error in the constructor. After that, the last good token stays in use.
  */
 final class Authorization implements ClientInterceptor {
-  static final Metadata.Key<String> HEADER = Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+  static final Metadata.Key<String> HEADER =
+      Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   /** How long a token from a file is used before the file is read again. */
   private static final Duration AGE_MAX = Duration.ofSeconds(1);
 
@@ -32,7 +33,8 @@ final class Authorization implements ClientInterceptor {
   }
 
   @Override
-  public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+  public <Q,
+      R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
     Metadata headers = new Metadata();
     String current = tokenAt(System.nanoTime());
     if (current != null) {

@@ -25,7 +25,8 @@ final class Backoff {
     Duration rest = left.minus(requested);
     Duration delay = delay(error);
     Duration longest = requested.plus(rest.dividedBy(2));
-    return rest.compareTo(ATTEMPT_MIN) <= 0 ? Optional.empty() : Optional.of(delay.compareTo(longest) < 0 ? delay : longest);
+    return rest.compareTo(ATTEMPT_MIN) <= 0
+        ? Optional.empty() : Optional.of(delay.compareTo(longest) < 0 ? delay : longest);
   }
 
   void reset() {

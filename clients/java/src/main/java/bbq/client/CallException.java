@@ -42,7 +42,8 @@ public final class CallException extends BbqException {
    * @param connectFailure no connection could be established
    * @param isPermanent a retry would fail in the same way, whatever the status code
    */
-  private record FailureInfo(String reason, Duration retryAfter, boolean unprocessed, boolean connectFailure, boolean isPermanent)
+  private record FailureInfo(
+      String reason, Duration retryAfter, boolean unprocessed, boolean connectFailure, boolean isPermanent)
       implements Serializable {
     static final FailureInfo NONE = new FailureInfo(null, null, false, false, false);
     static final FailureInfo UNPROCESSED = new FailureInfo(null, null, true, false, false);
@@ -74,7 +75,8 @@ public final class CallException extends BbqException {
     boolean unsent = status.getCause() instanceof Unsent;
     Throwable cause = unsent ? status.getCause().getCause() : status.getCause();
     // grpc-java reports UNKNOWN if the connection breaks while it writes a request.
-    Status.Code code = cause instanceof ClosedChannelException || isReset(status) ? Status.Code.UNAVAILABLE : status.getCode();
+    Status.Code code = cause instanceof ClosedChannelException
+        || isReset(status) ? Status.Code.UNAVAILABLE : status.getCode();
     String reason = null;
     Duration retryAfter = null;
     for (Any detail : statusDetails(error)) {
@@ -95,13 +97,15 @@ public final class CallException extends BbqException {
     boolean connectFailure = unsent && code == Status.Code.UNAVAILABLE;
     boolean notStarted = "DRAINING".equals(reason) || "NO_LEADER".equals(reason);
     boolean rejected = notStarted || isRejection(code, reason != null || retryAfter != null);
-    FailureInfo info = new FailureInfo(reason, retryAfter, unsent || rejected, connectFailure, isCertificateError(cause));
+    FailureInfo info =
+        new FailureInfo(reason, retryAfter, unsent || rejected, connectFailure, isCertificateError(cause));
     return new CallException(code, message(status, cause, info), info, error);
   }
 
   /** A full connection attempt timed out, so the server did nothing. */
   static CallException unreachable(String url, Duration attempt) {
-    String message = "cannot reach " + url + ": no answer within " + attempt.toSeconds() + " s; is the server running there?";
+    String message = "cannot reach " + url + ": no answer within " + attempt.toSeconds()
+        + " s; is the server running there?";
     return new CallException(Status.Code.UNAVAILABLE, message, FailureInfo.CONNECT_FAILURE, null);
   }
 
@@ -113,18 +117,21 @@ public final class CallException extends BbqException {
 
   /** The producer's window of unconfirmed Publish calls stayed full until the deadline. */
   static CallException tooManyCalls(int max) {
-    String message = max + " Publish calls are unconfirmed, which is the limit, and none completed before the deadline";
+    String message =
+        max + " Publish calls are unconfirmed, which is the limit, and none completed before the deadline";
     return new CallException(Status.Code.DEADLINE_EXCEEDED, message, FailureInfo.UNPROCESSED, null);
   }
 
   /** The client or publisher was already closed, so nothing was sent. */
   static CallException closed(String what) {
-    return new CallException(Status.Code.CANCELLED, "the " + what + " was closed", FailureInfo.UNPROCESSED_AND_PERMANENT, null);
+    return new CallException(
+        Status.Code.CANCELLED, "the " + what + " was closed", FailureInfo.UNPROCESSED_AND_PERMANENT, null);
   }
 
   /** The client was closed while the call was in flight. */
   static CallException closedInFlight(Throwable cause) {
-    return new CallException(Status.Code.CANCELLED, "the client was closed before the response arrived", FailureInfo.PERMANENT, cause);
+    return new CallException(Status.Code.CANCELLED, "the client was closed before the response arrived",
+        FailureInfo.PERMANENT, cause);
   }
 
   /** Returns a copy that is not marked unprocessed, because an earlier attempt may have taken effect. */
@@ -134,7 +141,8 @@ public final class CallException extends BbqException {
 
   /** Returns a copy whose message says whether anything was stored. For calls that publish. */
   CallException withStorageOutcome() {
-    String stored = isUnprocessed() ? "; nothing was stored" : "; it is not known whether anything was stored";
+    String stored =
+        isUnprocessed() ? "; nothing was stored" : "; it is not known whether anything was stored";
     return new CallException(code, getMessage() + stored, info, getCause());
   }
 
@@ -227,7 +235,8 @@ public final class CallException extends BbqException {
   /** Whether the server uses this code only for calls that changed nothing. */
   private static boolean isRejection(Status.Code code, boolean hasDetails) {
     return switch (code) {
-      case INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, UNAUTHENTICATED, FAILED_PRECONDITION, ABORTED, OUT_OF_RANGE,
+      case INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, UNAUTHENTICATED,
+          FAILED_PRECONDITION, ABORTED, OUT_OF_RANGE,
           UNIMPLEMENTED -> true;
       // Without details, gRPC itself may have raised it because the response was too large.
       case RESOURCE_EXHAUSTED -> hasDetails;
@@ -253,10 +262,13 @@ public final class CallException extends BbqException {
       message += ": " + causeMessage;
     }
     // TLS alerts come from the server, so an alert is about the client's certificate.
-    if (info.isPermanent() && causeMessage != null && (causeMessage.contains("_ALERT_") || causeMessage.contains("Received fatal alert"))) {
-      message += "; the server refused the profile's `client_certificate`: it may be missing, expired, revoked or from another authority";
+    if (info.isPermanent() && causeMessage != null
+        && (causeMessage.contains("_ALERT_") || causeMessage.contains("Received fatal alert"))) {
+      message += "; the server refused the profile's `client_certificate`: "
+          + "it may be missing, expired, revoked or from another authority";
     } else if (info.isPermanent()) {
-      message += "; the profile's `ca` did not sign this server's certificate, or the certificate does not name this host";
+      message += "; the profile's `ca` did not sign this server's certificate, "
+          + "or the certificate does not name this host";
     } else if (root instanceof ConnectException || root instanceof FileNotFoundException) {
       message += "; is the server running? start it with `bbq serve`";
     }

@@ -42,7 +42,8 @@ final class Certificates extends SslContext {
 
   private synchronized SslContext current() {
     try {
-      PemFiles now = new PemFiles(Profile.pem(profile.ca()), Profile.pem(profile.clientCertificate()), Profile.pem(profile.clientKey()));
+      PemFiles now = new PemFiles(Profile.pem(profile.ca()), Profile.pem(profile.clientCertificate()),
+          Profile.pem(profile.clientKey()));
       if (!now.equals(pems)) {
         context = build(now);
         pems = now;
@@ -75,7 +76,8 @@ final class Certificates extends SslContext {
     }
   }
 
-  private static boolean matches(PrivateKey key, X509Certificate certificate) throws GeneralSecurityException {
+  private static boolean matches(PrivateKey key, X509Certificate certificate)
+      throws GeneralSecurityException {
     Signature signature = Signature.getInstance(switch (key.getAlgorithm()) {
       case "RSA" -> "SHA256withRSA";
       case "EC", "ECDSA" -> "SHA256withECDSA";
@@ -113,7 +115,8 @@ final class Certificates extends SslContext {
 
   @Override
   @SuppressWarnings("deprecation")
-  public io.grpc.netty.shaded.io.netty.handler.ssl.ApplicationProtocolNegotiator applicationProtocolNegotiator() {
+  public io.grpc.netty.shaded.io.netty.handler.ssl.ApplicationProtocolNegotiator
+      applicationProtocolNegotiator() {
     return context.applicationProtocolNegotiator();
   }
 

@@ -66,7 +66,8 @@ public final class Client implements AutoCloseable {
   private final Map<String, Settler> settlers = new ConcurrentHashMap<>();
 
   /** The work that {@code close} must drain. Shared by all clients of one connection. */
-  private record Outstanding(Set<Settler> settlers, Set<Publisher> publishers, Set<Subscription> subscriptions) {
+  private record Outstanding(
+      Set<Settler> settlers, Set<Publisher> publishers, Set<Subscription> subscriptions) {
     Outstanding() {
       this(ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet(), ConcurrentHashMap.newKeySet());
     }
@@ -130,7 +131,8 @@ public final class Client implements AutoCloseable {
    */
   public void ensureQueue(String name, QueueSettings settings) {
     try {
-      CreateQueueRequest request = CreateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).build();
+      CreateQueueRequest request =
+          CreateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).build();
       admin(calls -> calls.createQueue(request));
       return;
     } catch (CallException error) {
@@ -139,10 +141,12 @@ public final class Client implements AutoCloseable {
       }
     }
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(name).build();
-    FieldMask changes = settings.differencesFrom(admin(calls -> calls.getQueue(request)).getQueue().getSettings());
+    FieldMask changes =
+        settings.differencesFrom(admin(calls -> calls.getQueue(request)).getQueue().getSettings());
     if (changes.getPathsCount() > 0) {
       UpdateQueueRequest update =
-          UpdateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).setUpdateMask(changes).build();
+          UpdateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).setUpdateMask(changes)
+              .build();
       admin(calls -> calls.updateQueue(update));
     }
   }
@@ -164,13 +168,15 @@ public final class Client implements AutoCloseable {
    * every key.
    */
   public void createBinding(String topic, String queue, String pattern) {
-    CreateBindingRequest request = CreateBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
+    CreateBindingRequest request =
+        CreateBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
     admin(calls -> calls.createBinding(request));
   }
 
   /** Deletes the binding that has exactly this queue and pattern. */
   public void deleteBinding(String topic, String queue, String pattern) {
-    DeleteBindingRequest request = DeleteBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
+    DeleteBindingRequest request =
+        DeleteBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
     admin(calls -> calls.deleteBinding(request));
   }
 
@@ -244,9 +250,11 @@ public final class Client implements AutoCloseable {
    */
   public List<PublishResponse> transact(TransactRequest request) {
     TransactRequest withId =
-        request.getTransactionId().isEmpty() ? request.toBuilder().setTransactionId(RandomId.generate()).build() : request;
+        request.getTransactionId().isEmpty()
+            ? request.toBuilder().setTransactionId(RandomId.generate()).build() : request;
     try {
-      return connection.unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, deadline).getPublishesList();
+      return connection.unary(QueueServiceGrpc.getTransactMethod(), withId, RetryPolicy.TRANSACTION, deadline)
+          .getPublishesList();
     } catch (CallException error) {
       throw error.withStorageOutcome();
     }
@@ -285,7 +293,8 @@ public final class Client implements AutoCloseable {
 
   /** Opens a subscription, a stream of leased messages that reconnects by itself. */
   public Subscription subscribe(String queue, SubscribeOptions options) {
-    return Subscription.open(this, connection, settler(queue), options, outstanding.subscriptions(), deadline);
+    return Subscription.open(
+        this, connection, settler(queue), options, outstanding.subscriptions(), deadline);
   }
 
   /**
@@ -293,7 +302,8 @@ public final class Client implements AutoCloseable {
    * or an empty list. Their leases last for the queue's lease duration and are not extended automatically.
    */
   public List<Delivery> receive(String queue, int max, Duration wait) {
-    return receive(ReceiveRequest.newBuilder().setQueue(queue).setMaxMessages(max).setWait(Times.wire(wait)).build());
+    return receive(
+        ReceiveRequest.newBuilder().setQueue(queue).setMaxMessages(max).setWait(Times.wire(wait)).build());
   }
 
   /** Like {@link #receive(String, int, Duration)}, with access to every field of the request. */
@@ -411,7 +421,8 @@ public final class Client implements AutoCloseable {
     }
   }
 
-  private static <T> CompletableFuture<?>[] futures(Collection<T> all, Function<T, CompletableFuture<Void>> future) {
+  private static <T> CompletableFuture<?>[] futures(
+      Collection<T> all, Function<T, CompletableFuture<Void>> future) {
     return all.stream().map(future).toArray(CompletableFuture[]::new);
   }
 
@@ -452,6 +463,7 @@ public final class Client implements AutoCloseable {
   }
 
   private Settler settler(String queue) {
-    return settlers.computeIfAbsent(queue, name -> new Settler(this, outstanding.settlers(), name, connection.calls));
+    return settlers.computeIfAbsent(
+        queue, name -> new Settler(this, outstanding.settlers(), name, connection.calls));
   }
 }

@@ -105,7 +105,8 @@ final class Connection {
    * on the submitting thread, where its call fails.
    */
   final ExecutorService calls = new ThreadPoolExecutor(
-      0, Integer.MAX_VALUE, 60, TimeUnit.SECONDS, new SynchronousQueue<>(), daemon("bbq-call"), (call, pool) -> call.run());
+      0, Integer.MAX_VALUE, 60, TimeUnit.SECONDS, new SynchronousQueue<>(), daemon("bbq-call"),
+          (call, pool) -> call.run());
   final ScheduledExecutorService timer = Executors.newSingleThreadScheduledExecutor(daemon("bbq-timer"));
   final Nodes nodes;
   /** The timeout of one connection attempt. */
@@ -164,7 +165,8 @@ final class Connection {
       CallException error = tryConnect(left(end)).orElse(null);
       if (error == null) {
         try {
-          CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(left(end).toNanos(), TimeUnit.NANOSECONDS);
+          CallOptions options =
+              CallOptions.DEFAULT.withDeadlineAfter(left(end).toNanos(), TimeUnit.NANOSECONDS);
           return ClientCalls.blockingUnaryCall(channel, method, options, request);
         } catch (StatusRuntimeException failed) {
           error = error(failed);
@@ -174,7 +176,8 @@ final class Connection {
       if (firstUnknownAt == null && !error.isUnprocessed()) {
         firstUnknownAt = started;
       }
-      Duration since = firstUnknownAt == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - firstUnknownAt);
+      Duration since =
+          firstUnknownAt == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - firstUnknownAt);
       if (!policy.allows(error) || delay.isEmpty() || !policy.allowsAfter(since.plus(delay.get()))) {
         throw firstUnknownAt == null ? error : error.afterUnknownOutcome();
       }
@@ -195,7 +198,7 @@ final class Connection {
     }
     long end = System.nanoTime() + timeout.toNanos();
     Client.awaitQuietly(timeout, nodes.choose());
-    ManagedChannel node = nodes.inUse();
+    ManagedChannel node = nodes.currentChannel();
     if (node.getState(false) == ConnectivityState.READY) {
       return Optional.empty();
     }
@@ -208,7 +211,8 @@ final class Connection {
       ClientCalls.blockingUnaryCall(node, PROBE, options, new byte[0]);
       return Optional.empty();
     } catch (StatusRuntimeException failed) {
-      return closed ? Optional.of(CallException.closed("client")) : probeFailure(node, CallException.from(failed), hasTime);
+      return closed ? Optional.of(CallException.closed("client")) : probeFailure(
+          node, CallException.from(failed), hasTime);
     }
   }
 
@@ -232,7 +236,8 @@ final class Connection {
       return Optional.of(CallException.unreachable(url, attemptMax));
     }
     // Any other status is a response, or an error that the real call will report. CANCELLED is an interrupt.
-    return error.isConnectFailure() || error.code() == Status.Code.CANCELLED ? Optional.of(error) : Optional.empty();
+    return error.isConnectFailure()
+        || error.code() == Status.Code.CANCELLED ? Optional.of(error) : Optional.empty();
   }
 
   /** Starts a call and requests its first response. The caller requests further ones and cancels the call. */
@@ -245,7 +250,7 @@ final class Connection {
 
   /** Resets grpc-java's reconnect backoff, because this client applies its own. */
   void reconnect() {
-    Nodes.reconnect(nodes.inUse());
+    Nodes.reconnect(nodes.currentChannel());
   }
 
   CallException error(StatusRuntimeException failed) {
@@ -318,13 +323,15 @@ final class Connection {
     String url = profile.url();
     if (url.startsWith("unix:")) {
       String path = url.replaceFirst("^unix:(//)?", "");
-      return target(null, Grpc.newChannelBuilder("unix:" + path, InsecureChannelCredentials.create()).overrideAuthority("localhost"));
+      return target(null, Grpc.newChannelBuilder("unix:" + path, InsecureChannelCredentials.create())
+          .overrideAuthority("localhost"));
     }
     URI uri = parse(profile);
     int port = uri.getPort() == -1 ? PORT : uri.getPort();
     String host = uri.getHost();
     if (uri.getScheme().equals("https")) {
-      return target(host + ":" + port, Grpc.newChannelBuilderForAddress(host, port, certificates.credentials()));
+      return target(
+          host + ":" + port, Grpc.newChannelBuilderForAddress(host, port, certificates.credentials()));
     }
     if (!host.matches("localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]")) {
       throw invalidProfile(profile, "http would send everything in the clear; it is for loopback only");

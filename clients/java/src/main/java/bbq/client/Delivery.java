@@ -170,7 +170,8 @@ public final class Delivery {
       settlement = done;
     }
     try {
-      Published published = sending.during(() -> Published.of(transact(request.build(), sending).getResults(0)));
+      Published published =
+          sending.during(() -> Published.of(transact(request.build(), sending).getResults(0)));
       done.complete(null);
       release();
       return published;
@@ -185,7 +186,8 @@ public final class Delivery {
 
   private PublishResponse transact(TransactRequest request, Tracing.Span span) {
     boolean inBatchWindow = transactor != null && System.nanoTime() - batchUntil < 0;
-    return inBatchWindow && Transactor.isBatchable(request) ? transactor.transact(request, span) : client.transact(request).get(0);
+    return inBatchWindow && Transactor.isBatchable(request)
+        ? transactor.transact(request, span) : client.transact(request).get(0);
   }
 
   void batchTransactionsWith(Transactor shared, Duration within) {

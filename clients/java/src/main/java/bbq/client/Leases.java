@@ -62,7 +62,8 @@ final class Leases {
   private long nextTickAt = Long.MAX_VALUE;
 
   /** {@code length} is the requested lease duration, or null for the queue's. */
-  Leases(Extender extender, Duration length, ScheduledExecutorService timer, Executor calls, LongSupplier clock) {
+  Leases(Extender extender, Duration length, ScheduledExecutorService timer, Executor calls,
+      LongSupplier clock) {
     this.extender = extender;
     this.length = (length == null ? LEASE_MIN : length).toNanos();
     this.timer = timer;
@@ -133,7 +134,7 @@ final class Leases {
   void tick() {
     long now = clock.getAsLong();
     List<String> expired = new ArrayList<>();
-    List<String> extendAt = new ArrayList<>();
+    List<String> due = new ArrayList<>();
     long duration;
     synchronized (this) {
       nextTickAt = Long.MAX_VALUE;
@@ -142,27 +143,28 @@ final class Leases {
         if (lease.isExpired(now)) {
           expired.add(receipt);
         } else if (lease.extendAt <= now + duration / 8) {
-          extendAt.add(receipt);
+          due.add(receipt);
           lease.extendAt = now + duration / 2;
         }
       });
     }
     markLost(expired);
     scheduleNextTick();
-    if (!extendAt.isEmpty()) {
-      extend(extendAt, now, duration);
+    if (!due.isEmpty()) {
+      extend(due, now, duration);
     }
   }
 
   /** The server starts the new lease after {@code now}, so counting from {@code now} is conservative. */
-  private void extend(List<String> extendAt, long now, long duration) {
+  private void extend(List<String> due, long now, long duration) {
     try {
-      markLost(extender.extend(extendAt, Duration.ofNanos(duration)).stream().map(ReceiptFailure::getReceipt).toList());
-      extendAt.forEach(receipt -> extended(receipt, now, Duration.ofNanos(duration)));
+      markLost(
+          extender.extend(due, Duration.ofNanos(duration)).stream().map(ReceiptFailure::getReceipt).toList());
+      due.forEach(receipt -> extended(receipt, now, Duration.ofNanos(duration)));
     } catch (BbqException failed) {
       long retryAt = clock.getAsLong() + duration / 8;
       synchronized (this) {
-        extendAt.stream().map(held::get).filter(lease -> lease != null).forEach(lease -> lease.extendAt = retryAt);
+        due.stream().map(held::get).filter(lease -> lease != null).forEach(lease -> lease.extendAt = retryAt);
       }
       scheduleNextTick();
     }
@@ -183,7 +185,8 @@ final class Leases {
     }
     nextTickAt = at;
     try {
-      tickTask = timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
+      tickTask =
+          timer.schedule(() -> calls.execute(this::tick), at - clock.getAsLong(), TimeUnit.NANOSECONDS);
     } catch (RejectedExecutionException closed) {
       // The client is closed, and so are its subscriptions.
       nextTickAt = Long.MAX_VALUE;

@@ -36,9 +36,11 @@ final class Nodes extends Channel {
   /** The timeout of one pass over all nodes. Slower nodes keep connecting and can win the next pass. */
   static final Duration SEARCH_TIMEOUT = Duration.ofSeconds(2);
   /** The response header that names the leader. It is empty if the node cannot reach one. */
-  private static final Metadata.Key<String> LEADER = Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> LEADER =
+      Metadata.Key.of("bbq-leader", Metadata.ASCII_STRING_MARSHALLER);
   /** The response header that lists all nodes, as comma-separated {@code host:port}. */
-  private static final Metadata.Key<String> NODES = Metadata.Key.of("bbq-nodes", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> NODES =
+      Metadata.Key.of("bbq-nodes", Metadata.ASCII_STRING_MARSHALLER);
   /** The most addresses accepted from that header. */
   private static final int DISCOVERED_MAX = 16;
 
@@ -195,7 +197,7 @@ final class Nodes extends Channel {
     return nodes.get((nodes.indexOf(node) + 1) % nodes.size());
   }
 
-  ManagedChannel inUse() {
+  ManagedChannel currentChannel() {
     return current.get().channel;
   }
 
@@ -204,11 +206,12 @@ final class Nodes extends Channel {
    * tried becomes current, and its calls report the error.
    */
   synchronized CompletableFuture<Void> choose() {
-    if (choice.isDone() && all.size() > 1 && inUse().getState(false) != ConnectivityState.READY) {
+    if (choice.isDone() && all.size() > 1 && currentChannel().getState(false) != ConnectivityState.READY) {
       Node first = next;
       CompletableFuture<Node> found = new CompletableFuture<>();
       connectAny(first, all.size(), found).thenRun(() -> found.complete(first));
-      choice = found.completeOnTimeout(first, SEARCH_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS).thenAccept(this::use);
+      choice = found.completeOnTimeout(first, SEARCH_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS)
+          .thenAccept(this::use);
     }
     return choice;
   }
@@ -249,7 +252,7 @@ final class Nodes extends Channel {
       case IDLE, CONNECTING -> {
         CompletableFuture<Void> changed = new CompletableFuture<>();
         node.notifyWhenStateChanged(state, () -> changed.complete(null));
-        yield changed.thenCompose(updated -> connected(node));
+        yield changed.thenCompose(ignored -> connected(node));
       }
     };
   }
@@ -263,7 +266,7 @@ final class Nodes extends Channel {
 
   @Override
   public String authority() {
-    return inUse().authority();
+    return currentChannel().authority();
   }
 
   @Override

@@ -69,7 +69,8 @@ final class OpenTelemetryTracing extends Tracing {
     List<Message> injectInto(List<Message> messages) {
       Map<String, String> carrier = new HashMap<>();
       propagator().inject(context, carrier, Map::put);
-      return carrier.isEmpty() ? messages : messages.stream().map(message -> withContext(message, carrier)).toList();
+      return carrier.isEmpty()
+          ? messages : messages.stream().map(message -> withContext(message, carrier)).toList();
     }
 
     @Override
@@ -80,13 +81,15 @@ final class OpenTelemetryTracing extends Tracing {
     @Override
     void recordReceived(List<Delivery> deliveries) {
       span().setAttribute("messaging.batch.message_count", deliveries.size());
-      deliveries.stream().map(delivery -> creationContext(delivery.attributes())).filter(SpanContext::isValid).forEach(span()::addLink);
+      deliveries.stream().map(delivery -> creationContext(delivery.attributes())).filter(SpanContext::isValid)
+          .forEach(span()::addLink);
     }
 
     @Override
     void end(Throwable error) {
       if (error != null) {
-        String reason = error instanceof CallException failed ? failed.reason().orElse(failed.code().name()) : error.getClass().getName();
+        String reason = error instanceof CallException failed
+            ? failed.reason().orElse(failed.code().name()) : error.getClass().getName();
         span().setAttribute("error.type", reason);
         span().setStatus(StatusCode.ERROR, String.valueOf(error.getMessage()));
       }
@@ -113,7 +116,8 @@ final class OpenTelemetryTracing extends Tracing {
     if (!GlobalOpenTelemetry.isSet()) {
       return super.send(destination, messages, isBatch);
     }
-    List<SpanContext> own = messages.stream().map(message -> creationContext(message.attributes())).filter(SpanContext::isValid).toList();
+    List<SpanContext> own = messages.stream().map(message -> creationContext(message.attributes()))
+        .filter(SpanContext::isValid).toList();
     boolean isAllOwn = !own.isEmpty() && own.size() == messages.size();
     SpanBuilder span = span(isAllOwn ? SpanKind.CLIENT : SpanKind.PRODUCER, "send", "send", destination);
     own.forEach(span::addLink);
@@ -139,12 +143,14 @@ final class OpenTelemetryTracing extends Tracing {
 
   @Override
   Span process(Delivery delivery) {
-    return GlobalOpenTelemetry.isSet() ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery) : super.process(delivery);
+    return GlobalOpenTelemetry.isSet()
+        ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery) : super.process(delivery);
   }
 
   @Override
   Span settle(String how, Delivery delivery) {
-    return GlobalOpenTelemetry.isSet() ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery) : super.settle(how, delivery);
+    return GlobalOpenTelemetry.isSet()
+        ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery) : super.settle(how, delivery);
   }
 
   @Override
@@ -152,13 +158,15 @@ final class OpenTelemetryTracing extends Tracing {
     if (!GlobalOpenTelemetry.isSet()) {
       return super.settleAll(how, queue, count);
     }
-    SpanBuilder span = span(SpanKind.CLIENT, "settle", how, queue).setAttribute("messaging.batch.message_count", count);
+    SpanBuilder span =
+        span(SpanKind.CLIENT, "settle", how, queue).setAttribute("messaging.batch.message_count", count);
     return begin(span, Context.current());
   }
 
   @Override
   Span of(Message message) {
-    return GlobalOpenTelemetry.isSet() ? new Traced(context(Context.root(), message.attributes())) : super.of(message);
+    return GlobalOpenTelemetry.isSet()
+        ? new Traced(context(Context.root(), message.attributes())) : super.of(message);
   }
 
   @Override
@@ -237,7 +245,8 @@ final class OpenTelemetryTracing extends Tracing {
    */
   private static final class ContextInterceptor implements ClientInterceptor {
     @Override
-    public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+    public <Q,
+        R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
       ClientCall<Q, R> call = next.newCall(method, options);
       if (method.getType() != MethodDescriptor.MethodType.UNARY || !GlobalOpenTelemetry.isSet()) {
         return call;

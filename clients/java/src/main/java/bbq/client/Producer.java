@@ -36,13 +36,15 @@ final class Producer {
     try {
       long sequence = begin(end);
       try {
-        request.setProducerId(id).setRequestSequence(sequence).setFirstUnconfirmedSequence(firstUnconfirmed());
+        request.setProducerId(id).setRequestSequence(sequence)
+            .setFirstUnconfirmedSequence(firstUnconfirmed());
         Duration left = Duration.ofNanos(Math.max(end - System.nanoTime(), 1));
         List<PublishResult> results = connection
             .unary(QueueServiceGrpc.getPublishMethod(), request.build(), RetryPolicy.PUBLISH, left)
             .getResultsList();
         if (results.size() != request.getMessagesCount()) {
-          throw new CallException(Status.Code.INTERNAL, "the server's response does not have one result per message");
+          throw new CallException(
+              Status.Code.INTERNAL, "the server's response does not have one result per message");
         }
         return results.stream().map(Published::of).toList();
       } finally {

@@ -24,7 +24,8 @@ import java.util.stream.Stream;
  * @param tokenFile the path of a file that contains the token, instead of {@code token}
  */
 public record Profile(
-    String url, String ca, String token, String clientCertificate, String clientKey, String transport, String tokenFile) {
+    String url, String ca, String token, String clientCertificate, String clientKey, String transport,
+        String tokenFile) {
   /** The default path for {@link #find}, where {@code bbq serve} writes its profile. */
   public static final String PATH = "bbq-data/client.toml";
 
@@ -43,7 +44,8 @@ public record Profile(
   }
 
   /** Creates a profile without a token file. */
-  public Profile(String url, String ca, String token, String clientCertificate, String clientKey, String transport) {
+  public Profile(
+      String url, String ca, String token, String clientCertificate, String clientKey, String transport) {
     this(url, ca, token, clientCertificate, clientKey, transport, null);
   }
 
@@ -83,7 +85,8 @@ public record Profile(
     } catch (IOException error) {
       String why = error.getMessage().lines().findFirst().orElse("it cannot be read");
       throw new ProfileException(
-          "cannot read the profile " + path + ": " + why + "; `bbq serve` writes one into its data directory");
+          "cannot read the profile " + path + ": " + why
+              + "; `bbq serve` writes one into its data directory");
     }
     for (Map.Entry<String, JsonNode> entry : table.properties()) {
       String key = entry.getKey();
@@ -120,7 +123,8 @@ public record Profile(
     String chosen = environment.getOrDefault(VARIABLE, "");
     if (chosen.isEmpty() && !Files.exists(Path.of(PATH))) {
       throw new ProfileException(
-          "there is no profile at ./" + PATH + "; start a server here with `bbq serve`, or name a profile with " + VARIABLE);
+          "there is no profile at ./" + PATH
+              + "; start a server here with `bbq serve`, or name a profile with " + VARIABLE);
     }
     Profile profile = load(Path.of(chosen.isEmpty() ? PATH : chosen));
     String file = environment.getOrDefault(TOKEN_FILE_VARIABLE, "");

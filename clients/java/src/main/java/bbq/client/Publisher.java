@@ -157,7 +157,8 @@ public final class Publisher implements AutoCloseable {
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
     while (!waiting.isEmpty()) {
-      bytes += CodedOutputStream.computeMessageSize(PublishRequest.MESSAGES_FIELD_NUMBER, waiting.peek().message().wire());
+      bytes += CodedOutputStream.computeMessageSize(
+          PublishRequest.MESSAGES_FIELD_NUMBER, waiting.peek().message().wire());
       boolean full = batch.size() >= options.callMessagesMax() || bytes > options.callBytesMax();
       if (full && !batch.isEmpty()) {
         break;

@@ -86,7 +86,8 @@ public final class QueueSettings {
 
   /** How long a lease lasts unless it is extended: 1 s to 12 h, 30 s by default. */
   public QueueSettings leaseDuration(Duration lease) {
-    return with(bbq.v1.QueueSettings.LEASE_DURATION_FIELD_NUMBER, wire.toBuilder().setLeaseDuration(Times.wire(lease)));
+    return with(bbq.v1.QueueSettings.LEASE_DURATION_FIELD_NUMBER,
+        wire.toBuilder().setLeaseDuration(Times.wire(lease)));
   }
 
   /**
@@ -116,7 +117,8 @@ public final class QueueSettings {
 
   /** The queue that receives dead letters. Empty, the default, means none. */
   public QueueSettings deadLetterQueue(String queue) {
-    return with(bbq.v1.QueueSettings.DEAD_LETTER_QUEUE_FIELD_NUMBER, wire.toBuilder().setDeadLetterQueue(queue));
+    return with(
+        bbq.v1.QueueSettings.DEAD_LETTER_QUEUE_FIELD_NUMBER, wire.toBuilder().setDeadLetterQueue(queue));
   }
 
   /** A message expires if it is not delivered within this time. Null, the default, means never. */
@@ -156,7 +158,8 @@ public final class QueueSettings {
 
   /** Whether only one consumer at a time gets messages while the others stand by. False by default. */
   public QueueSettings singleActiveConsumer(boolean single) {
-    return with(bbq.v1.QueueSettings.SINGLE_ACTIVE_CONSUMER_FIELD_NUMBER, wire.toBuilder().setSingleActiveConsumer(single));
+    return with(bbq.v1.QueueSettings.SINGLE_ACTIVE_CONSUMER_FIELD_NUMBER,
+        wire.toBuilder().setSingleActiveConsumer(single));
   }
 
   /** Whether delivery is paused. A paused queue still accepts messages. False by default. */

@@ -104,7 +104,8 @@ final class Settler {
     try {
       // The call belongs to the trace of its first receipt.
       List<ReceiptFailure> failures = entries.get(0).span().within(() ->
-          how.isPresent() ? client.nackInSpan(queue, receipts, how.get()) : client.ackInSpan(queue, receipts));
+          how.isPresent()
+              ? client.nackInSpan(queue, receipts, how.get()) : client.ackInSpan(queue, receipts));
       Map<String, ReceiptFailure> failed = new HashMap<>();
       failures.forEach(failure -> failed.put(failure.getReceipt(), failure));
       for (Entry entry : entries) {

@@ -72,7 +72,8 @@ final class Signals {
   private static Object handle(String name, Object signalHandler) throws ReflectiveOperationException {
     Class<?> signal = Class.forName("sun.misc.Signal");
     Object named = signal.getConstructor(String.class).newInstance(name);
-    return signal.getMethod("handle", signal, Class.forName("sun.misc.SignalHandler")).invoke(null, named, signalHandler);
+    return signal.getMethod("handle", signal, Class.forName("sun.misc.SignalHandler"))
+        .invoke(null, named, signalHandler);
   }
 
   private static Object signalHandler() throws ReflectiveOperationException {

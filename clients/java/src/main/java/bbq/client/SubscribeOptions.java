@@ -13,7 +13,8 @@ import java.time.Duration;
  *     null means the queue's lease duration
  * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes
  */
-public record SubscribeOptions(int maxInFlight, long maxInFlightBytes, int concurrency, Duration lease, String consumerName) {
+public record SubscribeOptions(
+    int maxInFlight, long maxInFlightBytes, int concurrency, Duration lease, String consumerName) {
   /** The defaults. */
   public SubscribeOptions() {
     this(0, 0, 1, null, "");

@@ -69,7 +69,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** Whether a failure to connect is retried. True for workers, and after the first stream has opened. */
   private boolean retriesConnect;
 
-  private Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all) {
+  private Subscription(Client client, Connection connection, Settler settler, SubscribeOptions options,
+      Set<Subscription> all) {
     this.client = client;
     this.connection = connection;
     this.settler = settler;
@@ -77,17 +78,20 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     this.all = all;
     // An extension is sent at half the lease, so a later response would come too late.
     Leases.Extender extender =
-        (receipts, length) -> client.withDeadline(length.dividedBy(2)).extend(settler.queue(), receipts, length);
+        (receipts, length) ->
+            client.withDeadline(length.dividedBy(2)).extend(settler.queue(), receipts, length);
     this.leases = new Leases(extender, options.lease(), connection.timer, connection.calls, System::nanoTime);
     all.add(this);
   }
 
   /** Opens a subscription, waiting up to {@code deadline} for the server to accept it. */
   static Subscription open(
-      Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all, Duration deadline) {
+      Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all,
+      Duration deadline) {
     connection.connect(deadline);
     Subscription subscription = new Subscription(client, connection, settler, options, all);
-    CompletableFuture<Void> opened = subscription.start().opened.orTimeout(deadline.toNanos(), TimeUnit.NANOSECONDS);
+    CompletableFuture<Void> opened =
+        subscription.start().opened.orTimeout(deadline.toNanos(), TimeUnit.NANOSECONDS);
     try {
       Client.await(opened);
     } catch (BbqException failed) {
@@ -99,7 +103,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
   /** Opens a subscription in the background, retrying for as long as the server is unreachable. */
   static Subscription openInBackground(
-      Client client, Connection connection, Settler settler, SubscribeOptions options, Set<Subscription> all) {
+      Client client, Connection connection, Settler settler, SubscribeOptions options,
+      Set<Subscription> all) {
     Subscription subscription = new Subscription(client, connection, settler, options, all);
     subscription.retriesConnect = true;
     connection.nodes.choose().thenRun(subscription::start);
@@ -154,7 +159,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}. */
   @Override
   public Iterator<Delivery> iterator() {
-    return java.util.stream.Stream.generate(this::next).takeWhile(Optional::isPresent).map(Optional::get).iterator();
+    return java.util.stream.Stream.generate(this::next).takeWhile(Optional::isPresent).map(Optional::get)
+        .iterator();
   }
 
   /** Ends the subscription immediately. The server requeues all its messages, even those being processed. */
@@ -330,7 +336,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         return;
       }
       stream = null;
-      if (cause.allowsResubscribe() && !connection.isClosed() && (retriesConnect || !cause.isConnectFailure())) {
+      if (cause.allowsResubscribe() && !connection.isClosed()
+          && (retriesConnect || !cause.isConnectFailure())) {
         scheduleReconnect(from, cause);
         return;
       }
@@ -346,7 +353,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private void scheduleReconnect(Stream from, CallException cause) {
     retriesConnect = true;
     if (!from.opened.complete(null)) {
-      LOGGER.log(Level.INFO, "the subscription to " + settler.queue() + " was interrupted, reconnecting: " + cause.getMessage());
+      LOGGER.log(Level.INFO,
+          "the subscription to " + settler.queue() + " was interrupted, reconnecting: " + cause.getMessage());
     }
     if (System.nanoTime() - from.since >= STABLE.toNanos()) {
       backoff.reset();
@@ -394,7 +402,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
 
     @Override
     public void onClose(Status status, Metadata trailers) {
-      Status ending = status.isOk() ? Status.UNAVAILABLE.withDescription("the server ended the subscription") : status;
+      Status ending =
+          status.isOk() ? Status.UNAVAILABLE.withDescription("the server ended the subscription") : status;
       ended(this, connection.error(ending.asRuntimeException(trailers)));
     }
   }

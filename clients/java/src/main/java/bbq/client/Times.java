@@ -9,7 +9,8 @@ final class Times {
   private Times() {}
 
   static com.google.protobuf.Duration wire(Duration duration) {
-    return com.google.protobuf.Duration.newBuilder().setSeconds(duration.getSeconds()).setNanos(duration.getNano()).build();
+    return com.google.protobuf.Duration.newBuilder().setSeconds(duration.getSeconds())
+        .setNanos(duration.getNano()).build();
   }
 
   static Duration duration(com.google.protobuf.Duration wire) {

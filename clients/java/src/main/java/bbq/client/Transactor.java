@@ -35,7 +35,8 @@ final class Transactor {
 
   /** {@code alone} is set if the batch had no other transaction, so a rejection is about this one. */
   private record Transaction(
-      TransactRequest request, Tracing.Span span, long end, AtomicBoolean alone, CompletableFuture<PublishResponse> response) {
+      TransactRequest request, Tracing.Span span, long end, AtomicBoolean alone,
+          CompletableFuture<PublishResponse> response) {
     Duration left() {
       return Connection.left(end);
     }
@@ -59,37 +60,38 @@ final class Transactor {
 
   /** Runs a transaction that consists of exactly one ack and one publish. */
   PublishResponse transact(TransactRequest request, Tracing.Span span) {
-    Transaction own = new Transaction(request, span, System.nanoTime() + deadline.toNanos(), new AtomicBoolean(), new CompletableFuture<>());
+    Transaction transaction = new Transaction(request, span, System.nanoTime() + deadline.toNanos(),
+        new AtomicBoolean(), new CompletableFuture<>());
     try {
-      return submit(own);
+      return submit(transaction);
     } catch (CallException batchError) {
-      if (!batchError.isRejection() || (own.alone().get() && !batchError.isTransient())) {
+      if (!batchError.isRejection() || (transaction.alone().get() && !batchError.isTransient())) {
         throw batchError.withStorageOutcome();
       }
       try {
-        return call(List.of(own), RetryPolicy.TRANSACTION).get(0);
+        return call(List.of(transaction), RetryPolicy.TRANSACTION).get(0);
       } catch (CallException alone) {
         throw (batchError.isUnprocessed() ? alone : alone.afterUnknownOutcome()).withStorageOutcome();
       }
     }
   }
 
-  private PublishResponse submit(Transaction own) {
+  private PublishResponse submit(Transaction transaction) {
     if (Thread.currentThread().isInterrupted()) {
       throw Connection.interrupted();
     }
-    add(own);
-    Client.awaitQuietly(own.left(), own.response());
-    if (!own.response().isDone()) {
-      own.response().completeExceptionally(Thread.currentThread().isInterrupted()
+    add(transaction);
+    Client.awaitQuietly(transaction.left(), transaction.response());
+    if (!transaction.response().isDone()) {
+      transaction.response().completeExceptionally(Thread.currentThread().isInterrupted()
           ? Connection.interrupted()
           : new CallException(Status.Code.DEADLINE_EXCEEDED, "no response before the deadline"));
     }
-    return Client.await(own.response());
+    return Client.await(transaction.response());
   }
 
-  private synchronized void add(Transaction own) {
-    waiting.add(own);
+  private synchronized void add(Transaction transaction) {
+    waiting.add(transaction);
     if (!running) {
       running = true;
       connection.calls.execute(this::run);
@@ -134,11 +136,11 @@ final class Transactor {
   /** Sends a batch. The call is cancelled once all its handlers have stopped waiting. */
   private void send(List<Transaction> batch) {
     batch.get(0).alone().set(batch.size() == 1);
-    Context.CancellableContext calling = Context.ROOT.withCancellation();
+    Context.CancellableContext callContext = Context.ROOT.withCancellation();
     CompletableFuture.allOf(batch.stream().map(Transaction::response).toArray(CompletableFuture[]::new))
-        .whenComplete((done, error) -> calling.close());
+        .whenComplete((done, error) -> callContext.close());
     try {
-      List<PublishResponse> responses = calling.call(() -> call(batch, RetryPolicy.BATCHED_TRANSACTION));
+      List<PublishResponse> responses = callContext.call(() -> call(batch, RetryPolicy.BATCHED_TRANSACTION));
       expect(batch.size());
       for (int i = 0; i < batch.size(); i++) {
         batch.get(i).response().complete(responses.get(i));
@@ -149,7 +151,7 @@ final class Transactor {
   }
 
   /** The call belongs to the trace of the first transaction. */
-  private List<PublishResponse> call(List<Transaction> batch, RetryPolicy repeat) {
+  private List<PublishResponse> call(List<Transaction> batch, RetryPolicy policy) {
     TransactRequest.Builder request = TransactRequest.newBuilder().setTransactionId(RandomId.generate());
     AckRequest.Builder acks = request.addAcksBuilder();
     for (Transaction one : batch) {
@@ -158,7 +160,7 @@ final class Transactor {
     }
     Duration left = batch.get(batch.size() - 1).left();
     return batch.get(0).span()
-        .within(() -> connection.unary(QueueServiceGrpc.getTransactMethod(), request.build(), repeat, left))
+        .within(() -> connection.unary(QueueServiceGrpc.getTransactMethod(), request.build(), policy, left))
         .getPublishesList();
   }
 }

@@ -23,9 +23,11 @@ final class Unsent extends Exception {
   /** Sets this marker as the cause of calls that fail before a transport stream is created for them. */
   static final class Interceptor implements ClientInterceptor {
     @Override
-    public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+    public <Q,
+        R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
       SendTracker tracker = new SendTracker();
-      return new SimpleForwardingClientCall<>(next.newCall(method, options.withStreamTracerFactory(tracker))) {
+      return new SimpleForwardingClientCall<>(
+          next.newCall(method, options.withStreamTracerFactory(tracker))) {
         @Override
         public void start(Listener<R> listener, Metadata headers) {
           super.start(tracker.marked(listener), headers);
@@ -52,7 +54,8 @@ final class Unsent extends Exception {
       return new SimpleForwardingClientCallListener<>(listener) {
         @Override
         public void onClose(Status status, Metadata trailers) {
-          super.onClose(sent || status.isOk() ? status : status.withCause(new Unsent(status.getCause())), trailers);
+          super.onClose(sent
+              || status.isOk() ? status : status.withCause(new Unsent(status.getCause())), trailers);
         }
       };
     }

@@ -16,7 +16,8 @@ import java.time.Duration;
  *     that called {@code work} always stops it
  */
 public record WorkOptions(
-    int concurrency, int maxInFlight, Duration lease, String consumerName, Duration grace, boolean stopsOnSignals) {
+    int concurrency, int maxInFlight, Duration lease, String consumerName, Duration grace,
+        boolean stopsOnSignals) {
   /** Throws {@link IllegalArgumentException} if {@code concurrency} is below 1. */
   public WorkOptions {
     if (concurrency < 1) {

@@ -35,7 +35,8 @@ final class Worker {
   private boolean stopping;
   private BbqException error;
 
-  Worker(Client client, String queue, Subscription subscription, Transactor transactor, Handler handler, WorkOptions options) {
+  Worker(Client client, String queue, Subscription subscription, Transactor transactor, Handler handler,
+      WorkOptions options) {
     this.client = client;
     this.queue = queue;
     this.subscription = subscription;
@@ -177,7 +178,8 @@ final class Worker {
 
   /** Interrupts a handler that has outlasted the grace period. */
   private void interrupt(Attempt attempt) {
-    log(attempt.delivery, "is returned to the queue because its handler did not finish within the grace period", null);
+    log(attempt.delivery,
+        "is returned to the queue because its handler did not finish within the grace period", null);
     attempt.interrupt(Outcome.STOPPED);
   }
 

@@ -54,7 +54,8 @@ class AdminTest extends AdminServiceImplBase {
 
   @BeforeEach
   void serve() throws Exception {
-    server = Grpc.newServerBuilderForPort(0, InsecureServerCredentials.create()).addService(this).build().start();
+    server = Grpc.newServerBuilderForPort(0, InsecureServerCredentials.create()).addService(this).build()
+        .start();
     client = Client.connect(Profile.of("http://127.0.0.1:" + server.getPort(), null, null));
   }
 
@@ -92,7 +93,8 @@ class AdminTest extends AdminServiceImplBase {
 
   @Test
   void aStreamHasNoDeadlineAndNoHeartbeats() {
-    Iterator<WatchStatsResponse> reports = client.withDeadline(Duration.ofSeconds(5)).admin(calls -> calls.watchStats(WATCH));
+    Iterator<WatchStatsResponse> reports =
+        client.withDeadline(Duration.ofSeconds(5)).admin(calls -> calls.watchStats(WATCH));
     assertTrue(reports.next().getTruncated());
     assertFalse(reports.hasNext());
     assertEquals(List.of("watch without a deadline"), List.copyOf(made));
@@ -101,7 +103,8 @@ class AdminTest extends AdminServiceImplBase {
   @Test
   void ensureQueueUpdatesTheGivenSettingsThatDiffer() {
     present = bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
-    client.ensureQueue("q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
+    client.ensureQueue(
+        "q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
     assertEquals(List.of("create", "get", "update lease_duration paused"), List.copyOf(made));
     made.clear();
     client.ensureQueue("q", new QueueSettings().maxAttempts(5));
@@ -117,7 +120,8 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void updateQueue(UpdateQueueRequest request, StreamObserver<UpdateQueueResponse> answer) {
-    answer("update " + String.join(" ", request.getUpdateMask().getPathsList()), answer, UpdateQueueResponse.getDefaultInstance());
+    answer("update " + String.join(" ", request.getUpdateMask().getPathsList()), answer,
+        UpdateQueueResponse.getDefaultInstance());
   }
 
   @Override
@@ -131,7 +135,8 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void getQueue(GetQueueRequest request, StreamObserver<GetQueueResponse> answer) {
-    answer("get", answer, GetQueueResponse.newBuilder().setQueue(Queue.newBuilder().setSettings(present)).build());
+    answer("get", answer,
+        GetQueueResponse.newBuilder().setQueue(Queue.newBuilder().setSettings(present)).build());
   }
 
   @Override

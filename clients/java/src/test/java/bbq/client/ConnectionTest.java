@@ -27,8 +27,10 @@ class ConnectionTest {
 
   @Test
   void connectFailsWithoutAServer() {
-    CallException error = unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(UNREACHABLE, Duration.ZERO));
-    assertTrue(error.getMessage().contains("is the server running? start it with `bbq serve`"), error.getMessage());
+    CallException error =
+        unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(UNREACHABLE, Duration.ZERO));
+    assertTrue(
+        error.getMessage().contains("is the server running? start it with `bbq serve`"), error.getMessage());
   }
 
   @Test
@@ -60,8 +62,10 @@ class ConnectionTest {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress())) {
       for (String scheme : new String[] {"http", "https"}) {
         Profile profile = Profile.of(scheme + "://127.0.0.1:" + silent.getLocalPort(), null, null);
-        CallException error = unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(profile, Duration.ZERO));
-        String expected = "cannot reach " + profile.url() + ": no answer within 10 s; is the server running there?";
+        CallException error =
+            unprocessed(Status.Code.UNAVAILABLE, () -> Client.connect(profile, Duration.ZERO));
+        String expected =
+            "cannot reach " + profile.url() + ": no answer within 10 s; is the server running there?";
         assertEquals(expected, error.getMessage());
       }
     }
@@ -70,11 +74,14 @@ class ConnectionTest {
   @Test
   void aCallWithoutAConnectionByItsDeadlineIsUnprocessed() throws Exception {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
-        Client client = Client.connectLazily(Profile.of("https://127.0.0.1:" + silent.getLocalPort(), null, null))) {
+        Client client =
+            Client.connectLazily(Profile.of("https://127.0.0.1:" + silent.getLocalPort(), null, null))) {
       Client hasty = client.withDeadline(Duration.ofMillis(50));
-      String publishing = unprocessed(Status.Code.DEADLINE_EXCEEDED, () -> hasty.publish("q", "x")).getMessage();
+      String publishing =
+          unprocessed(Status.Code.DEADLINE_EXCEEDED, () -> hasty.publish("q", "x")).getMessage();
       assertTrue(publishing.endsWith("before the deadline; nothing was stored"), publishing);
-      String subscribing = unprocessed(Status.Code.DEADLINE_EXCEEDED, () -> hasty.subscribe("q")).getMessage();
+      String subscribing =
+          unprocessed(Status.Code.DEADLINE_EXCEEDED, () -> hasty.subscribe("q")).getMessage();
       assertTrue(subscribing.endsWith("before the deadline"), subscribing);
     }
   }
@@ -91,7 +98,8 @@ class ConnectionTest {
 
   @Test
   void aRejectedCertificateFailsSubscriptionsAndCallsWithoutARetry() throws Exception {
-    try (Server server = Server.secure("ours"); Server other = Server.secure("another"); Proxy proxy = new Proxy(server.port())) {
+    try (Server server = Server.secure("ours"); Server other = Server.secure("another"); Proxy proxy =
+        new Proxy(server.port())) {
       Profile profile = Profile.of("https://127.0.0.1:" + proxy.port(), Server.pem("ours.pem"), null);
       try (Client client = Client.connect(profile);
           Subscription subscription = client.subscribe("q")) {
@@ -115,7 +123,9 @@ class ConnectionTest {
           assertThrows(ExecutionException.class, () -> cut.get(60, TimeUnit.SECONDS)).getCause();
       assertEquals(Status.Code.CANCELLED, error.code());
       assertFalse(error.isUnprocessed());
-      assertEquals("the client was closed before the response arrived; it is not known whether anything was stored", error.getMessage());
+      assertEquals(
+          "the client was closed before the response arrived; it is not known whether anything was stored",
+          error.getMessage());
       unprocessed(Status.Code.CANCELLED, () -> client.publish("q", "x"));
       unprocessed(Status.Code.CANCELLED, () -> client.publisher("q").publish("x"));
       server.gate.countDown();
@@ -124,7 +134,8 @@ class ConnectionTest {
 
   @Test
   void aNodeThatRefusesConnectionsIsSkipped() throws Exception {
-    try (Server server = Server.open(); Client client = Client.connect(nodes("http://127.0.0.1:1", server), Duration.ZERO)) {
+    try (Server server = Server.open(); Client client =
+        Client.connect(nodes("http://127.0.0.1:1", server), Duration.ZERO)) {
       assertEquals(1, client.publish("q", "x"));
     }
   }
@@ -133,7 +144,8 @@ class ConnectionTest {
   void theNextNodeIsTriedInParallelWithASilentOne() throws Exception {
     try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
         Server server = Server.open();
-        Client client = Client.connect(nodes("https://127.0.0.1:" + silent.getLocalPort(), server), Duration.ZERO)) {
+        Client client =
+            Client.connect(nodes("https://127.0.0.1:" + silent.getLocalPort(), server), Duration.ZERO)) {
       assertEquals(1, client.publish("q", "x"));
     }
   }
@@ -216,12 +228,14 @@ class ConnectionTest {
   /** The deadline may pass between two connection attempts or during one. */
   private static void unconnected(Executable call) {
     CallException error = assertThrows(CallException.class, call);
-    assertTrue(Set.of(Status.Code.UNAVAILABLE, Status.Code.DEADLINE_EXCEEDED).contains(error.code()), error.getMessage());
+    assertTrue(Set.of(Status.Code.UNAVAILABLE, Status.Code.DEADLINE_EXCEEDED).contains(error.code()),
+        error.getMessage());
     assertTrue(error.isUnprocessed(), error.getMessage());
   }
 
   private static void refused(CallException error) {
-    assertTrue(error.getMessage().contains("the profile's `ca` did not sign this server's certificate"), error.getMessage());
+    assertTrue(error.getMessage().contains("the profile's `ca` did not sign this server's certificate"),
+        error.getMessage());
     assertFalse(Connection.RetryPolicy.IDEMPOTENT.allows(error));
   }
 }

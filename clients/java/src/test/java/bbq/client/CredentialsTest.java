@@ -24,7 +24,8 @@ class CredentialsTest {
 
   @Test
   void aProfileHasOneUsableToken() throws IOException {
-    assertThrows(ProfileException.class, () -> new Profile("https://a", null, "t", null, null, "auto", "token"));
+    assertThrows(
+        ProfileException.class, () -> new Profile("https://a", null, "t", null, null, "auto", "token"));
     String path = write("client.toml", "url = 'https://a'\ntoken = 't'");
     for (String file : List.of("missing", write("empty", "\n"), write("long", "two\nlines"))) {
       Profile profile = Profile.find(Map.of("BBQ_PROFILE", path, "BBQ_TOKEN_FILE", file));
@@ -37,7 +38,8 @@ class CredentialsTest {
   void aTokenFileIsReadAgainAfterASecond() throws Exception {
     write("token", "old\n");
     Profile profile = Profile.load(Path.of(write("client.toml", "url = 'https://a'\ntoken_file = 'token'")));
-    try (Server server = Server.open(); Client client = Client.connect(profile.withUrl("http://127.0.0.1:" + server.port()))) {
+    try (Server server = Server.open(); Client client =
+        Client.connect(profile.withUrl("http://127.0.0.1:" + server.port()))) {
       client.publish("q", "x");
       assertEquals("Bearer old", server.authorization);
     }
@@ -52,7 +54,8 @@ class CredentialsTest {
 
   @Test
   void aNewConnectionHasTheLastGoodCertificates() throws Exception {
-    try (Server old = Server.mutual("ours"); Server renewed = Server.mutual("another"); Proxy proxy = new Proxy(old.port());
+    try (Server old = Server.mutual("ours"); Server renewed = Server.mutual("another"); Proxy proxy =
+        new Proxy(old.port());
         Client client = Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + proxy.port()))) {
       client.publish("q", "x");
       for (String key : List.of("another", "ours")) {
@@ -67,7 +70,8 @@ class CredentialsTest {
 
   @Test
   void aRefusedClientCertificateIsNamed() {
-    var alert = new SSLException("error:10000415:SSL routines:OPENSSL_internal:SSLV3_ALERT_CERTIFICATE_EXPIRED");
+    var alert =
+        new SSLException("error:10000415:SSL routines:OPENSSL_internal:SSLV3_ALERT_CERTIFICATE_EXPIRED");
     String said = CallException.from(Status.UNAVAILABLE.withCause(alert).asRuntimeException()).getMessage();
     assertTrue(said.contains("`client_certificate`") && !said.contains("`ca`"), said);
   }

@@ -17,7 +17,8 @@ class ProfileTest {
 
   @Test
   void pathsAreRelativeToTheProfileAndInlinePemIsKept() throws IOException {
-    Profile profile = load("url = \"https://a\"\nca = \"ca.pem\"\nclient_key = \"-----BEGIN X\"\ntoken = \"secret\"\n");
+    Profile profile =
+        load("url = \"https://a\"\nca = \"ca.pem\"\nclient_key = \"-----BEGIN X\"\ntoken = \"secret\"\n");
     assertEquals(directory.resolve("ca.pem").toString(), profile.ca());
     assertEquals("-----BEGIN X", profile.clientKey());
     assertFalse(profile.toString().contains("secret"));
@@ -36,7 +37,8 @@ class ProfileTest {
   @Test
   void eachOfSeveralAddressesIsChecked() {
     Client.connectLazily(Profile.of("https://a, https://b:7001", null, null)).close();
-    wrong("the profile for http://example.org: ", () -> Client.connect(Profile.of("https://a,http://example.org", null, null)));
+    wrong("the profile for http://example.org: ",
+        () -> Client.connect(Profile.of("https://a,http://example.org", null, null)));
     wrong("must be https", () -> Client.connect(Profile.of("https://a,", null, null)));
   }
 

@@ -99,8 +99,10 @@ final class Proxy implements AutoCloseable {
         byte[] payload = frames.readNBytes(lengthAndType >>> 8);
         Integer code = (byte) lengthAndType == DATA ? resets.poll() : null;
         ByteBuffer frame = code == null
-            ? ByteBuffer.allocate(9 + payload.length).putInt(lengthAndType).put(flags).putInt(stream).put(payload)
-            : ByteBuffer.allocate(9 + 4).putInt(4 << 8 | RST_STREAM).put((byte) 0).putInt(stream).putInt(code);
+            ? ByteBuffer.allocate(9 + payload.length).putInt(lengthAndType).put(flags).putInt(stream)
+                .put(payload)
+            : ByteBuffer.allocate(9 + 4).putInt(4 << 8 | RST_STREAM).put((byte) 0).putInt(stream)
+                .putInt(code);
         to.getOutputStream().write(frame.array());
       }
     }

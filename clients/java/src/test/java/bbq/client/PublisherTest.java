@@ -48,7 +48,8 @@ class PublisherTest {
       var confirmed = Stream.of("a", "b", "bad", "d", "e").map(publisher::publish).toList();
       server.gate.countDown();
       assertEquals("1", outcome(first));
-      assertEquals(List.of("2", "3", reason, "4", "5"), confirmed.stream().map(PublisherTest::outcome).toList());
+      assertEquals(
+          List.of("2", "3", reason, "4", "5"), confirmed.stream().map(PublisherTest::outcome).toList());
       assertEquals(5, server.publishes.stream().mapToInt(List::size).max().orElse(0));
       CallException error = assertThrows(CallException.class, publisher::flush);
       assertEquals(reason, error.reason().orElseThrow());
@@ -65,7 +66,8 @@ class PublisherTest {
       held(server, publisher);
       var confirmed = Stream.of("a", "b").map(publisher::publish).toList();
       server.gate.countDown();
-      assertEquals(List.of("QUEUE_FULL", "QUEUE_FULL"), confirmed.stream().map(PublisherTest::outcome).toList());
+      assertEquals(
+          List.of("QUEUE_FULL", "QUEUE_FULL"), confirmed.stream().map(PublisherTest::outcome).toList());
       assertEquals(2, server.publishes.size());
     }
   }
@@ -91,7 +93,8 @@ class PublisherTest {
     try (Server server = Server.gated()) {
       Client client = server.client();
       Publisher publisher =
-          client.withDeadline(Duration.ofMinutes(10)).publisher("q", new Publisher.Options(2, 1024, 1, 10_000));
+          client.withDeadline(Duration.ofMinutes(10))
+              .publisher("q", new Publisher.Options(2, 1024, 1, 10_000));
       var confirmed = Stream.of("a", "b", "c", "d", "e").map(publisher::publish).toList();
       CompletableFuture<Void> closing = closing(client, publisher);
       assertClosed("client", assertThrows(CallException.class, () -> publisher.publish("late")));
@@ -113,7 +116,8 @@ class PublisherTest {
       publisher.publish("a");
       CompletableFuture<Void> closing = closing(client, publisher);
       server.gate.countDown();
-      Throwable error = assertThrows(ExecutionException.class, () -> closing.get(BOUND_S, TimeUnit.SECONDS)).getCause();
+      Throwable error =
+          assertThrows(ExecutionException.class, () -> closing.get(BOUND_S, TimeUnit.SECONDS)).getCause();
       assertEquals("QUEUE_NOT_FOUND", ((CallException) error).reason().orElseThrow());
       Client other = server.client();
       assertEquals("QUEUE_NOT_FOUND", outcome(other.publisher("q").publish("told")));
@@ -177,7 +181,8 @@ class PublisherTest {
     try (Server server = Server.gated(); Client client = server.client()) {
       Publisher publisher = client.publisher("q", new Publisher.Options(1, 1024, 1, 2));
       CompletableFuture<Published> last =
-          publisher.publish("a").thenCompose(first -> Stream.of("c", "d", "e").map(publisher::publish).toList().get(2));
+          publisher.publish("a")
+              .thenCompose(first -> Stream.of("c", "d", "e").map(publisher::publish).toList().get(2));
       publisher.publish("b");
       server.gate.countDown();
       assertEquals("5", outcome(last));
@@ -216,7 +221,8 @@ class PublisherTest {
   }
 
   /** Blocks the call slot with one message, so that later ones form a batch. */
-  private static CompletableFuture<Published> held(Server server, Publisher publisher) throws InterruptedException {
+  private static CompletableFuture<Published> held(Server server, Publisher publisher)
+      throws InterruptedException {
     CompletableFuture<Published> first = publisher.publish("first");
     assertTrue(server.arrived.await(BOUND_S, TimeUnit.SECONDS), "nothing was published");
     return first;

@@ -33,7 +33,8 @@ class ResetTest {
       proxy.resets.addAll(List.of(INTERNAL_ERROR, CANCEL));
       client.publish("q", "a");
       server.failures.add(Status.INTERNAL.asRuntimeException());
-      assertEquals(Status.Code.INTERNAL, assertThrows(CallException.class, () -> client.publish("q", "b")).code());
+      assertEquals(
+          Status.Code.INTERNAL, assertThrows(CallException.class, () -> client.publish("q", "b")).code());
       assertEquals(List.of("1/1", "1/1", "1/1", "2/2"), List.copyOf(server.calls));
     }
   }

@@ -148,7 +148,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
     void lose(String... receipts) {
       SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
       for (String receipt : receipts) {
-        response.addLostBuilder().setReceipt(receipt).setReason(ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED);
+        response.addLostBuilder().setReceipt(receipt)
+            .setReason(ReceiptFailureReason.RECEIPT_FAILURE_REASON_EXPIRED);
       }
       answer.onNext(response.build());
     }
@@ -160,11 +161,13 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   private Server(CountDownLatch gate, ServerCredentials credentials) throws IOException {
     this.gate = gate;
-    var builder = Grpc.newServerBuilderForPort(0, credentials).addService(this).addService(new Queues()).fallbackHandlerRegistry(new Unknown());
+    var builder = Grpc.newServerBuilderForPort(0, credentials).addService(this).addService(new Queues())
+        .fallbackHandlerRegistry(new Unknown());
     // By default, grpc-java's server treats a ping every 10 s as abuse.
     builder.intercept(new ServerInterceptor() {
       @Override
-      public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+      public <Q, R> ServerCall.Listener<Q> interceptCall(
+          ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
         authorization = headers.get(Authorization.HEADER);
         String trace = headers.get(Metadata.Key.of("traceparent", Metadata.ASCII_STRING_MARSHALLER));
         if (trace != null) {
@@ -198,12 +201,14 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   /** Returns a TLS server with this certificate from the test resources. */
   static Server secure(String name) throws IOException {
-    return new Server(new CountDownLatch(0), TlsServerCredentials.create(stream(name + ".pem"), stream(name + ".key")));
+    return new Server(
+        new CountDownLatch(0), TlsServerCredentials.create(stream(name + ".pem"), stream(name + ".key")));
   }
 
   /** Like {@link #secure}, and requires that same certificate from clients. */
   static Server mutual(String name) throws IOException {
-    var tls = TlsServerCredentials.newBuilder().keyManager(stream(name + ".pem"), stream(name + ".key")).trustManager(stream(name + ".pem"));
+    var tls = TlsServerCredentials.newBuilder().keyManager(stream(name + ".pem"), stream(name + ".key"))
+        .trustManager(stream(name + ".pem"));
     return new Server(new CountDownLatch(0), tls.clientAuth(TlsServerCredentials.ClientAuth.REQUIRE).build());
   }
 
@@ -228,7 +233,8 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
 
   @Override
   public void publish(PublishRequest request, StreamObserver<PublishResponse> answer) {
-    List<String> bodies = request.getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList();
+    List<String> bodies =
+        request.getMessagesList().stream().map(message -> message.getBody().toStringUtf8()).toList();
     publishes.add(bodies);
     messages.addAll(request.getMessagesList());
     calls.add(request.getRequestSequence() + "/" + request.getFirstUnconfirmedSequence());
@@ -329,19 +335,22 @@ final class Server extends QueueServiceGrpc.QueueServiceImplBase implements Auto
   static StatusRuntimeException rejection(Status.Code code, String reason) {
     ErrorInfo info = ErrorInfo.newBuilder().setReason(reason).setDomain("bbq.v1").build();
     return StatusProto.toStatusRuntimeException(
-        com.google.rpc.Status.newBuilder().setCode(code.value()).setMessage(reason).addDetails(Any.pack(info)).build());
+        com.google.rpc.Status.newBuilder().setCode(code.value()).setMessage(reason).addDetails(Any.pack(info))
+            .build());
   }
 
   private List<ReceiptFailure> failures(List<String> receipts) {
     ReceiptFailureReason why = ReceiptFailureReason.RECEIPT_FAILURE_REASON_SUPERSEDED;
     return stale
-        ? receipts.stream().map(receipt -> ReceiptFailure.newBuilder().setReceipt(receipt).setReason(why).build()).toList()
+        ? receipts.stream()
+            .map(receipt -> ReceiptFailure.newBuilder().setReceipt(receipt).setReason(why).build()).toList()
         : List.of();
   }
 
   private bbq.v1.Delivery delivery() {
     long ends = Instant.now().plus(ahead).plus(LEASE).getEpochSecond();
-    return delivery("r1", LEASE).toBuilder().setLeaseExpiresAt(Timestamp.newBuilder().setSeconds(ends)).build();
+    return delivery("r1", LEASE).toBuilder().setLeaseExpiresAt(Timestamp.newBuilder().setSeconds(ends))
+        .build();
   }
 
   /** Builds a delivery whose body is its receipt. */

@@ -81,7 +81,8 @@ class SettlingTest {
     try (Server server = Server.gated(); Client client = server.client()) {
       Subscription subscription = client.subscribe("q");
       Delivery first = subscription.next().orElseThrow();
-      List<Delivery> others = Stream.generate(() -> client.receive("q", 1, Duration.ZERO).get(0)).limit(3).toList();
+      List<Delivery> others =
+          Stream.generate(() -> client.receive("q", 1, Duration.ZERO).get(0)).limit(3).toList();
       List<CompletableFuture<Void>> settled = new ArrayList<>();
       CompletableFuture<Boolean> waited = new CompletableFuture<>();
       first.ackAsync().thenRun(() -> {
@@ -116,7 +117,8 @@ class SettlingTest {
       }
       // It lies between the other deadlines, however slow this machine is.
       List<Long> left = List.copyOf(server.ackSeconds);
-      assertTrue(left.get(0) > 600 && left.get(1) <= 600 && left.get(1) > 30 && left.get(2) <= 30, left.toString());
+      assertTrue(left.get(0) > 600 && left.get(1) <= 600 && left.get(1) > 30
+          && left.get(2) <= 30, left.toString());
     }
   }
 

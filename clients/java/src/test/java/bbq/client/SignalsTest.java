@@ -78,11 +78,13 @@ class SignalsTest {
 
   private Process start(String source, Server server) throws IOException {
     Path file = Files.writeString(directory.resolve("Program.java"), source);
-    Path profile = Files.writeString(directory.resolve("client.toml"), "url = \"http://127.0.0.1:" + server.port() + "\"\n");
+    Path profile = Files.writeString(
+        directory.resolve("client.toml"), "url = \"http://127.0.0.1:" + server.port() + "\"\n");
     String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
     String classes = System.getProperty("surefire.test.class.path", System.getProperty("java.class.path"));
     ProcessBuilder builder = new ProcessBuilder(java, "-cp", classes, file.toString());
     builder.environment().put(Profile.VARIABLE, profile.toString());
-    return builder.redirectError(ProcessBuilder.Redirect.INHERIT).redirectInput(new File("/dev/null")).start();
+    return builder.redirectError(ProcessBuilder.Redirect.INHERIT).redirectInput(new File("/dev/null"))
+        .start();
   }
 }

@@ -61,13 +61,15 @@ class TracingTest {
 
   /** Formats the span as a W3C traceparent. */
   private static String header(SpanData span) {
-    return "00-" + span.getTraceId() + "-" + span.getSpanId() + "-" + span.getSpanContext().getTraceFlags().asHex();
+    return "00-" + span.getTraceId() + "-" + span.getSpanId() + "-"
+        + span.getSpanContext().getTraceFlags().asHex();
   }
 
   /** Returns a span's attributes, without those that all spans share. */
   private static Map<String, String> attributesOf(SpanData span) {
     Map<String, String> attributesOf = new TreeMap<>();
-    span.getAttributes().forEach((key, value) -> attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
+    span.getAttributes()
+        .forEach((key, value) -> attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
     assertEquals("bbq", attributesOf.remove("system"));
     return attributesOf;
   }
@@ -92,7 +94,8 @@ class TracingTest {
       assertEquals(SpanKind.PRODUCER, send.getKind());
       Map<String, String> attributesOf = attributesOf(send);
       assertFalse(attributesOf.remove("message.id").isEmpty());
-      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", queue), attributesOf);
+      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", queue),
+          attributesOf);
       assertEquals(header(send), server.messages.remove().getAttributesOrThrow("traceparent"));
       assertEquals(header(send), server.traces.remove());
     }
@@ -104,11 +107,14 @@ class TracingTest {
     for (int i = 0; i < 64; i++) {
       full = full.attribute("key " + i, "");
     }
-    client.publishAll("q", List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
+    client.publishAll(
+        "q", List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
     SpanData send = span("send q");
-    assertEquals(List.of(SPAN), send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
+    assertEquals(
+        List.of(SPAN), send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
     assertEquals("3", attributesOf(send).get("batch.message_count"));
-    String carried = server.messages.stream().map(message -> message.getAttributesOrDefault("traceparent", "none")).collect(Collectors.joining(" "));
+    String carried = server.messages.stream().map(
+        message -> message.getAttributesOrDefault("traceparent", "none")).collect(Collectors.joining(" "));
     assertEquals(REMOTE_PARENT + " " + header(send) + " none", carried);
   }
 
@@ -128,17 +134,21 @@ class TracingTest {
     SpanData send = span("send next");
     assertEquals(SPAN, process.getParentSpanId());
     assertEquals(SPAN, process.getLinks().get(0).getSpanContext().getSpanId());
-    assertEquals(List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER), List.of(process.getKind(), ack.getKind(), send.getKind()));
-    assertEquals(List.of(process.getSpanId(), process.getSpanId()), List.of(ack.getParentSpanId(), send.getParentSpanId()));
+    assertEquals(List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER),
+        List.of(process.getKind(), ack.getKind(), send.getKind()));
+    assertEquals(List.of(process.getSpanId(), process.getSpanId()),
+        List.of(ack.getParentSpanId(), send.getParentSpanId()));
     assertEquals("settle", attributesOf(ack).get("operation.type"));
-    assertEquals(header(send), server.transactions.remove().getPublishes(0).getMessages(0).getAttributesOrThrow("traceparent"));
+    assertEquals(header(send),
+        server.transactions.remove().getPublishes(0).getMessages(0).getAttributesOrThrow("traceparent"));
 
     SPANS.clearSpans();
     deliver(stream, "bad");
     SpanData failed = span("process q");
     SpanData nack = span("nack q");
     assertEquals("no such picture", failed.getStatus().getDescription());
-    assertEquals("java.lang.IllegalStateException", failed.getAttributes().get(AttributeKey.stringKey("error.type")));
+    assertEquals(
+        "java.lang.IllegalStateException", failed.getAttributes().get(AttributeKey.stringKey("error.type")));
     assertEquals(failed.getSpanId(), nack.getParentSpanId());
     working.interrupt();
     working.join();

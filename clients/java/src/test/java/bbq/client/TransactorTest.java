@@ -84,7 +84,8 @@ class TransactorTest {
   void aBatchIsNotRetriedWhenTheQueueIsFull() throws Exception {
     RetryInfo retry = RetryInfo.newBuilder().setRetryDelay(Times.wire(Duration.ofMillis(1))).build();
     aloneAfter(StatusProto.toStatusRuntimeException(
-        com.google.rpc.Status.newBuilder().setCode(Status.Code.RESOURCE_EXHAUSTED.value()).addDetails(Any.pack(retry)).build()));
+        com.google.rpc.Status.newBuilder().setCode(Status.Code.RESOURCE_EXHAUSTED.value())
+            .addDetails(Any.pack(retry)).build()));
   }
 
   @Test
@@ -136,10 +137,12 @@ class TransactorTest {
   }
 
   private Handling add(String receipt) {
-    Delivery job = new Delivery(Server.delivery(receipt, Server.LEASE), null, new Settler(null, Set.of(), "q", null), null);
+    Delivery job = new Delivery(
+        Server.delivery(receipt, Server.LEASE), null, new Settler(null, Set.of(), "q", null), null);
     job.batchTransactionsWith(transactor, Duration.ofHours(1));
     CompletableFuture<Published> result = new CompletableFuture<>();
-    Thread thread = new Thread(() -> result.completeAsync(() -> job.ackAndPublish("next", receipt), Runnable::run));
+    Thread thread =
+        new Thread(() -> result.completeAsync(() -> job.ackAndPublish("next", receipt), Runnable::run));
     thread.start();
     while (thread.getState() != Thread.State.TIMED_WAITING && thread.isAlive()) {
       Thread.yield();
@@ -150,7 +153,8 @@ class TransactorTest {
   private TransactCall called(String... receipts) throws InterruptedException {
     TransactCall call = Server.takeNext(server.unansweredTransactions);
     assertEquals(List.of(receipts), call.request().getAcks(0).getReceiptsList());
-    assertEquals(List.of(receipts), call.request().getPublishesList().stream().map(one -> one.getMessages(0).getBody().toStringUtf8()).toList());
+    assertEquals(List.of(receipts), call.request().getPublishesList().stream()
+        .map(one -> one.getMessages(0).getBody().toStringUtf8()).toList());
     return call;
   }
 }

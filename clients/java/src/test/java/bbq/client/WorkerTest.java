@@ -127,14 +127,16 @@ class WorkerTest {
     NackRequest nack = Server.takeNext(server.nacks);
     assertEquals("java.io.IOException: no such\ncustomer", nack.getReason());
     assertFalse(nack.getDeadLetter() || nack.hasDelay() || nack.getUnstarted());
-    assertEquals("message 1 of q failed at attempt 1: java.io.IOException: no such customer", Server.takeNext(warnings));
+    assertEquals("message 1 of q failed at attempt 1: java.io.IOException: no such customer",
+        Server.takeNext(warnings));
     stop();
   }
 
   @Test
   void permanentDeadLettersAndRetryAfterSetsTheDelay() throws Exception {
     work(OPTIONS.concurrency(1), job -> {
-      throw job.text().equals("r1") ? new Permanent("no such customer") : new RetryAfter(Duration.ofMinutes(5), "closed");
+      throw job.text().equals("r1")
+          ? new Permanent("no such customer") : new RetryAfter(Duration.ofMinutes(5), "closed");
     });
     Server.takeNext(server.streams).deliver("r1", "r2");
     NackRequest permanent = Server.takeNext(server.nacks);
@@ -196,7 +198,8 @@ class WorkerTest {
     assertTrue(began.await(60, TimeUnit.SECONDS));
     stream.lose("r1");
     assertEquals("r1 true", Server.takeNext(interrupted));
-    assertEquals("message 1 of q lost its lease while it was handled, so the handler was interrupted", Server.takeNext(warnings));
+    assertEquals("message 1 of q lost its lease while it was handled, so the handler was interrupted",
+        Server.takeNext(warnings));
     other.countDown();
     assertEquals(List.of("r2"), Server.takeNext(server.acks).getReceiptsList());
     stop();
@@ -279,21 +282,25 @@ class WorkerTest {
       assertTrue(nack.getUnstarted(), "a restart uses up no attempt");
     }
     assertEquals(Set.of("deaf", "r1"), back);
-    assertEquals("message 1 of q is returned to the queue because its handler did not finish within the grace period", Server.takeNext(warnings));
+    assertEquals(
+        "message 1 of q is returned to the queue because its handler did not finish within the grace period",
+        Server.takeNext(warnings));
     never.countDown();
   }
 
   @Test
   void workFailsIfTheQueueDoesNotExist() throws Exception {
     work(OPTIONS, job -> {});
-    Server.takeNext(server.streams).answer().onError(Server.rejection(Status.Code.NOT_FOUND, "QUEUE_NOT_FOUND"));
+    Server.takeNext(server.streams).answer()
+        .onError(Server.rejection(Status.Code.NOT_FOUND, "QUEUE_NOT_FOUND"));
     Throwable error = assertThrows(Exception.class, () -> returned.get(60, TimeUnit.SECONDS)).getCause();
     assertEquals("QUEUE_NOT_FOUND", ((CallException) error).reason().orElseThrow());
   }
 
   @Test
   void aWorkerWaitsForAnUnreachableServer() throws Exception {
-    try (Proxy proxy = new Proxy(0); Client early = Client.connectLazily(Profile.of("http://127.0.0.1:" + proxy.port(), null, null))) {
+    try (Proxy proxy = new Proxy(0); Client early =
+        Client.connectLazily(Profile.of("http://127.0.0.1:" + proxy.port(), null, null))) {
       work(early, OPTIONS, job -> {});
       proxy.switchTo(server.port());
       Server.takeNext(server.streams).deliver("r1");

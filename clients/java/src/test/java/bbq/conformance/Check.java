@@ -55,7 +55,8 @@ final class Check {
     while (taken.size() < count) {
       Duration left = Duration.ofNanos(end - System.nanoTime());
       taken.add(subscription.next(left).orElseThrow(
-          () -> new AssertionError("only " + taken.size() + " of " + count + " deliveries within " + within)));
+          () -> new AssertionError(
+              "only " + taken.size() + " of " + count + " deliveries within " + within)));
     }
     return taken;
   }

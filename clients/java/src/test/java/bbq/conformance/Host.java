@@ -12,7 +12,8 @@ import java.util.Map;
 /** The test process that started this runner. Each request and response is one line of JSON. */
 final class Host {
   private static final ObjectMapper JSON = new ObjectMapper();
-  private final BufferedReader in = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
+  private final BufferedReader in =
+      new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
   private final PrintStream out = new PrintStream(System.out, true, StandardCharsets.UTF_8);
 
   /** Sends one line to the host. */

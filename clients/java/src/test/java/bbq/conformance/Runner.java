@@ -27,7 +27,8 @@ final class Runner {
       try (Client client = Client.connectLazily(Profile.find())) {
         int messages = Integer.parseInt(options.get("--messages"));
         int subscriptions = Integer.parseInt(options.get("--subscriptions"));
-        new Scenarios(host, client, options.get("--queue"), messages, subscriptions).run(options.get("--scenario"));
+        new Scenarios(host, client, options.get("--queue"), messages, subscriptions)
+            .run(options.get("--scenario"));
       }
       if (options.get("--scenario").equals("work")) {
         return;

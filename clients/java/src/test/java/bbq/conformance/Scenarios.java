@@ -124,7 +124,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     first.cancel();
     try (Client other = Client.connect(Profile.find())) {
       List<Delivery> rest = take(other.subscribe(queue, TEN_MINUTES), 7);
-      same(List.of(4L, 5L, 6L, 7L, 8L, 9L, 10L), rest.stream().map(Delivery::sequence).toList(), "what came back");
+      same(List.of(4L, 5L, 6L, 7L, 8L, 9L, 10L), rest.stream().map(Delivery::sequence).toList(),
+          "what came back");
       rest.forEach(delivery -> same(2, delivery.attempt(), "the attempt"));
       rest.subList(0, 6).forEach(Delivery::ack);
     }
@@ -224,7 +225,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     both.get(0).ack();
     List<String> settled = List.of(both.get(0).receipt());
     same(List.of(), reasons(client.ack(queue, settled)), "ack again");
-    same(List.of("GONE"), reasons(client.nack(queue, settled, Nack.withBackoff())), "nack of what is settled");
+    same(List.of("GONE"), reasons(client.nack(queue, settled, Nack.withBackoff())),
+        "nack of what is settled");
     same(List.of("GONE"), reasons(client.extend(queue, settled, null)), "extend of what is settled");
     same(List.of("INVALID"), reasons(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
     same(List.of("INVALID"), reasons(client.ack(other, List.of(second.receipt()))), "ack in another queue");
@@ -233,7 +235,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Delivery latest = take(again);
     stale("SUPERSEDED", second::ack);
     AckRequest old = AckRequest.newBuilder().setQueue(queue).addReceipts(second.receipt()).build();
-    fails("ABORTED", "STALE_RECEIPT", () -> client.transact(TransactRequest.newBuilder().addAcks(old).build()));
+    fails("ABORTED", "STALE_RECEIPT",
+        () -> client.transact(TransactRequest.newBuilder().addAcks(old).build()));
     latest.ack();
     again.close();
   }
@@ -269,11 +272,13 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     client.publish(queue, "one");
     try (Subscription subscription = client.subscribe(queue, TEN_MINUTES)) {
       Delivery delivery = take(subscription);
-      CompletableFuture<Void> publishing = CompletableFuture.runAsync(() -> delivery.ackAndPublish(full, "result"));
+      CompletableFuture<Void> publishing =
+          CompletableFuture.runAsync(() -> delivery.ackAndPublish(full, "result"));
       pause(1_000);
       client.receive(full, 1, LONG).get(0).ack();
       publishing.join();
-      same(List.of("result"), client.receive(full, 10, Duration.ZERO).stream().map(Delivery::text).toList(), "what is there");
+      same(List.of("result"), client.receive(full, 10, Duration.ZERO).stream().map(Delivery::text).toList(),
+          "what is there");
       untilCounts(client, queue, 0, 0);
     }
   }
@@ -282,7 +287,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     create(queue);
     fails("NOT_FOUND", "QUEUE_NOT_FOUND", () -> client.publish(queue + "-none", "x"));
     fails("NOT_FOUND", "QUEUE_NOT_FOUND", () -> client.subscribe(queue + "-none").next());
-    fails("ALREADY_EXISTS", "QUEUE_EXISTS", () -> create(queue, QueueSettings.newBuilder().setMaxAttempts(7)));
+    fails("ALREADY_EXISTS", "QUEUE_EXISTS",
+        () -> create(queue, QueueSettings.newBuilder().setMaxAttempts(7)));
     fails("INVALID_ARGUMENT", "INVALID_FIELD", () -> create("bad name"));
     create(queue + "-fifo", QueueSettings.newBuilder().setOrdering(Ordering.ORDERING_FIFO));
     Message urgent = Message.of("").priority(5);
@@ -293,9 +299,12 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     fails("RESOURCE_EXHAUSTED", "QUEUE_FULL", () -> client.publishAll(queue + "-small", numbered(2)));
     refusedWith("wrong", "UNAUTHENTICATED", "BAD_TOKEN");
     refusedWith(null, "UNAUTHENTICATED", "NO_TOKEN");
-    Grant grant = Grant.newBuilder().setPermission(Permission.PERMISSION_CONSUME).setQueuePattern(queue).build();
-    CreateTokenRequest request = CreateTokenRequest.newBuilder().setName(queue + "-token").addGrants(grant).build();
-    refusedWith(client.admin(calls -> calls.createToken(request)).getSecret(), "PERMISSION_DENIED", "PERMISSION_MISSING");
+    Grant grant =
+        Grant.newBuilder().setPermission(Permission.PERMISSION_CONSUME).setQueuePattern(queue).build();
+    CreateTokenRequest request =
+        CreateTokenRequest.newBuilder().setName(queue + "-token").addGrants(grant).build();
+    refusedWith(client.admin(calls -> calls.createToken(request)).getSecret(), "PERMISSION_DENIED",
+        "PERMISSION_MISSING");
   }
 
   private void refusedWith(String token, String code, String reason) {
@@ -315,7 +324,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       for (JsonNode row : answer.get("cases")) {
         String name = row.get("queue").textValue();
         CallException error =
-            fails(row.get("code").textValue(), row.get("reason").textValue(), () -> client.publish(name, "x"));
+            fails(row.get("code").textValue(), row.get("reason").textValue(),
+                () -> client.publish(name, "x"));
         Long retry = row.get("retry_ms").isNull() ? null : row.get("retry_ms").longValue();
         same(retry, error.retryAfter().map(Duration::toMillis).orElse(null), "when to retry " + name);
         codes.add(row.get("code").textValue());
@@ -353,7 +363,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       all[k] = (byte) k;
     }
     List<byte[]> bodies = List.of(
-        new byte[0], all, new byte[1_000], new byte[] {(byte) 0xff, (byte) 0xfe, (byte) 0xc3, 0x28}, new byte[] {13, 10, 13, 10});
+        new byte[0], all, new byte[1_000], new byte[] {(byte) 0xff, (byte) 0xfe, (byte) 0xc3, 0x28},
+            new byte[] {13, 10, 13, 10});
     client.publishAll(queue, bodies.stream().map(Message::of).toList());
     Subscription subscription = client.subscribe(queue);
     List<Delivery> deliveries = take(subscription, bodies.size());
@@ -387,7 +398,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     client.publish(queue, "well");
     host.ask("pause");
     long since = System.nanoTime();
-    fails("DEADLINE_EXCEEDED", "any", () -> client.withDeadline(Duration.ofSeconds(1)).publish(queue, "late"));
+    fails("DEADLINE_EXCEEDED", "any",
+        () -> client.withDeadline(Duration.ofSeconds(1)).publish(queue, "late"));
     long took = (System.nanoTime() - since) / 1_000_000;
     holds(took >= 900 && took <= 25_000, "it took " + took + " ms");
     host.ask("resume");
@@ -446,11 +458,13 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   private void idle() {
     create(queue);
     SubscribeOptions one = new SubscribeOptions().maxInFlight(1);
-    List<Subscription> all = IntStream.range(0, subscriptions).mapToObj(i -> client.subscribe(queue, one)).toList();
+    List<Subscription> all =
+        IntStream.range(0, subscriptions).mapToObj(i -> client.subscribe(queue, one)).toList();
     untilCounts(client, queue, 0, 0, subscriptions);
     client.publishAll(queue, numbered(subscriptions));
     List<Delivery> deliveries = all.stream().map(Check::take).toList();
-    same(subscriptions, (int) deliveries.stream().map(Delivery::sequence).distinct().count(), "how many messages came");
+    same(subscriptions, (int) deliveries.stream().map(Delivery::sequence).distinct().count(),
+        "how many messages came");
     List<CompletableFuture<Void>> settled = deliveries.stream().map(Delivery::ackAsync).toList();
     settled.forEach(CompletableFuture::join);
     untilCounts(client, queue, 0, 0);
@@ -474,7 +488,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
         }
       }
       case "permanent" -> throw new Permanent("no attempt can succeed");
-      case "crash" -> new ProcessBuilder("sh", "-c", "kill -9 " + ProcessHandle.current().pid()).start().waitFor();
+      case "crash" ->
+          new ProcessBuilder("sh", "-c", "kill -9 " + ProcessHandle.current().pid()).start().waitFor();
       case "long" -> Thread.sleep(3_000);
       default -> {
         // The body is only a number.
@@ -503,7 +518,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private static List<String> reasons(List<ReceiptFailure> failures) {
-    return failures.stream().map(failure -> failure.getReason().name().replace("RECEIPT_FAILURE_REASON_", "")).toList();
+    return failures.stream().map(failure -> failure.getReason().name().replace("RECEIPT_FAILURE_REASON_", ""))
+        .toList();
   }
 
   private static com.google.protobuf.Duration seconds(long seconds) {

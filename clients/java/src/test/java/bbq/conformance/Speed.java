@@ -25,7 +25,8 @@ final class Speed {
 
   private static final List<Path> PATHS = List.of(
       new Path("work", 5_000, speed -> speed.work(job -> {})),
-      new Path("work-ack-and-publish", 5_000, speed -> speed.work(job -> job.ackAndPublish(speed.results, Message.of(job.body())))),
+      new Path("work-ack-and-publish", 5_000,
+          speed -> speed.work(job -> job.ackAndPublish(speed.results, Message.of(job.body())))),
       new Path("subscribe-ack", 1_000, speed -> speed.subscribe(Delivery::ack)),
       new Path("subscribe-ack-async", 10_000, speed -> speed.subscribe(Delivery::ackAsync)),
       new Path("receive-10", 5_000, Speed::receive));
@@ -74,7 +75,8 @@ final class Speed {
   }
 
   private void delete() {
-    QueueStats stats = client.admin(calls -> calls.getQueue(GetQueueRequest.newBuilder().setName(queue).build())).getQueue().getStats();
+    QueueStats stats = client.admin(
+        calls -> calls.getQueue(GetQueueRequest.newBuilder().setName(queue).build())).getQueue().getStats();
     if (stats.getReady() > 0 || stats.getLeased() > 0) {
       throw new IllegalStateException(queue + " is not empty: " + stats);
     }
@@ -105,7 +107,8 @@ final class Speed {
 
   private void receive() {
     for (int left = path.messages(); left > 0; ) {
-      List<String> receipts = client.receive(queue, 10, Duration.ofSeconds(1)).stream().map(Delivery::receipt).toList();
+      List<String> receipts =
+          client.receive(queue, 10, Duration.ofSeconds(1)).stream().map(Delivery::receipt).toList();
       client.ack(queue, receipts);
       left -= receipts.size();
     }
