@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bbq_store::{Awaited, EntryBuilder, Journal, Opened, Store, StoreEvent, StoreOptions, open};
+use bbq_store::{EntryBuilder, Journal, NotifyOn, Opened, Store, StoreEvent, StoreOptions, open};
 use bbq_types::{
     Attempt, Change, Command, Content, DeliveryState, DeliveryStatus, EngineRecord, Epoch, LogId, Priority,
     Publication, QueueId, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueues, Timestamp,
@@ -44,7 +44,7 @@ fn commits(path: &Path, size: usize, in_flight: u64) {
     let started = Instant::now();
     let mut waits = Vec::new();
     for _ in 0..count {
-        while journal.last().index - journal.durable() >= in_flight {
+        while journal.last_id().index - journal.durable_index() >= in_flight {
             let event = events.blocking_recv().expect("the store reports");
             if let StoreEvent::Durable { took, .. } = event {
                 waits.push(took);
@@ -53,7 +53,7 @@ fn commits(path: &Path, size: usize, in_flight: u64) {
         }
         let mut entry = EntryBuilder::new(Timestamp(1));
         entry.push(&command);
-        journal.append(journal.last().next(), entry, Awaited::Durable);
+        journal.append(journal.last_id().next(), entry, NotifyOn::Durable);
     }
     drop(journal);
     waits.sort_unstable();
@@ -105,13 +105,13 @@ impl Run {
         let event = self.events.blocking_recv().expect("the store reports");
         match &event {
             StoreEvent::Checkpointed { took, .. } => self.checkpoints.push(*took),
-            StoreEvent::Failed { what } => panic!("{what}"),
+            StoreEvent::Failed { error: what } => panic!("{what}"),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
-            | StoreEvent::Cut { .. }
-            | StoreEvent::WentBack(_)
+            | StoreEvent::Truncated { .. }
+            | StoreEvent::RolledBack(_)
             | StoreEvent::Compacted(_)
-            | StoreEvent::Looked(_) => {}
+            | StoreEvent::DiskChecked(_) => {}
         }
         self.journal.handle(&event);
         self.store.handle(&event);
@@ -121,11 +121,11 @@ impl Run {
     fn entry(&mut self, command: &Command, changes: Vec<Change>) {
         let mut entry = EntryBuilder::new(Timestamp(1));
         entry.push(command);
-        self.last = self.journal.last().next();
-        self.store.appended(self.journal.append(self.last, entry, Awaited::Durable));
+        self.last = self.journal.last_id().next();
+        self.store.record_append(self.journal.append(self.last, entry, NotifyOn::Durable));
         self.store.apply(changes);
         self.checkpoint_if(self.store.checkpoint_due());
-        while self.journal.last().index - self.journal.durable() >= 3
+        while self.journal.last_id().index - self.journal.durable_index() >= 3
             || self.store.pressure() != bbq_store::Pressure::None
         {
             self.handle();
@@ -181,7 +181,7 @@ fn backlog(path: &Path, messages: u64, size: usize) {
     let reader = run.store.reader();
     let mut at = begin;
     while at < next {
-        let found = reader.untracked(QUEUE, (at, next), 1000, 1 << 20).expect("it reads");
+        let found = reader.scan(QUEUE, (at, next), 1000, 1 << 20).expect("it reads");
         at = found.last().expect("every message is there").sequence.next();
     }
     report("read cold", messages, started.elapsed(), &[]);

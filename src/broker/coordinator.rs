@@ -238,7 +238,7 @@ impl Coordinator {
     /// Whether there is long work that can go on now. Once the store has much to write it waits: the room that is left is for others.
     pub(crate) fn has_long_work(&self, core: &State) -> bool {
         let Self { streams, purges, .. } = self;
-        !core.replica.store.is_behind()
+        !core.replica.store.is_checkpoint_lagging()
             && (!streams.is_idle() || !purges.is_empty() || core.replica.engine.has_old_streams())
     }
 

@@ -108,8 +108,8 @@ impl Reads {
                     });
                 }
                 DiskRead::Sizes { sub_queue, from, count } => {
-                    let until = store.cold_until(sub_queue);
-                    let read = move |reader: &Reader| reader.sizes(sub_queue, (from, until), count);
+                    let until = store.cold_end(sub_queue);
+                    let read = move |reader: &Reader| reader.scan_sizes(sub_queue, (from, until), count);
                     self.spawn(store, read, move |sizes| {
                         BrokerEvent::Sized(SizesRead { sub_queue, from, sizes })
                     });
@@ -124,7 +124,7 @@ impl Reads {
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
         notice: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
     ) {
-        let (read, notices) = (store.reader().blocking(read), self.notices.clone());
+        let (read, notices) = (store.reader().spawn_blocking(read), self.notices.clone());
         tokio::spawn(async move {
             let result = read.await.and_then(|result| result.map_err(|error| error.to_string()));
             // The broker may have ended.
@@ -136,12 +136,12 @@ impl Reads {
 fn messages(reader: &Reader, queue: QueueId, wanted: ReadRequest) -> Result<Vec<StoredMessage>, ReadError> {
     match wanted {
         ReadRequest::Returned { sub_queue, sequences } => Ok(reader
-            .messages(SubQueueId::new(queue, sub_queue), &sequences)?
+            .get_many(SubQueueId::new(queue, sub_queue), &sequences)?
             .into_iter()
             .flatten()
             .collect()),
         ReadRequest::Untracked { sub_queue, from, until, messages, bytes } => {
-            reader.untracked(SubQueueId::new(queue, sub_queue), (from, until), messages, bytes)
+            reader.scan(SubQueueId::new(queue, sub_queue), (from, until), messages, bytes)
         }
     }
 }

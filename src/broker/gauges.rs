@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbq_engine::{Depth, Engine};
-use bbq_store::{Compacted, DiskRoom, Store, StoreEvent};
+use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
 use super::dispatch::consumers::Consumers;
 use super::gauges;
@@ -21,7 +21,7 @@ pub(crate) fn set(
     settings: &BrokerSettings,
 ) {
     put(total, engine.queue_count() as u64, consumers.len() as u64);
-    put_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.overlay_bytes())]);
+    put_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.memtable_bytes())]);
     let used = [
         engine.queue_count(),
         engine.topic_entries(),
@@ -114,10 +114,10 @@ pub(crate) fn note(event: &StoreEvent) {
         }
         StoreEvent::Compacted(done) => compacted(*done),
         StoreEvent::Written { .. }
-        | StoreEvent::Cut { .. }
-        | StoreEvent::WentBack(_)
+        | StoreEvent::Truncated { .. }
+        | StoreEvent::RolledBack(_)
         | StoreEvent::Failed { .. }
-        | StoreEvent::Looked(_) => {}
+        | StoreEvent::DiskChecked(_) => {}
     }
 }
 
@@ -136,20 +136,22 @@ pub(crate) struct DiskWatch {
 impl DiskWatch {
     /// Tells operators how it is.
     pub(crate) fn note(&mut self, store: &Store, others: PeerDiskSpace) {
-        let room = store.disk_room();
-        let is_low = matches!(room, DiskRoom::Low { .. });
+        let room = store.disk_space();
+        let is_low = matches!(room, DiskSpace::Low { .. });
         gauges::disk(store);
         let is_refused = is_low || others == PeerDiskSpace::Exhausted;
         metrics::gauge!("bbq_publishes_refused").set(f64::from(u8::from(is_refused)));
         match room {
-            DiskRoom::Low { free, needed } if !self.is_low => tracing::warn!(
+            DiskSpace::Low { free, needed } if !self.is_low => tracing::warn!(
                 free,
                 needed,
                 "the disk is nearly full (store.reserve_bytes): publishes are refused until there is room; acks, purges and deletes go on"
             ),
-            DiskRoom::Enough if self.is_low => tracing::info!("the disk has room again: publishes are taken"),
-            DiskRoom::Low { .. } | DiskRoom::Enough => {}
-            DiskRoom::Unknown => return,
+            DiskSpace::Enough if self.is_low => {
+                tracing::info!("the disk has room again: publishes are taken")
+            }
+            DiskSpace::Low { .. } | DiskSpace::Enough => {}
+            DiskSpace::Unknown => return,
         }
         self.is_low = is_low;
     }

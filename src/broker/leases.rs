@@ -54,7 +54,7 @@ pub(crate) fn settle(
 
 /// When the next lease or delay ends. Once the store has much to write, that waits, too.
 pub(crate) fn next_deadline(core: &State) -> Option<Timestamp> {
-    core.replica.engine.next_deadline().filter(|_| !core.replica.store.is_behind())
+    core.replica.engine.next_deadline().filter(|_| !core.replica.store.is_checkpoint_lagging())
 }
 
 /// Ends leases and delays whose time has come: a part of them, and more while nobody waits.

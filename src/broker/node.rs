@@ -145,7 +145,7 @@ impl NodeTask {
                     self.replica.begin_checkpoint();
                 }
             }
-            self.replica.store.look_at_disk();
+            self.replica.store.check_disk_if_due();
             if self.replica.store.checkpoint_due() {
                 self.replica.begin_checkpoint();
             }
@@ -157,7 +157,9 @@ impl NodeTask {
             DriverEvent::Store(None) => {
                 return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
             }
-            DriverEvent::Store(Some(StoreEvent::Failed { what })) => return Err(Stopped::Store(what.into())),
+            DriverEvent::Store(Some(StoreEvent::Failed { error: what })) => {
+                return Err(Stopped::Store(what.into()));
+            }
             DriverEvent::Store(Some(event)) => {
                 gauges::note(&event);
                 self.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;

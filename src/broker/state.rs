@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bbq_engine::{Effects, EndedLease, LeaseEnd, Outcome, Queue};
-use bbq_store::{DiskRoom, Lookup};
+use bbq_store::{DiskSpace, Lookup};
 use bbq_types::{
     Change, Command, DeliveryStatus, LeaseOwnerId, QueueId, QueueName, ReceiptFailure, Sequence, SubQueueId,
 };
@@ -258,13 +258,13 @@ impl State {
 
     /// Refuses what takes more room on a disk that has none to give.
     pub(crate) fn has_disk(&self) -> Result<(), BrokerError> {
-        match self.replica.store.disk_room() {
+        match self.replica.store.disk_space() {
             _ if self.others == PeerDiskSpace::Exhausted => Err(BrokerError::ClusterFull),
             // It takes over in a moment.
-            DiskRoom::Low { .. } if self.others == PeerDiskSpace::Available => Err(BrokerError::Behind),
-            DiskRoom::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
+            DiskSpace::Low { .. } if self.others == PeerDiskSpace::Available => Err(BrokerError::Behind),
+            DiskSpace::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
             // Calls that waited for the next disk check use the reserve.
-            DiskRoom::Enough | DiskRoom::Unknown => Ok(()),
+            DiskSpace::Enough | DiskSpace::Unknown => Ok(()),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bbq_store::{Awaited, Opened, StoreEvent};
+use bbq_store::{NotifyOn, Opened, StoreEvent};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -281,11 +281,11 @@ impl Broker {
                 self.leader.on_request(&mut self.core, batch, &caller, request);
             }
             if let Some((caller, publish)) = publish {
-                let before = self.core.replica.store.overlay_bytes();
+                let before = self.core.replica.store.memtable_bytes();
                 self.leader.on_publish(&mut self.core, batch, publish);
                 self.admission
                     .unsaved
-                    .add(&caller, self.core.replica.store.overlay_bytes().saturating_sub(before));
+                    .add(&caller, self.core.replica.store.memtable_bytes().saturating_sub(before));
             }
         }
         // After the calls, or these would wait until all of it is done.
@@ -311,7 +311,7 @@ impl Broker {
             outgoing.append(&mut early);
         }
         if changed {
-            let awaited = if early.is_empty() { Awaited::Durable } else { Awaited::Written };
+            let awaited = if early.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
             let replica = &mut self.core.replica;
             let place = self.driver.next_log_id(replica);
             let id = place.ok_or_else(|| Stopped::Store("an entry was filled that has no place".into()))?;
@@ -325,7 +325,7 @@ impl Broker {
         }
         self.outbox.add(CommitBarrier { entry: self.core.replica.last().index, question }, outgoing, early);
         self.let_go();
-        self.core.replica.store.look_at_disk();
+        self.core.replica.store.check_disk_if_due();
         if self.core.replica.store.checkpoint_due() || self.finishing {
             self.checkpoint();
         }
@@ -375,7 +375,7 @@ impl Broker {
             self.core.to_dispatch.checkpoint_ended();
         }
         self.disk.note(&self.core.replica.store, self.core.others);
-        if let StoreEvent::Failed { what } = event {
+        if let StoreEvent::Failed { error: what } = event {
             return Err(Stopped::Store(what.into()));
         }
         self.let_go();
@@ -390,7 +390,7 @@ impl Broker {
             entry: self.driver.commit_index(replica),
             question: self.driver.confirmed_read(),
         };
-        for outgoing in self.outbox.take(mark, journal.written()) {
+        for outgoing in self.outbox.take(mark, journal.written_index()) {
             outgoing.leave(|| store.reader());
         }
     }
@@ -429,13 +429,13 @@ pub(super) fn recover(
     let (replica, replayed) =
         Replica::recover(journal, store, (snapshot, replay), settings.state_hashes.as_deref())?;
     let Replica { engine, journal, store, .. } = &replica;
-    if let Some(torn) = journal.torn() {
+    if let Some(torn) = journal.torn_tail() {
         tracing::warn!(
             file = %torn.file.display(),
             offset = torn.offset,
             bytes = torn.bytes,
-            last = torn.last,
-            kept = %torn.kept.display(),
+            last = torn.last_index,
+            kept = %torn.saved_to.display(),
             "the journal had more behind its last whole entry, which was cut off and kept: after a power cut or a kill that is \
              nothing that was confirmed; otherwise the disk changed it, and a backup may have more"
         );

@@ -291,7 +291,7 @@ fn oldest(queue: &Queue, store: &Store) -> Option<Timestamp> {
     }
     for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
         let id = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        if sub_queue.cursor < store.cold_until(id) {
+        if sub_queue.cursor < store.cold_end(id) {
             return None;
         }
         let first =

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use bbq_client::Client;
 use bbq_store::check::{Finding, Findings, Report, check};
-use bbq_store::{Restored, StoreOptions, restore, verify};
+use bbq_store::{BackupInfo, StoreOptions, restore, verify};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -66,7 +66,7 @@ impl BackupArgs {
         .await
     }
 
-    async fn download(&self, client: &Client, stop: &CancellationToken) -> Result<Restored> {
+    async fn download(&self, client: &Client, stop: &CancellationToken) -> Result<BackupInfo> {
         let path = &self.file;
         if fs::symlink_metadata(path).is_ok() {
             bail!("{} already exists; name another file, or remove it first", path.display());
@@ -145,8 +145,8 @@ fn create_private(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn summary(file: &Path, backup: Restored) -> serde_json::Value {
-    let made_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.made_at.0);
+fn summary(file: &Path, backup: BackupInfo) -> serde_json::Value {
+    let made_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.created_at.0);
     json!({
         "file": file.display().to_string(),
         "applied_index": backup.applied.index,
@@ -193,7 +193,7 @@ impl Check {
         for (kind, title, findings) in
             [("damage", "DAMAGED", &report.damage), ("leftover", "left over", &report.leftovers)]
         {
-            for finding in &findings.first {
+            for finding in &findings.items {
                 output.record(finding_text(title, finding), &finding_json(kind, finding))?;
             }
         }
@@ -212,11 +212,11 @@ impl Check {
     }
 }
 
-fn finding_text(title: &str, Finding { file, place, what, advice }: &Finding) -> String {
+fn finding_text(title: &str, Finding { file, location: place, problem: what, advice }: &Finding) -> String {
     format!("{title}: {}, {place}: {what}; {advice}", file.display())
 }
 
-fn finding_json(kind: &str, Finding { file, place, what, advice }: &Finding) -> Value {
+fn finding_json(kind: &str, Finding { file, location: place, problem: what, advice }: &Finding) -> Value {
     let file = file.display().to_string();
     json!({ "kind": kind, "file": file, "location": place, "problem": what, "advice": advice })
 }

@@ -55,7 +55,7 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         JoinClusterRequest { address: address.clone(), names: config.tls.names.clone(), clock: Some(clock) };
     // Check the directory first. Failing after the join would leave a dead member in the cluster.
     let (path, options) = (directory.clone(), config.store.clone());
-    tokio::task::spawn_blocking(move || store::prepare(&path, &options)).await??;
+    tokio::task::spawn_blocking(move || store::init_directory(&path, &options)).await??;
     let joined = client.join_cluster(request).await.map_err(|error| match error {
         bbq_client::Error::Unauthenticated(_) if error.reason().is_some() => {
             anyhow::anyhow!(
@@ -123,11 +123,13 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
             "this node lost acknowledged entries, and its vote could make the cluster lose them too; remove \
              it (`bbq cluster remove {node}`) and rejoin with an empty data directory"
         ),
-        Some(Membership { node, is_initialized: true, .. }) if !store::has_charter(directory) => bail!(
-            "this node's journal is missing, but the cluster relies on its entries; remove the node \
+        Some(Membership { node, is_initialized: true, .. }) if !store::has_cluster_config(directory) => {
+            bail!(
+                "this node's journal is missing, but the cluster relies on its entries; remove the node \
              (`bbq cluster remove {node}`) and rejoin with an empty data directory"
-        ),
-        Some(membership) if !membership.seeds.is_empty() && !store::has_charter(directory) => {
+            )
+        }
+        Some(membership) if !membership.seeds.is_empty() && !store::has_cluster_config(directory) => {
             peers.set_identity(membership.cluster, membership.node);
             let fetched = snapshot::fetch_initial(context, peers, &membership).await;
             let started = snapshot::install(context, peers, (fetched, None)).await?;

@@ -148,11 +148,11 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
             if directory.is_dir() { "not the data directory of a cluster node" } else { "no such directory" };
         bail!("{path}: {problem}; pass the data directory of a stopped node");
     };
-    if !store::has_charter(directory) {
+    if !store::has_cluster_config(directory) {
         bail!("node {} never received the cluster's state; choose another node", membership.node);
     }
     let opened = store::open(directory, options)?;
-    let (node, last_index) = (membership.node, opened.journal.last().index);
+    let (node, last_index) = (membership.node, opened.journal.last_id().index);
     let cluster = super::new_cluster_id();
     // With a new cluster id, an old member that comes back and this node reject each other.
     let membership = membership.into_forced_cluster(cluster);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use bbq_store::{self as store, BackupOrder};
+use bbq_store::{self as store, BackupRequest};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::sync::{oneshot, watch};
@@ -63,10 +63,10 @@ impl From<anyhow::Error> for FetchError {
 pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
     let journal = Arc::new(());
     let (reply, exported) = oneshot::channel();
-    cluster.send_command(NodeCommand::Snapshot(BackupOrder {
-        hold: Arc::new(()),
-        journal: Some(Arc::clone(&journal)),
-        made_at: super::wall_clock(),
+    cluster.send_command(NodeCommand::Snapshot(BackupRequest {
+        data_pin: Arc::new(()),
+        journal_pin: Some(Arc::clone(&journal)),
+        created_at: super::wall_clock(),
         messages_bytes: 0,
         reply,
     }));
@@ -139,7 +139,7 @@ async fn fetch(
     let config = Arc::clone(&context.config);
     let path = path.to_owned();
     let built = tokio::task::spawn_blocking(move || {
-        let built = store::build_beside(&config.data_dir, &path, &config.store);
+        let built = store::stage_snapshot(&config.data_dir, &path, &config.store);
         std::fs::remove_file(&path)?;
         anyhow::Ok(built?)
     });
@@ -216,7 +216,7 @@ pub(super) async fn install(
     if last.is_none_or(|last| last < applied) {
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
-            open::retry_while_locked(|| store::take_over(&config.data_dir, &cluster_config), true)
+            open::retry_while_locked(|| store::install_snapshot(&config.data_dir, &cluster_config), true)
         });
         installed.await??;
     }

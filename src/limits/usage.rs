@@ -12,7 +12,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use bbq_engine::{Engine, Queue};
-use bbq_store::dispose;
+use bbq_store::drop_in_background;
 use bbq_types::{Change, FairShare, QueueId, Sequence, TopicName};
 
 use super::CallerName;
@@ -48,7 +48,10 @@ impl CallerUsage {
                 self.scheduled.remove(*queue, *sequence);
             }
             Change::Deleted { queue } => {
-                dispose((self.scheduled.remove_queue(*queue), self.deduplication_ids.remove_queue(*queue)));
+                drop_in_background((
+                    self.scheduled.remove_queue(*queue),
+                    self.deduplication_ids.remove_queue(*queue),
+                ));
                 self.queues.set(*queue, 0, CallerName::default);
             }
             Change::Settled { .. } | Change::Tracked { .. } | Change::Purged { .. } => {}

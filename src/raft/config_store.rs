@@ -7,7 +7,7 @@
 
 use std::io;
 
-use bbq_store::{CharterFile, Journal, JournalReader};
+use bbq_store::{ClusterConfigFile, Journal, JournalReader};
 use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
@@ -18,7 +18,7 @@ use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
-    file: CharterFile,
+    file: ClusterConfigFile,
     /// The feature version of this binary.
     supported: u32,
 }
@@ -30,7 +30,7 @@ impl ConfigStore {
         initial: ClusterConfig,
         supported: u32,
     ) -> Result<Self, RaftError> {
-        let (file, stored) = reader.charter().map_err(RaftError::Disk)?;
+        let (file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
         let is_new = stored.is_none();
         let config = match stored.map(ClusterConfig::decode) {
             None => initial,
@@ -87,10 +87,10 @@ impl ConfigStore {
 /// If the journal has no stored configuration, or on an I/O error.
 pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::Result<()> {
     let reader = journal.reader();
-    let (mut file, stored) = reader.charter()?;
+    let (mut file, stored) = reader.open_cluster_config()?;
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
     let old = ClusterConfig::decode(stored.ok_or_else(missing)?).map_err(io::Error::other)?;
-    let last = journal.last().index;
+    let last = journal.last_id().index;
     let mut config = ClusterConfig {
         index: last,
         tokens: old.tokens,
@@ -99,7 +99,7 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
     };
     config.next_node_id = config.next_node_id.max(old.next_node_id);
     // Purged entries were committed, so the stored configuration already includes them.
-    let first = (old.index + 1).max(journal.first());
+    let first = (old.index + 1).max(journal.first_index());
     if first <= last {
         for record in reader.read(first, last + 1)? {
             let (_, payload) = record.map_err(io::Error::other)?;

@@ -10,7 +10,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_store::{Awaited, BackupOrder, EntryBuilder, Store, StoreEvent};
+use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Store, StoreEvent};
 use bbq_types::{LogId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -48,7 +48,7 @@ pub enum NodeCommand {
     TransferLeader(Option<u64>),
     /// Exports the latest checkpoint for another node. Only the leader does so, even before it serves
     /// clients: the cluster may be unable to commit anything until that node has its snapshot.
-    Snapshot(BackupOrder),
+    Snapshot(BackupRequest),
     /// Reports the state of the cluster as this node sees it.
     Status(oneshot::Sender<ClusterStatus>),
     /// Shuts the node down.
@@ -192,7 +192,7 @@ impl RaftDriver {
     pub(crate) fn on_tick(&mut self, store: &Store) {
         let Some(node) = &mut self.node else { return };
         node.tick();
-        node.report_disk(store.disk_room(), store.disk_free_bytes());
+        node.report_disk(store.disk_space(), store.disk_free_bytes());
         status::record_metrics(node);
         if node.leader_term().is_none() {
             return;
@@ -227,7 +227,7 @@ impl RaftDriver {
         match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,
             (NodeCommand::Bootstrap(options, reply), None) => {
-                let durable = replica.journal.durable();
+                let durable = replica.journal.durable_index();
                 let created = RaftNode::new(options, replica, durable);
                 let result = created.map(|node| self.join(node)).map_err(|error| error.to_string());
                 // The cluster exists even if the caller no longer waits for the reply.
@@ -250,7 +250,7 @@ impl RaftDriver {
             // On a follower, dropping the request closes its reply channel, which tells the requester.
             (NodeCommand::Snapshot(command), node) => {
                 if node.as_ref().is_some_and(|node| node.leader_term().is_some()) {
-                    replica.store.copy_checkpoint(command);
+                    replica.store.back_up_last_checkpoint(command);
                 }
             }
             (NodeCommand::Status(reply), node) => {
@@ -319,10 +319,10 @@ impl RaftDriver {
         replica: &mut Replica,
         id: LogId,
         entry: EntryBuilder,
-        awaited: Awaited,
+        awaited: NotifyOn,
     ) -> Result<(), RaftError> {
         match &mut self.node {
-            Some(node) => node.append(replica, id, entry, Awaited::Durable)?,
+            Some(node) => node.append(replica, id, entry, NotifyOn::Durable)?,
             None => replica.append(id, entry, awaited).map_err(RaftError::Append)?,
         }
         self.advance(replica)
@@ -330,7 +330,7 @@ impl RaftDriver {
 
     /// The commit index.
     pub(crate) fn commit_index(&self, replica: &Replica) -> u64 {
-        self.node.as_ref().map_or_else(|| replica.journal.committed(), RaftNode::commit_index)
+        self.node.as_ref().map_or_else(|| replica.journal.commit_index(), RaftNode::commit_index)
     }
 
     /// See [`RaftNode::read_index`]. Returns 0 on a standalone server, which needs no confirmation.

@@ -103,7 +103,7 @@ impl Cursor {
 
 impl Log {
     pub(super) fn new(journal: &Journal, vote: Vote, committed: u64, conf_state: ConfState) -> Self {
-        let (first_index, last_uncached) = (journal.first(), journal.last());
+        let (first_index, last_uncached) = (journal.first_index(), journal.last_id());
         // A formerly standalone node has never voted, but its term must not be below that of its log.
         let vote =
             if vote.term < last_uncached.term { Vote { term: last_uncached.term, node: 0 } } else { vote };
@@ -159,7 +159,7 @@ impl Log {
                 Ok(entries) => entries.first().map(id),
                 Err(error) => {
                     // The journal remembers the id of the last entry that it purged.
-                    let purged = self.journal.before().map_err(storage_error)?;
+                    let purged = self.journal.id_before_first().map_err(storage_error)?;
                     return (purged.index == index).then_some(purged).ok_or(error);
                 }
             },
@@ -271,7 +271,7 @@ impl Storage for Log {
     fn snapshot(&self, _request_index: u64, _to: u64) -> Result<Snapshot> {
         // The snapshot has no data. It only tells the follower where the leader's log starts; the follower
         // then fetches the state over a separate connection.
-        let purged = self.journal.before().ok().map(|purged| purged.min(self.last_uncached));
+        let purged = self.journal.id_before_first().ok().map(|purged| purged.min(self.last_uncached));
         let purged = purged.filter(|purged| purged.index > 0);
         let purged = purged.ok_or(Error::Store(StorageError::SnapshotTemporarilyUnavailable))?;
         let mut snapshot = Snapshot::default();
@@ -284,7 +284,7 @@ impl Storage for Log {
 
 #[cfg(test)]
 mod tests {
-    use bbq_store::{self, Awaited, EntryBuilder, StoreOptions};
+    use bbq_store::{self, EntryBuilder, NotifyOn, StoreOptions};
     use bbq_types::{Command, Timestamp};
 
     use super::*;
@@ -300,8 +300,8 @@ mod tests {
             for limit in 0..4000 {
                 entry.push(&Command::FireTimers { limit });
             }
-            opened.journal.append(LogId { term: 1, index }, entry, Awaited::Durable);
-            while opened.journal.durable() < index {
+            opened.journal.append(LogId { term: 1, index }, entry, NotifyOn::Durable);
+            while opened.journal.durable_index() < index {
                 opened.journal.handle(&opened.events.blocking_recv().unwrap());
             }
         }

@@ -6,7 +6,7 @@
 //! - The term and vote are durable before any message that depends on them is sent (figure 2).
 //! - A follower acknowledges entries only once they are durable in its journal.
 
-use bbq_store::{Awaited, DiskRoom, EntryBuilder, Vote, Votes};
+use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote, VoteFile};
 use bbq_types::LogId;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -36,7 +36,7 @@ const INFLIGHT_APPENDS_MAX: usize = 16;
 /// [`RaftNode::next_log_id`]). Every call must pass the same replica.
 pub struct RaftNode {
     raft: RawNode<Log>,
-    votes: Votes,
+    votes: VoteFile,
     config_store: ConfigStore,
     peers: PeerTracker,
     /// An error that `step` detected and the next `advance` returns.
@@ -59,7 +59,7 @@ impl RaftNode {
     pub fn new(options: RaftOptions, replica: &mut Replica, checkpoint: u64) -> Result<Self, RaftError> {
         let RaftOptions { id, initial_config, seed, feature_version } = options;
         let reader = replica.journal.reader();
-        let votes = reader.votes().map_err(RaftError::Disk)?;
+        let votes = reader.open_vote_file().map_err(RaftError::Disk)?;
         let config_store = ConfigStore::open(&reader, initial_config, feature_version)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
@@ -84,7 +84,7 @@ impl RaftNode {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
             votes,
             config_store,
-            peers: PeerTracker::new(replica.journal.torn()),
+            peers: PeerTracker::new(replica.journal.torn_tail()),
             fatal: None,
             report: NodeReport { feature_version, ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
@@ -224,7 +224,7 @@ impl RaftNode {
         replica: &mut Replica,
         id: LogId,
         entry: EntryBuilder,
-        awaited: Awaited,
+        awaited: NotifyOn,
     ) -> Result<(), RaftError> {
         let data = Bytes::copy_from_slice(entry.payload());
         self.propose_entry(Entry { data, ..Entry::default() })?;
@@ -282,9 +282,9 @@ impl RaftNode {
     }
 
     /// Updates the disk status that this node attaches to its messages.
-    pub fn report_disk(&mut self, disk_space: DiskRoom, disk_free: u64) {
+    pub fn report_disk(&mut self, disk_space: DiskSpace, disk_free: u64) {
         self.report =
-            NodeReport { disk_low: matches!(disk_space, DiskRoom::Low { .. }), disk_free, ..self.report };
+            NodeReport { disk_low: matches!(disk_space, DiskSpace::Low { .. }), disk_free, ..self.report };
     }
 
     /// The latest report of `node`, which may be this node.
@@ -333,11 +333,11 @@ impl RaftNode {
             // Use raft-rs's applied index, not its commit index: a committed configuration change must be
             // stored before a checkpoint may cover its entry.
             replica.journal.commit(self.raft.raft.raft_log.applied);
-            for ready_number in self.outgoing.release(replica.journal.durable()) {
+            for ready_number in self.outgoing.release(replica.journal.durable_index()) {
                 self.raft.on_persist_ready(ready_number);
             }
             if !self.raft.has_ready() {
-                self.raft.mut_store().evict(replica.journal.durable());
+                self.raft.mut_store().evict(replica.journal.durable_index());
                 return Ok(());
             }
         }
@@ -351,7 +351,7 @@ impl RaftNode {
         if let Some(state) = ready.hs() {
             // The term and vote must be durable before any message is sent.
             let vote = Vote { term: state.term, node: state.vote };
-            self.votes.cast(vote).map_err(RaftError::Disk)?;
+            self.votes.save(vote).map_err(RaftError::Disk)?;
         }
         let messages = ready.take_messages();
         let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine};
 use bbq_store::{
-    Awaited, EntryBuilder, Journal, OpenError, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
-    dispose,
+    EntryBuilder, Journal, NotifyOn, OpenError, Recovered, Replay, ReplayEntry, Snapshot, Store, StoreEvent,
+    drop_in_background,
 };
 use bbq_types::{Change, LogId, Timestamp};
 use bytes::Bytes;
@@ -55,7 +55,7 @@ fn restore_engine(snapshot: Snapshot) -> Engine {
         .with_topics(snapshot.topics, snapshot.bindings)
         .with_transactions(snapshot.transactions)
         .with_producers(snapshot.producers);
-    for (queue, sequence, id, at) in snapshot.remembered {
+    for (queue, sequence, id, at) in snapshot.deduplication_ids {
         engine.restore_deduplication_id(queue, sequence, at, id);
     }
     engine
@@ -106,7 +106,7 @@ impl Replica {
     pub fn store_changes(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.store.apply(changes);
         for remains in self.engine.take_garbage() {
-            dispose(remains);
+            drop_in_background(remains);
         }
     }
 
@@ -114,9 +114,9 @@ impl Replica {
     ///
     /// # Errors
     /// If the state hash file cannot be written.
-    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: Awaited) -> io::Result<()> {
+    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: NotifyOn) -> io::Result<()> {
         let bytes = self.journal.append(id, entry, awaited);
-        self.store.appended(bytes);
+        self.store.record_append(bytes);
         self.time = self.engine.record().now;
         self.record_hash(id)
     }
@@ -131,30 +131,30 @@ impl Replica {
         } else {
             let entry = ReplayEntry::decode(id, payload)?;
             self.apply(entry);
-            EntryBuilder::of(payload)
+            EntryBuilder::from_payload(payload)
         };
-        self.append(id, builder, Awaited::Durable)
+        self.append(id, builder, NotifyOn::Durable)
     }
 
     /// Discards the entries after `last`, although they were applied. The state is rebuilt from the latest
     /// checkpoint and the journal. Nothing may be applied until [`Replica::is_ready`] returns true.
     pub fn truncate(&mut self, last: LogId) {
         self.rebuild_from = None;
-        self.journal.cut(last);
-        self.store.go_back();
+        self.journal.truncate(last);
+        self.store.roll_back();
     }
 
     /// Whether the state matches the journal. False while a truncation is in progress.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.rebuild_from.is_none() && !self.journal.is_cutting() && !self.store.is_going_back()
+        self.rebuild_from.is_none() && !self.journal.is_truncating() && !self.store.is_rolling_back()
     }
 
     /// Restores the checkpoint and replays the truncated journal.
     fn rebuild(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
         let applied = snapshot.applied.index;
-        dispose(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
+        drop_in_background(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
         self.time = self.engine.record().now;
         self.checkpointed = applied;
         for entry in self.journal.replay(applied + 1).map_err(RecoveryError::Journal)? {
@@ -171,7 +171,7 @@ impl Replica {
     /// The id of the last entry in the journal.
     #[must_use]
     pub fn last(&self) -> LogId {
-        self.journal.last()
+        self.journal.last_id()
     }
 
     /// Handles an event from the store's threads.
@@ -182,12 +182,12 @@ impl Replica {
         self.journal.handle(event);
         self.store.handle(event);
         // If another truncation has started since, wait for its checkpoint instead.
-        if let StoreEvent::WentBack(recovered) = event
-            && !self.store.is_going_back()
+        if let StoreEvent::RolledBack(recovered) = event
+            && !self.store.is_rolling_back()
         {
             self.rebuild_from = Some(Arc::clone(recovered));
         }
-        match self.rebuild_from.take_if(|_| !self.journal.is_cutting()) {
+        match self.rebuild_from.take_if(|_| !self.journal.is_truncating()) {
             Some(recovered) => self.rebuild(recovered),
             None => Ok(()),
         }
@@ -196,14 +196,14 @@ impl Replica {
     /// The number of entries that are not yet both durable and committed.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
-        let stable = self.journal.committed().min(self.journal.durable());
+        let stable = self.journal.commit_index().min(self.journal.durable_index());
         self.last().index.saturating_sub(stable)
     }
 
     /// Starts a checkpoint of all appended entries. Returns false if one is already running, nothing has
     /// changed, or the state is being rebuilt.
     pub fn begin_checkpoint(&mut self) -> bool {
-        let unchanged = self.last().index == self.checkpointed && !self.store.backup_ordered();
+        let unchanged = self.last().index == self.checkpointed && !self.store.backup_requested();
         if self.store.checkpoint_running() || unchanged || !self.is_ready() {
             return false;
         }

@@ -60,7 +60,7 @@ pub(super) fn record_metrics(raft: &RaftNode) {
 pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
     let last = replica.last().index;
     let Some(raft) = raft else {
-        let committed = replica.journal.committed();
+        let committed = replica.journal.commit_index();
         return ClusterStatus {
             config: ClusterConfig::default(),
             leader: None,

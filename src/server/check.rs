@@ -40,5 +40,5 @@ pub fn check(directory: &Path, report: &mut Report) {
 fn finding(file: PathBuf, what: String, advice: &'static str) -> Finding {
     // The place has its own column.
     let what = what.strip_prefix(&format!("{}: ", file.display())).map(str::to_owned).unwrap_or(what);
-    Finding { file, place: "the file".to_owned(), what, advice }
+    Finding { file, location: "the file".to_owned(), problem: what, advice }
 }

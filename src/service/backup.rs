@@ -59,7 +59,7 @@ pub fn pieces(backup: Backup, taken: impl Fn() + Send) -> impl Stream<Item = Res
 async fn read(mut backup: Backup, pieces: mpsc::Sender<BackupPiece>) {
     loop {
         let next = tokio::task::spawn_blocking(move || {
-            let piece = backup.next_piece();
+            let piece = backup.next_bytes();
             (backup, piece)
         });
         let piece = match next.await {

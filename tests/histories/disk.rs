@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bbq_engine::{Effects, Engine};
 use bbq_store::inspect::inspect;
 use bbq_store::{
-    self, Awaited, EntryBuilder, Journal, Lookup, Opened, Snapshot, Store, StoreEvent, StoreOptions,
+    self, EntryBuilder, Journal, Lookup, NotifyOn, Opened, Snapshot, Store, StoreEvent, StoreOptions,
 };
 use bbq_types::{
     Change, Command, DirtyRecords, EngineRecord, Sequence, StoredMessage, SubQueue, SubQueueId,
@@ -129,7 +129,7 @@ impl Disk {
             bindings,
             transactions,
             producers,
-            remembered,
+            deduplication_ids: remembered,
         } = snapshot;
         let mut engine = Engine::restore(engine, queues, tracked)
             .with_topics(topics, bindings)
@@ -157,7 +157,7 @@ impl Disk {
             TALLY.replayed.fetch_add(1, Ordering::Relaxed);
             assert_eq!(digest(&engine), self.digests[&last], "entry {last} led to another engine");
         }
-        assert_eq!(last, journal.last().index, "the journal knows its last entry");
+        assert_eq!(last, journal.last_id().index, "the journal knows its last entry");
         assert_eq!(Some(&last), self.digests.last_key_value().map(|(index, _)| index), "no entry is lost");
         self.dirty = engine.take_dirty();
         self.open = Some(Open { journal, store, events });
@@ -174,8 +174,8 @@ impl Disk {
         let Open { journal, store, .. } = self.open.as_mut().expect("it is open");
         let mut entry = EntryBuilder::new(now);
         commands.iter().for_each(|command| entry.push(command));
-        let id = journal.last().next();
-        store.appended(journal.append(id, entry, Awaited::Written));
+        let id = journal.last_id().next();
+        store.record_append(journal.append(id, entry, NotifyOn::Written));
         store.apply(changes);
         self.digests.insert(id.index, digest);
     }
@@ -190,17 +190,17 @@ impl Disk {
                 Err(_) => events.blocking_recv().expect("the store's threads run"),
             };
             match &event {
-                StoreEvent::Failed { what } => panic!("the store failed: {what}"),
-                StoreEvent::Checkpointed { blobs, .. } => {
+                StoreEvent::Failed { error: what } => panic!("the store failed: {what}"),
+                StoreEvent::Checkpointed { sled_blobs: blobs, .. } => {
                     assert_eq!(*blobs, 0, "nothing spills into blobs");
                     TALLY.checkpoints.fetch_add(1, Ordering::Relaxed);
                 }
                 StoreEvent::Written { .. }
                 | StoreEvent::Durable { .. }
-                | StoreEvent::Cut { .. }
-                | StoreEvent::WentBack(_)
+                | StoreEvent::Truncated { .. }
+                | StoreEvent::RolledBack(_)
                 | StoreEvent::Compacted(_)
-                | StoreEvent::Looked(_) => {}
+                | StoreEvent::DiskChecked(_) => {}
             }
             journal.handle(&event);
             store.handle(&event);
@@ -210,7 +210,7 @@ impl Disk {
     fn checkpoint(&mut self, engine: EngineRecord) {
         let dirty = std::mem::take(&mut self.dirty);
         let Open { journal, store, .. } = self.open.as_mut().expect("it is open");
-        store.begin_checkpoint(journal.last(), engine, dirty);
+        store.begin_checkpoint(journal.last_id(), engine, dirty);
         if self.rng.random_bool(0.5) {
             self.listen(|_, store| !store.checkpoint_running());
         }
@@ -219,7 +219,7 @@ impl Disk {
     /// What a kill would leave, in a directory of its own.
     fn kill(&mut self) {
         let from = self.path();
-        self.listen(|journal, _| journal.written() == journal.last().index);
+        self.listen(|journal, _| journal.written_index() == journal.last_id().index);
         self.moves += 1;
         // The store's threads may be writing: only a copy during which nothing changed is of one moment.
         while !copy(&from, &self.path()).unwrap_or(false) {
@@ -261,7 +261,7 @@ impl Disk {
             Lookup::Gone => None,
             Lookup::Cold => {
                 TALLY.cold.fetch_add(1, Ordering::Relaxed);
-                let found = store.reader().messages(sub_queue, &[sequence]).expect("it can be read");
+                let found = store.reader().get_many(sub_queue, &[sequence]).expect("it can be read");
                 found.into_iter().next().expect("an answer for each")
             }
         }
@@ -272,11 +272,11 @@ impl Disk {
         let bytes = self.rng.random_range(1..50_000);
         let count = self.rng.random_range(1..10);
         let store = self.store();
-        let (mut found, mut from, until) = (Vec::new(), record.cursor, store.cold_until(sub_queue));
+        let (mut found, mut from, until) = (Vec::new(), record.cursor, store.cold_end(sub_queue));
         while record.messages > 0 && from < until {
             let read =
-                store.reader().untracked(sub_queue, (from, until), count, bytes).expect("it can be read");
-            let sizes = store.reader().sizes(sub_queue, (from, until), count).expect("they can be read");
+                store.reader().scan(sub_queue, (from, until), count, bytes).expect("it can be read");
+            let sizes = store.reader().scan_sizes(sub_queue, (from, until), count).expect("they can be read");
             assert!((1..=count).contains(&read.len()), "{} were read of {count} from {from}", read.len());
             let same = read.iter().zip(&sizes).all(|(message, &(sequence, size))| {
                 message.sequence == sequence && message.content.size() == size

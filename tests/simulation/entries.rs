@@ -108,7 +108,7 @@ impl Entries {
                     Lookup::Cold => cold.push(sequence),
                 }
             }
-            let read = replica.store.reader().messages(SubQueueId::from(id), &cold);
+            let read = replica.store.reader().get_many(SubQueueId::from(id), &cold);
             messages.extend(cold.into_iter().zip(read.map_err(|error| error.to_string())?));
             for (sequence, message) in messages {
                 let Some(message) = message else {

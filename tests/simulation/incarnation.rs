@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbq::broker::{self, BrokerSettings};
-use bbq_store::host::Host;
+use bbq_store::env::Env;
 use bbq_store::{self as store, StoreOptions};
 
 use super::clients::{Client, SharedState};
@@ -49,12 +49,12 @@ pub struct Incarnation {
     pub phase: Phase,
 }
 
-pub fn host(disk: &SimDisk, scheduler: &Scheduler) -> Host {
-    Host {
+pub fn host(disk: &SimDisk, scheduler: &Scheduler) -> Env {
+    Env {
         disk: Arc::new(disk.clone()),
         journal: PathBuf::from(JOURNAL),
-        bodies: PathBuf::from(BODIES),
-        rows: Arc::new(disk.clone()),
+        blobs: PathBuf::from(BODIES),
+        kv: Arc::new(disk.clone()),
         threads: Arc::new(scheduler.clone()),
     }
 }
@@ -63,14 +63,14 @@ impl Incarnation {
     /// Returns the number of replayed entries; `None` if an injected error kept the store from opening.
     pub async fn run(self, shared: &SharedState, clocks: &Clocks) -> Result<Option<usize>, String> {
         let Self { scheduler, disk, options, settings, steps, phase } = self;
-        let opened = match store::open_on(&host(&disk, &scheduler), &options) {
+        let opened = match store::open_with_env(&host(&disk, &scheduler), &options) {
             Ok(opened) => opened,
             Err(error) => {
                 return expect_injected_error(&disk, &format!("cannot open the store: {error}"))
                     .map(|()| None);
             }
         };
-        let replayed = opened.journal.last().index - opened.snapshot.applied.index;
+        let replayed = opened.journal.last_id().index - opened.snapshot.applied.index;
         let wall = clocks.clone();
         let (handle, broker) = broker::start_with_clock(Box::new(move || wall.wall_us()), opened, settings)
             .map_err(|error| format!("cannot start the broker: {error}"))?;

@@ -190,7 +190,7 @@ impl Link for Client {
         };
         self.backup_may_run.store(false, Ordering::Relaxed);
         let mut bytes = Vec::new();
-        while let Some(piece) = backup.next_piece().map_err(|_| self.backup_failed())? {
+        while let Some(piece) = backup.next_bytes().map_err(|_| self.backup_failed())? {
             bytes.extend_from_slice(&piece);
             self.sleep_up_to(100).await;
             if self.draw(|rng| rng.random_ratio(1, 20)) {

@@ -12,7 +12,7 @@ use std::task::Poll;
 
 use bbq::raft::replica::Replica;
 use bbq::raft::{self, ClusterConfig, FEATURE_VERSION, RaftMessage, RaftNode, RaftOptions};
-use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
+use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
@@ -308,7 +308,7 @@ impl Node {
     fn start(node_id: u64, world: &mut World, disk: &SimDisk, scheduler: &Scheduler) -> Result<Self, String> {
         // This simulation has no snapshot transfer, so every node keeps its whole log.
         let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
-        let opened = store::open_on(&host(disk, scheduler), &options);
+        let opened = store::open_with_env(&host(disk, scheduler), &options);
         let Opened { journal, store, snapshot, replay, events } =
             opened.map_err(|error| format!("node {node_id} cannot open its store: {error}"))?;
         let checkpoint = snapshot.applied.index;
@@ -370,7 +370,7 @@ impl Node {
         let was_ready = self.replica.is_ready();
         for _ in 0..self.scheduler.below(4) {
             let Ok(event) = self.events.try_recv() else { break };
-            if let StoreEvent::Failed { what } = event {
+            if let StoreEvent::Failed { error: what } = event {
                 return Err(what);
             }
             self.replica.handle(&event).map_err(|error| error.to_string())?;
@@ -386,7 +386,7 @@ impl Node {
                 if let Some(id) = self.raft.next_log_id(&self.replica).filter(|_| has_request) {
                     let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
                     self.raft
-                        .append(&mut self.replica, id, entry, Awaited::Durable)
+                        .append(&mut self.replica, id, entry, NotifyOn::Durable)
                         .map_err(|error| error.to_string())?;
                     self.waiting.push_back(id);
                 }

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 
 use bbq::raft::replica::Replica;
-use bbq_store::{self as store, Awaited, Opened, StoreEvent, StoreOptions};
+use bbq_store::{self as store, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::LogId;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -64,7 +64,7 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(async {
         let scheduler = Scheduler::new(seed, 0);
-        let opened = match store::open_on(&host(disk, &scheduler), &options(&scheduler)) {
+        let opened = match store::open_with_env(&host(disk, &scheduler), &options(&scheduler)) {
             Err(_) | Ok(_) if disk.has_crashed() => return Ok(()),
             Err(error) => return Err(format!("cannot open the store: {error}")),
             Ok(opened) => opened,
@@ -131,7 +131,7 @@ impl Node {
     }
 
     async fn step(&mut self) -> Result<(), String> {
-        let in_flight = self.replica.last().index - self.replica.journal.durable();
+        let in_flight = self.replica.last().index - self.replica.journal.durable_index();
         match self.draw(100) {
             _ if in_flight > 6 => self.handle_event().await,
             0..50 => self.append(),
@@ -139,7 +139,7 @@ impl Node {
             75..85 => {
                 // Commit some of the durable entries.
                 let mut model = self.model.lock().unwrap();
-                model.committed += self.draw(self.replica.journal.durable() + 1 - model.committed);
+                model.committed += self.draw(self.replica.journal.durable_index() + 1 - model.committed);
                 self.replica.journal.commit(model.committed);
                 Ok(())
             }
@@ -154,7 +154,7 @@ impl Node {
 
     async fn handle_event(&mut self) -> Result<(), String> {
         let event = self.events.recv().await.ok_or("the store's threads exited")?;
-        if let StoreEvent::Failed { what } = event {
+        if let StoreEvent::Failed { error: what } = event {
             return Err(what);
         }
         self.replica.handle(&event).map_err(|error| error.to_string())
@@ -164,7 +164,7 @@ impl Node {
         let mut model = self.model.lock().unwrap();
         let id = LogId { term: model.terms, index: self.replica.last().index + 1 };
         let entry = model.entries.generate(&mut self.replica, id, &self.scheduler);
-        self.replica.append(id, entry, Awaited::Durable).unwrap();
+        self.replica.append(id, entry, NotifyOn::Durable).unwrap();
         model.log.push(id);
         model.entries.check(&self.replica)
     }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 
-use bbq_store::host::{Ran, Task, Threads};
+use bbq_store::env::{JobFuture, Task, Threads};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
@@ -197,23 +197,23 @@ impl std::fmt::Debug for Scheduler {
 }
 
 impl Threads for Scheduler {
-    fn run(&self, _: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
+    fn spawn(&self, _: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
         self.spawn(task);
         Ok(None)
     }
 
-    fn block(&self, job: Box<dyn FnOnce() + Send>) -> Ran {
+    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
         let (done, ran) = tokio::sync::oneshot::channel();
         let scheduler = self.clone();
         self.spawn(async move {
-            std::future::poll_fn(|cx| scheduler.poll_turn(cx)).await;
+            std::future::poll_fn(|cx| scheduler.poll_yield(cx)).await;
             job();
             let _ = done.send(());
         });
         Box::pin(async move { ran.await.map_err(|_| "the reader failed".to_owned()) })
     }
 
-    fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_yield(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.draw(|rng| rng.next_u32().is_multiple_of(2)) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use bbq_store::{self as store, Awaited, EntryBuilder, Journal, Opened, StoreEvent, StoreOptions};
+use bbq_store::{self as store, EntryBuilder, Journal, NotifyOn, Opened, StoreEvent, StoreOptions};
 use bbq_types::{Command, Content, LogId, Publication, QueueId, Timestamp};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -48,7 +48,7 @@ impl Model {
 
     /// Updates the model from a journal event. `Durable` is ignored while a truncation is pending.
     fn on_event(&mut self, event: &StoreEvent) {
-        if let StoreEvent::Cut { .. } = event {
+        if let StoreEvent::Truncated { .. } = event {
             let position = self.truncations.pop_front().expect("a truncation was requested");
             self.make_durable(position);
         } else if let StoreEvent::Durable { index, .. } = event
@@ -98,7 +98,7 @@ fn run_incarnation(disk: &SimDisk, seed: u64, model: &Arc<Mutex<Model>>) -> Resu
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::coop::unconstrained(async {
         let scheduler = Scheduler::new(seed, 0);
         let options = StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() };
-        let opened = match store::open_on(&host(disk, &scheduler), &options) {
+        let opened = match store::open_with_env(&host(disk, &scheduler), &options) {
             // It crashed during recovery; the next incarnation checks the result.
             Err(_) | Ok(_) if disk.has_crashed() => return Ok(()),
             Err(error) => return Err(format!("cannot open the store: {error}")),
@@ -135,7 +135,7 @@ async fn mutate(
     model: Arc<Mutex<Model>>,
     scheduler: Scheduler,
 ) {
-    let mut term = journal.last().term + 1;
+    let mut term = journal.last_id().term + 1;
     loop {
         let choice = scheduler.draw(|rng| rng.random_range(0..100));
         let must_wait = model.lock().unwrap().states.len() > 20;
@@ -147,7 +147,7 @@ async fn mutate(
                 model.lock().unwrap().on_event(&event);
             }
         } else if choice < 90 {
-            let id = LogId { term, index: journal.last().index + 1 };
+            let id = LogId { term, index: journal.last_id().index + 1 };
             let mut entry = EntryBuilder::new(Timestamp(1));
             {
                 let mut model = model.lock().unwrap();
@@ -161,7 +161,7 @@ async fn mutate(
                 scheduler.draw(|rng| if rng.random_ratio(1, 4) { rng.random_range(0..40_000) } else { 9 });
             let messages = vec![Content(vec![7; size].into())];
             entry.push(&Command::Publish(Publication::to(QueueId(0), messages)));
-            journal.append(id, entry, Awaited::Durable);
+            journal.append(id, entry, NotifyOn::Durable);
         } else {
             let last = {
                 let mut model = model.lock().unwrap();
@@ -176,7 +176,7 @@ async fn mutate(
                 model.cut += 1;
                 last
             };
-            journal.cut(last);
+            journal.truncate(last);
             term += 1;
         }
         // Let the other tasks run.

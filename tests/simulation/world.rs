@@ -129,12 +129,12 @@ impl World {
         let scheduler = Scheduler::new(self.rng.random(), 0);
         let failing = SimDisk::new(self.rng.random(), Image::default(), None);
         self.faults.inject_error(&failing, None);
-        let restored = store::restore_on(&host(&failing, &scheduler), &file, &options);
+        let restored = store::restore_with_env(&host(&failing, &scheduler), &file, &options);
         if restored.is_ok() && failing.failed_op().is_some() {
             return Err(format!("restoring backup {backup_id} ignored the error {:?}", failing.failed_op()));
         }
         let disk = SimDisk::new(self.rng.random(), Image::default(), None);
-        store::restore_on(&host(&disk, &scheduler), &file, &options)
+        store::restore_with_env(&host(&disk, &scheduler), &file, &options)
             .map_err(|error| format!("cannot restore backup {backup_id}: {error}"))?;
         let disk = SimDisk::new(self.rng.random(), disk.end(Crash::PowerCut), None);
         let found: Arc<Mutex<Vec<Found>>> = Arc::default();

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use super::directory::Directory;
-use super::host::Threads;
+use super::env::Threads;
 use super::state::State;
 use super::{OpenError, ReadError};
 

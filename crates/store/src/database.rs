@@ -21,9 +21,9 @@ use sled::Db;
 
 use super::codec::length;
 use super::directory::{self, Directory};
+use super::env::Disk;
 use super::error::Context;
 use super::guard::guarded;
-use super::host::Disk;
 use super::rows::Tree;
 use super::{OpenError, ReadError, StoreOptions, sled_files};
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
+use super::env::Disk;
 use super::error::Context;
-use super::host::Disk;
 use super::{FORMAT, FORMAT_MIN, OpenError, exchange, space};
 
 const NAMES: [&str; 2] = ["LOCK", "FORMAT.new"];
@@ -83,7 +83,7 @@ impl Directory {
 
     /// Bytes that are free on its disk, if that says so.
     pub(super) fn free(&self) -> Option<u64> {
-        self.disk.free(&self.root).ok()
+        self.disk.free_bytes(&self.root).ok()
     }
 
     pub(super) fn journal(&self) -> PathBuf {
@@ -185,7 +185,7 @@ fn format(root: &Path) -> Result<Option<(u32, u64)>, OpenError> {
     }
     let found: u32 = words.next().and_then(|word| word.parse().ok()).ok_or_else(corrupt)?;
     if !(FORMAT_MIN..=FORMAT).contains(&found) {
-        return Err(OpenError::OtherFormat { directory: root.to_owned(), found });
+        return Err(OpenError::UnsupportedFormat { directory: root.to_owned(), found });
     }
     if words.next() != Some("sled-segment-bytes") {
         return Err(corrupt());
@@ -202,7 +202,7 @@ fn empty(root: &Path) -> Result<(), OpenError> {
     for entry in fs::read_dir(root).context("list", root)? {
         let found = entry.context("list", root)?.file_name().to_string_lossy().into_owned();
         if !NAMES.contains(&found.as_str()) {
-            return Err(OpenError::Foreign { directory: root.to_owned(), found });
+            return Err(OpenError::ForeignDirectory { directory: root.to_owned(), found });
         }
     }
     Ok(())

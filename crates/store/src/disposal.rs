@@ -17,6 +17,6 @@ static DISPOSER: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
 });
 
 /// Drops something large on a thread of its own.
-pub fn dispose(large: impl Send + 'static) {
+pub fn drop_in_background(large: impl Send + 'static) {
     let _ = DISPOSER.send(Box::new(large));
 }

@@ -19,14 +19,14 @@ pub enum OpenError {
         "{} is not a data directory of bbq: it holds {found:?} and no file FORMAT; name an empty or new directory",
         .directory.display()
     )]
-    Foreign {
+    ForeignDirectory {
         directory: PathBuf,
         /// One of the files found.
         found: String,
     },
     /// It is to be looked at, and is none.
     #[error("{} {problem}; name the data directory of a server that does not run", .path.display())]
-    NoData {
+    NotADataDirectory {
         path: PathBuf,
         /// The reason why it is not a data directory.
         problem: &'static str,
@@ -36,7 +36,7 @@ pub enum OpenError {
          new directory",
         .directory.display(), super::FORMAT_MIN, super::FORMAT
     )]
-    OtherFormat { directory: PathBuf, found: u32 },
+    UnsupportedFormat { directory: PathBuf, found: u32 },
     #[error(
         "{} is damaged at byte {offset}: {reason}. The server does not start, because confirmed messages may be lost. \
          Restore a backup, or a copy of the file from before the damage",
@@ -84,7 +84,7 @@ pub enum ReadError {
     },
     /// A body file is not as it was written.
     #[error("{} is damaged at byte {offset}: {reason}; restore a backup", .file.display())]
-    BodyFile { file: PathBuf, offset: u64, reason: &'static str },
+    BlobFile { file: PathBuf, offset: u64, reason: &'static str },
 }
 
 impl From<sled::Error> for ReadError {

@@ -9,7 +9,7 @@ use super::snapshot::Recovered;
 
 /// The reports that the sender of an entry waits for. Each report wakes the owner, so only awaited ones are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Awaited {
+pub enum NotifyOn {
     /// That it is written, and then that it is on disk.
     Written,
     /// That it is on disk.
@@ -20,7 +20,7 @@ pub enum Awaited {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreEvent {
     /// All entries up to this one were given to the operating system: they survive a kill of the process. Reported if
-    /// one of them was appended with `Awaited::Written`.
+    /// one of them was appended with `NotifyOn::Written`.
     Written {
         /// The latest such entry.
         index: u64,
@@ -35,16 +35,16 @@ pub enum StoreEvent {
         took: Duration,
     },
     /// The journal ends behind this entry, for good. Entries that were appended since may follow.
-    Cut {
+    Truncated {
         /// The last that was left.
         last: LogId,
     },
     /// The state is that of the latest checkpoint again.
-    WentBack(Arc<Recovered>),
+    RolledBack(Arc<Recovered>),
     /// Writing failed. It is never tried again: nothing more becomes durable. Reported once by each thread at most.
     Failed {
         /// The operation that failed, its file, and the cause.
-        what: String,
+        error: String,
     },
     /// A checkpoint is on disk, and the journal before it was removed.
     Checkpointed {
@@ -61,12 +61,12 @@ pub enum StoreEvent {
         /// How many chunks went.
         removed: u64,
         /// Files in `state/blobs`, which should be none: sled never syncs them by itself.
-        blobs: u64,
+        sled_blobs: u64,
     },
     /// The state files gave room back to the disk.
     Compacted(Compacted),
     /// The disk was looked at, for how much room it has.
-    Looked(DiskCheck),
+    DiskChecked(DiskCheck),
 }
 
 /// The result of a compaction.

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::OpenError;
+use super::env::Disk;
 use super::error::Context;
-use super::host::Disk;
 
 pub(super) fn places(root: &Path) -> [PathBuf; 3] {
     ["state", "state.next", "state.old"].map(|name| root.join(name))

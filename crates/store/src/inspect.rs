@@ -10,7 +10,7 @@ use bbq_types::{QueueId, Sequence, StoredMessage};
 
 use super::codec::length;
 use super::directory::Directory;
-use super::host::Machine;
+use super::env::OsEnv;
 use super::journal::{self, JournalSummary, Replay};
 use super::state::{State, chunk_key, located};
 use super::sweep::sweeps;
@@ -49,10 +49,13 @@ pub struct QueueChunks {
 /// As opening it would; also if a chunk is damaged.
 pub fn inspect(path: &Path) -> Result<Inspection, OpenError> {
     if !path.join("FORMAT").is_file() {
-        return Err(OpenError::Foreign { directory: path.to_owned(), found: "nothing of bbq".to_owned() });
+        return Err(OpenError::ForeignDirectory {
+            directory: path.to_owned(),
+            found: "nothing of bbq".to_owned(),
+        });
     }
     let options = StoreOptions::default();
-    let directory = Directory::open(Arc::new(Machine), path, options.sled_segment_bytes)?;
+    let directory = Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes)?;
     let journal_path = directory.journal();
     let state = State::open(directory, &options)?;
     let unreadable = |error: ReadError| state.unreadable(&error);

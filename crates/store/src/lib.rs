@@ -24,6 +24,7 @@ mod database;
 mod directory;
 mod disposal;
 mod entry;
+pub mod env;
 mod error;
 mod event;
 mod exchange;
@@ -33,7 +34,6 @@ pub mod fuzzing;
 mod growth;
 mod guard;
 mod holder;
-pub mod host;
 pub mod inspect;
 mod journal;
 mod keys;
@@ -66,29 +66,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use backup::{
-    Backup, BackupOrder, Hold, RestoreError, Restored, build_beside, restore, restore_on, take_over, verify,
+    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, install_snapshot, restore, restore_with_env,
+    stage_snapshot, verify,
 };
 use bbq_types::{
     Change, DirtyRecords, EngineRecord, LogId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
 };
 use checkpoint::{Checkpointer, Job};
 use current::Current;
-pub use disposal::dispose;
+pub use disposal::drop_in_background;
 pub use entry::EntryBuilder;
 pub use error::{OpenError, ReadError};
-pub use event::{Awaited, Compacted, DiskCheck, StoreEvent};
+pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 use growth::Growth;
 pub use journal::{
-    CharterFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote, Votes,
+    ClusterConfigFile, Journal, JournalReader, JournalSummary, Records, Replay, ReplayEntry, TornTail, Vote,
+    VoteFile,
 };
 #[cfg(any(test, feature = "test-util"))]
-pub use opening::open_through;
-pub use opening::{Opened, has_charter, open, open_on, prepare};
+pub use opening::open_with_disk;
+pub use opening::{Opened, has_cluster_config, init_directory, open, open_with_env};
 pub use options::StoreOptions;
 use overlay::{Found, Overlay};
 pub use reader::Reader;
-pub use snapshot::{Recovered, RememberedId, Snapshot};
-pub use space::DiskRoom;
+pub use snapshot::{DeduplicationEntry, Recovered, Snapshot};
+pub use space::DiskSpace;
 use tokio::time::Instant;
 
 /// The format of a data directory that this program writes.
@@ -114,7 +116,7 @@ pub struct Store {
     /// For each lane that has messages in the state files, where these end.
     cold: BTreeMap<SubQueueId, Sequence>,
     /// The backup that the next checkpoint begins.
-    ordered: Option<BackupOrder>,
+    ordered: Option<BackupRequest>,
     growth: Growth,
 }
 
@@ -135,12 +137,12 @@ pub enum Pressure {
     None,
     Publishers,
     /// Publishers and grants.
-    Grants,
+    Leases,
 }
 
 impl Store {
     /// An entry of so many bytes was appended to the journal.
-    pub fn appended(&mut self, bytes: u64) {
+    pub fn record_append(&mut self, bytes: u64) {
         self.growth.appended(bytes);
         self.space.wrote(bytes);
     }
@@ -170,7 +172,7 @@ impl Store {
 
     /// Where the messages of a lane that are in the state files end: behind the last that was ever stored there.
     #[must_use]
-    pub fn cold_until(&self, sub_queue: SubQueueId) -> Sequence {
+    pub fn cold_end(&self, sub_queue: SubQueueId) -> Sequence {
         self.cold.get(&sub_queue).copied().unwrap_or_default()
     }
 
@@ -196,7 +198,7 @@ impl Store {
         let room = (self.space.free(), self.space.journal_max());
         !self.checkpoint_running()
             && (self.ordered.is_some()
-                || !self.active.is_empty() && self.space.is_behind(self.overlay_bytes())
+                || !self.active.is_empty() && self.space.is_behind(self.memtable_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), room)
                 || self.active.tracked() >= memtable_tracked_max
                 || self.active.bytes() >= memtable_publish_bytes_max / 4)
@@ -204,18 +206,18 @@ impl Store {
 
     /// Makes a backup of the next checkpoint, which is due at once, also if nothing has changed. A backup that was ordered
     /// and has not begun is given up.
-    pub fn order_backup(&mut self, order: BackupOrder) {
+    pub fn request_backup(&mut self, order: BackupRequest) {
         self.ordered = Some(order);
     }
 
     /// Makes a backup of the latest checkpoint, also while the next one waits for other nodes.
-    pub fn copy_checkpoint(&mut self, order: BackupOrder) {
+    pub fn back_up_last_checkpoint(&mut self, order: BackupRequest) {
         self.checkpointer.back_up(order);
     }
 
     /// Whether the next checkpoint begins a backup.
     #[must_use]
-    pub fn backup_ordered(&self) -> bool {
+    pub fn backup_requested(&self) -> bool {
         self.ordered.is_some()
     }
 
@@ -226,10 +228,10 @@ impl Store {
     }
 
     /// Forgets all that happened since the latest checkpoint, because the journal was cut off: what is left of it has to be applied again,
-    /// once [`StoreEvent::WentBack`] has come. A checkpoint that is under way is given up, unless nothing in it can be cut off.
-    pub fn go_back(&mut self) {
-        dispose(std::mem::take(&mut self.active));
-        dispose(self.frozen.take());
+    /// once [`StoreEvent::RolledBack`] has come. A checkpoint that is under way is given up, unless nothing in it can be cut off.
+    pub fn roll_back(&mut self) {
+        drop_in_background(std::mem::take(&mut self.active));
+        drop_in_background(self.frozen.take());
         (self.growth, self.ordered) = (Growth::default(), None);
         self.going_back += 1;
         self.checkpointer.go_back();
@@ -237,7 +239,7 @@ impl Store {
 
     /// Whether the latest checkpoint is being read again.
     #[must_use]
-    pub fn is_going_back(&self) -> bool {
+    pub fn is_rolling_back(&self) -> bool {
         self.going_back > 0
     }
 
@@ -279,19 +281,19 @@ impl Store {
                 self.space.wrote(bytes.saturating_mul(2));
                 if let Some((overlay, _)) = self.frozen.take() {
                     self.thaw(&overlay);
-                    dispose(overlay);
+                    drop_in_background(overlay);
                 }
                 self.growth.thaw();
             }
             // The overlays stay as they are: what they hold is in no state file.
-            StoreEvent::WentBack(recovered) => {
+            StoreEvent::RolledBack(recovered) => {
                 self.cold.clone_from(&recovered.cold);
                 self.going_back = self.going_back.saturating_sub(1);
             }
-            StoreEvent::Looked(look) => self.space.saw(*look),
+            StoreEvent::DiskChecked(look) => self.space.saw(*look),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
-            | StoreEvent::Cut { .. }
+            | StoreEvent::Truncated { .. }
             | StoreEvent::Failed { .. }
             | StoreEvent::Compacted(_) => {}
         }
@@ -313,9 +315,9 @@ impl Store {
 
     #[must_use]
     pub fn pressure(&self) -> Pressure {
-        let bytes = self.overlay_bytes();
+        let bytes = self.memtable_bytes();
         if bytes > self.options.memtable_lease_bytes_max || self.tracked() > self.tracked_most() {
-            Pressure::Grants
+            Pressure::Leases
         } else if bytes > self.options.memtable_publish_bytes_max {
             Pressure::Publishers
         } else {
@@ -326,7 +328,7 @@ impl Store {
     /// Whether messages of a queue may be handed out now. Once much waits for a checkpoint, a queue waits, too, that has more than three
     /// times as much of it as is left free.
     #[must_use]
-    pub fn may_grant(&self, queue: QueueId) -> bool {
+    pub fn may_lease(&self, queue: QueueId) -> bool {
         let tracked = self.tracked();
         if tracked <= self.options.memtable_tracked_max {
             return true;
@@ -347,20 +349,20 @@ impl Store {
 
     /// Whether so much waits for a checkpoint that what can wait should: the rest of the room is for others, see `pressure`.
     #[must_use]
-    pub fn is_behind(&self) -> bool {
+    pub fn is_checkpoint_lagging(&self) -> bool {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
-        self.overlay_bytes() > memtable_publish_bytes_max
+        self.memtable_bytes() > memtable_publish_bytes_max
             || self.tracked() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
     }
 
     /// Whether the disk has room for more messages.
     #[must_use]
-    pub fn disk_room(&self) -> DiskRoom {
-        self.space.room(self.overlay_bytes())
+    pub fn disk_space(&self) -> DiskSpace {
+        self.space.room(self.memtable_bytes())
     }
 
     /// Has the disk looked at again if so much was written that its room may be gone. To be called after each entry.
-    pub fn look_at_disk(&mut self) {
+    pub fn check_disk_if_due(&mut self) {
         self.space.look_if_due();
     }
 
@@ -378,7 +380,7 @@ impl Store {
 
     /// Memory that the overlays take, roughly.
     #[must_use]
-    pub fn overlay_bytes(&self) -> u64 {
+    pub fn memtable_bytes(&self) -> u64 {
         self.active.bytes() + self.frozen_overlay().map_or(0, Overlay::bytes)
     }
 

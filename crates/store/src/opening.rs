@@ -9,9 +9,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::checkpoint::{Checkpointer, SegmentRecycler};
 use super::current::Current;
+use super::env::{Disk, Env, OsEnv};
 use super::error::Context;
 use super::growth::Growth;
-use super::host::{Disk, Host, Machine};
 use super::overlay::Overlay;
 use super::snapshot::Recovered;
 use super::state::State;
@@ -38,11 +38,11 @@ pub struct Opened {
 /// # Errors
 /// See `OpenError`: each says what the operator can do.
 pub fn open(path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
-    open_through(Arc::new(Machine), path, options)
+    open_with_disk(Arc::new(OsEnv), path, options)
 }
 
 /// Opens it through a disk of somebody else's, which may refuse what this machine would not.
-pub fn open_through(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
+pub fn open_with_disk(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
     options.validate()?;
     let directory = directory::Directory::open(Arc::clone(&disk), path, options.sled_segment_bytes)?;
     let journal = directory.journal();
@@ -53,19 +53,19 @@ pub fn open_through(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) ->
 }
 
 /// Makes a data directory, if there is none yet, and looks whether this process may use it. Blocking.
-pub fn prepare(path: &Path, options: &StoreOptions) -> Result<(), OpenError> {
+pub fn init_directory(path: &Path, options: &StoreOptions) -> Result<(), OpenError> {
     options.validate()?;
-    directory::Directory::open(Arc::new(Machine), path, options.sled_segment_bytes).map(drop)
+    directory::Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes).map(drop)
 }
 
 /// Whether a data directory has the state of a cluster. Blocking.
 #[must_use]
-pub fn has_charter(path: &Path) -> bool {
-    journal::charter::is_there(&Machine, &path.join("journal")).unwrap_or(false)
+pub fn has_cluster_config(path: &Path) -> bool {
+    journal::charter::is_there(&OsEnv, &path.join("journal")).unwrap_or(false)
 }
 
 /// Opens a store on another host. Blocking as far as that blocks.
-pub fn open_on(host: &Host, options: &StoreOptions) -> Result<Opened, OpenError> {
+pub fn open_with_env(host: &Env, options: &StoreOptions) -> Result<Opened, OpenError> {
     options.validate()?;
     open_state(State::on(host)?, (Arc::clone(&host.disk), host.journal.clone()), options)
 }

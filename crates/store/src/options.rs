@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::OpenError;
 use super::codec::size;
-use super::host::Disk;
+use super::env::Disk;
 
 /// How much the store keeps in memory and on disk. Every bound of the store is here.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -74,7 +74,7 @@ impl Default for StoreOptions {
 impl StoreOptions {
     /// How many segments of a journal stay behind a checkpoint for other nodes: no more than a tenth of the room that is left.
     pub(super) fn segments_kept(&self, disk: &dyn Disk, journal: &Path) -> usize {
-        let free = disk.free(journal).unwrap_or(u64::MAX);
+        let free = disk.free_bytes(journal).unwrap_or(u64::MAX);
         size(self.journal_keep_bytes.min(free / 10) / self.segment_bytes)
     }
 

@@ -40,14 +40,14 @@ impl Reader {
     }
 
     /// Begins a job where blocking does no harm; its outcome need not be waited for.
-    pub fn blocking<T: Send + 'static>(
+    pub fn spawn_blocking<T: Send + 'static>(
         self,
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, String>> + Send {
         let (done, outcome) = oneshot::channel();
         let threads = Arc::clone(&self.current.threads);
         // The caller may have gone.
-        let ran = threads.block(Box::new(move || _ = done.send(job(&self))));
+        let ran = threads.spawn_blocking(Box::new(move || _ = done.send(job(&self))));
         async move {
             ran.await?;
             outcome.await.map_err(|_| "the reader failed: it has no outcome".to_owned())
@@ -59,7 +59,7 @@ impl Reader {
     ///
     /// # Errors
     /// The state files can't be read, or are damaged.
-    pub fn untracked(
+    pub fn scan(
         &self,
         sub_queue: impl Into<SubQueueId>,
         (from, until): (Sequence, Sequence),
@@ -74,7 +74,7 @@ impl Reader {
     ///
     /// # Errors
     /// The state files can't be read, or are damaged.
-    pub fn sizes(
+    pub fn scan_sizes(
         &self,
         sub_queue: impl Into<SubQueueId>,
         (from, until): (Sequence, Sequence),
@@ -88,7 +88,7 @@ impl Reader {
     ///
     /// # Errors
     /// The state files can't be read, or are damaged.
-    pub fn messages(
+    pub fn get_many(
         &self,
         sub_queue: impl Into<SubQueueId>,
         sequences: &[Sequence],

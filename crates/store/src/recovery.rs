@@ -55,7 +55,17 @@ pub(super) fn snapshot(state: &State) -> Result<Snapshot, ReadError> {
     let transactions = rows(&state.transactions, "transactions", transaction::decode)?;
     let producers = producer::join(rows(&state.producers, "producers", producer::page)?)
         .map_err(|malformed| ReadError::State(format!("producers: {malformed}")))?;
-    Ok(Snapshot { applied, engine, queues, tracked, topics, bindings, transactions, producers, remembered })
+    Ok(Snapshot {
+        applied,
+        engine,
+        queues,
+        tracked,
+        topics,
+        bindings,
+        transactions,
+        producers,
+        deduplication_ids: remembered,
+    })
 }
 
 /// All rows of a tree.

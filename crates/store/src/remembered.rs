@@ -12,7 +12,7 @@ use bbq_types::{DeduplicationId, QueueId, QueueRecord, Sequence, Timestamp};
 use super::ReadError;
 use super::codec::{Input, Malformed};
 use super::rows::Tree;
-use super::snapshot::RememberedId;
+use super::snapshot::DeduplicationEntry;
 use super::state::{DRAIN_ROWS, State};
 use super::sums::Sums;
 
@@ -35,7 +35,7 @@ fn encode(id: DeduplicationId, at: Timestamp) -> [u8; 24] {
     value
 }
 
-pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<RememberedId, Malformed> {
+pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<DeduplicationEntry, Malformed> {
     let mut input = Input::new(key);
     let (queue, sequence) = (QueueId(input.u32()?), Sequence(input.u64()?));
     input.finish()?;
@@ -126,7 +126,7 @@ fn remove(
 #[derive(Default)]
 pub(super) struct LoadedIds {
     /// The ids that the latest checkpoint holds, by queue and sequence.
-    pub(super) ids: Vec<RememberedId>,
+    pub(super) ids: Vec<DeduplicationEntry>,
     pub(super) sums: Sums,
     /// Rows that it does not name.
     unnamed: Vec<sled::IVec>,
@@ -152,7 +152,7 @@ pub(super) fn load(state: &State, queues: &[QueueRecord]) -> Result<LoadedIds, R
 
 impl LoadedIds {
     /// Removes rows that the checkpoint does not name: their sequences will be used again.
-    pub(super) fn remove_unnamed(self, state: &State) -> Result<Vec<RememberedId>, ReadError> {
+    pub(super) fn remove_unnamed(self, state: &State) -> Result<Vec<DeduplicationEntry>, ReadError> {
         for keys in self.unnamed.chunks(DRAIN_ROWS) {
             remove(state, &state.ids, keys.iter().cloned().map(Ok))?;
         }

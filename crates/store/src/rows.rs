@@ -7,13 +7,13 @@ use std::sync::Arc;
 use sled::IVec;
 use sled::transaction::{ConflictableTransactionError, TransactionError, Transactional as _};
 
-use super::host::{RowChange, Rows};
+use super::env::{KvStore, RowChange};
 
 /// A tree.
 #[derive(Clone, Debug)]
 pub(super) enum Tree {
     Sled(sled::Tree),
-    Hosted(&'static str, Arc<dyn Rows>),
+    Hosted(&'static str, Arc<dyn KvStore>),
 }
 
 type RowResult = sled::Result<(IVec, IVec)>;
@@ -42,7 +42,7 @@ impl Tree {
             Self::Hosted(name, rows) => {
                 let (tree, value): (_, IVec) = (*name, value.into());
                 let (key, value) = (key.as_ref().to_vec(), Some(value.to_vec()));
-                Ok(rows.change(vec![RowChange { tree, key, value }])?)
+                Ok(rows.write_batch(vec![RowChange { tree, key, value }])?)
             }
         }
     }
@@ -52,7 +52,7 @@ impl Tree {
             Self::Sled(tree) => tree.remove(key),
             Self::Hosted(name, rows) => {
                 let old = self.get(&key)?;
-                rows.change(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?;
+                rows.write_batch(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?;
                 Ok(old)
             }
         }
@@ -98,7 +98,7 @@ impl IntoIterator for &Tree {
 /// The rows of a range, from both ends.
 pub(super) enum Range {
     Sled(Box<sled::Iter>),
-    Hosted { name: &'static str, rows: Arc<dyn Rows>, span: KeyRange },
+    Hosted { name: &'static str, rows: Arc<dyn KvStore>, span: KeyRange },
 }
 
 impl Range {
@@ -147,7 +147,7 @@ pub(super) enum TransactionalTree<'a> {
 
 /// The changes so far of a transaction on another host.
 pub(super) struct Staged {
-    rows: Arc<dyn Rows>,
+    rows: Arc<dyn KvStore>,
     changes: RefCell<Vec<RowChange>>,
 }
 
@@ -211,7 +211,7 @@ pub(super) fn transaction<const N: usize>(
 }
 
 fn hosted<const N: usize>(
-    rows: &Arc<dyn Rows>,
+    rows: &Arc<dyn KvStore>,
     trees: [&Tree; N],
     write: impl Fn([TransactionalTree<'_>; N]) -> Write,
 ) -> Result<(), TransactionError<()>> {
@@ -223,5 +223,5 @@ fn hosted<const N: usize>(
     if write(views).is_err() {
         return Err(TransactionError::Abort(()));
     }
-    rows.change(staged.changes.into_inner()).map_err(|error| TransactionError::Storage(error.into()))
+    rows.write_batch(staged.changes.into_inner()).map_err(|error| TransactionError::Storage(error.into()))
 }

@@ -8,7 +8,7 @@ use bbq_types::{
 };
 
 /// An id, of which message it is, and when that was stored.
-pub type RememberedId = (QueueId, Sequence, DeduplicationId, Timestamp);
+pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
 
 /// The state that the latest checkpoint holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Snapshot {
     /// Producers that are remembered.
     pub producers: Vec<(ProducerName, Producer)>,
     /// All deduplication ids that queues remember, by queue and sequence.
-    pub remembered: Vec<RememberedId>,
+    pub deduplication_ids: Vec<DeduplicationEntry>,
 }
 
 /// The state of the latest checkpoint, and the facts that the store derives from it.

@@ -12,7 +12,7 @@ use super::bodies::{self, BodyFiles, Pointer};
 use super::codec::{Input, Malformed};
 use super::database::Database;
 use super::directory::Directory;
-use super::host::{Host, Machine, Rows, Spool, Threads};
+use super::env::{Env, KvStore, OsEnv, Spool, Threads};
 use super::keys::ChunkKey;
 use super::record::Tracks;
 use super::rows::{TransactionalTree, Tree, Write};
@@ -50,7 +50,7 @@ pub(super) struct State {
 #[derive(Debug)]
 enum Base {
     Sled(Database),
-    Hosted(Arc<dyn Rows>),
+    Hosted(Arc<dyn KvStore>),
 }
 
 /// A chunk that is there.
@@ -85,7 +85,7 @@ impl State {
     ) -> Result<Self, OpenError> {
         let bodies = BodyFiles::new(Arc::clone(&directory.disk), bodies);
         let base = Base::Sled(Database::open(directory, path.to_owned(), options)?);
-        let state = Self::of(base, bodies, Arc::new(Machine), path.to_owned())?;
+        let state = Self::of(base, bodies, Arc::new(OsEnv), path.to_owned())?;
         if let Base::Sled(database) = &state.base {
             database.settle()?;
         }
@@ -93,9 +93,9 @@ impl State {
     }
 
     /// The trees of another host.
-    pub(super) fn on(host: &Host) -> Result<Self, OpenError> {
-        let base = Base::Hosted(Arc::clone(&host.rows));
-        let bodies = BodyFiles::new(Arc::clone(&host.disk), host.bodies.clone());
+    pub(super) fn on(host: &Env) -> Result<Self, OpenError> {
+        let base = Base::Hosted(Arc::clone(&host.kv));
+        let bodies = BodyFiles::new(Arc::clone(&host.disk), host.blobs.clone());
         Self::of(base, bodies, Arc::clone(&host.threads), host.journal.clone())
     }
 
@@ -216,7 +216,7 @@ impl State {
 
     /// Why the directory can't be opened, if reading fails.
     pub(super) fn unreadable(&self, error: &ReadError) -> OpenError {
-        if let ReadError::BodyFile { file, offset, reason } = error {
+        if let ReadError::BlobFile { file, offset, reason } = error {
             return OpenError::Corrupt { file: file.clone(), offset: *offset, reason: (*reason).to_owned() };
         }
         OpenError::State { directory: self.path.clone(), reason: error.to_string() }

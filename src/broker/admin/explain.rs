@@ -84,7 +84,7 @@ fn of_consumers(core: &State, queue: &Queue) -> Option<Obstacle> {
             has_dead_letters: core.replica.engine.is_dead_letter_queue(&queue.record().name),
         });
     }
-    if matches!(store.pressure(), Pressure::Grants) || !store.may_grant(id) {
+    if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
         return Some(Obstacle::Behind);
     }
     if !queue.at_most_once() && room_for(core, id).known == 0 {

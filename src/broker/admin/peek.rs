@@ -120,7 +120,7 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
     for (priority, record) in queue.record().sub_queues.non_empty() {
         let sub_queue = SubQueue::of(priority);
         let (id, from) = (SubQueueId::new(job.queue, sub_queue), record.cursor.max(from));
-        let until = store.cold_until(id);
+        let until = store.cold_end(id);
         if from < until {
             job.cold.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
@@ -229,7 +229,7 @@ impl PeekJob {
     /// Reads the bodies that are on disk and answers. Returns at once.
     pub(crate) fn start(mut self, reader: Reader) {
         // If the reader fails, whoever asked is told that the broker has stopped.
-        drop(reader.blocking(move |reader| {
+        drop(reader.spawn_blocking(move |reader| {
             let page = self.gather(reader).and_then(|next| page(reader, &mut self, next));
             let page = page.map_err(|error| {
                 tracing::error!(%error, "messages could not be read for a peek");
@@ -244,7 +244,7 @@ impl PeekJob {
     fn gather(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
         for (sub_queue, from, until) in std::mem::take(&mut self.cold) {
             let messages =
-                reader.untracked(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
+                reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
             if last.next() < until {
                 self.horizon = self.horizon.min(last.next());
@@ -270,7 +270,7 @@ fn page(
     for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.found {
         let message = match message.take() {
             Some(message) => Some(message),
-            None => reader.messages(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
+            None => reader.get_many(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
         };
         let Some(message) = message else { continue };
         bytes += message.content.0.len();

@@ -53,7 +53,7 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     /// Hands out what can be handed out.
     pub(crate) fn dispatch(&mut self, core: &mut State, expiry: &mut Expiry, batch: &mut Batch) {
-        if matches!(core.replica.store.pressure(), Pressure::Grants) {
+        if matches!(core.replica.store.pressure(), Pressure::Leases) {
             // A caller that doesn't want to wait is told that there is nothing now.
             for id in std::mem::take(&mut self.last_calls) {
                 self.answer_last_calls(core, batch, id);
@@ -66,7 +66,7 @@ impl Dispatcher {
                 break;
             }
             let Some(id) = core.to_dispatch.next() else { break };
-            if core.replica.store.may_grant(id) {
+            if core.replica.store.may_lease(id) {
                 self.dispatch_queue(core, batch, id);
             } else {
                 core.to_dispatch.wait_for_checkpoint(id);
@@ -130,7 +130,7 @@ impl Dispatcher {
 /// Whether queues wait to be dispatched, and may be.
 pub(crate) fn has_to_dispatch(core: &State) -> bool {
     let more = !core.to_dispatch.is_empty() || may_wake(core);
-    more && !matches!(core.replica.store.pressure(), Pressure::Grants)
+    more && !matches!(core.replica.store.pressure(), Pressure::Leases)
 }
 
 /// Deals as far as one grant goes; nothing if there is nobody to deal to.
@@ -372,8 +372,8 @@ impl DispatchPass {
 pub trait MessageSource {
     /// See [`Store::lookup`].
     fn lookup(&self, sub_queue: SubQueueId, sequence: Sequence) -> Lookup;
-    /// See [`Store::cold_until`].
-    fn cold_until(&self, sub_queue: SubQueueId) -> Sequence;
+    /// See [`Store::cold_end`].
+    fn cold_end(&self, sub_queue: SubQueueId) -> Sequence;
     /// See [`Store::hot_from`].
     fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage>;
 }
@@ -383,8 +383,8 @@ impl MessageSource for Store {
         Self::lookup(self, sub_queue, sequence)
     }
 
-    fn cold_until(&self, sub_queue: SubQueueId) -> Sequence {
-        Self::cold_until(self, sub_queue)
+    fn cold_end(&self, sub_queue: SubQueueId) -> Sequence {
+        Self::cold_end(self, sub_queue)
     }
 
     fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
@@ -535,8 +535,8 @@ pub(crate) fn walk_untracked(
     let record = queue.sub_queue(priority);
     let (sub_queue, mut left, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
     let id = SubQueueId::new(queue.record().id, sub_queue);
-    let cold_until = store.cold_until(id);
-    while left > 0 && from < cold_until {
+    let cold_end = store.cold_end(id);
+    while left > 0 && from < cold_end {
         let Some(message) = ahead.next(sub_queue, from).cloned() else { return step(Step::Cold) };
         let sequence = message.sequence;
         if step(Step::Ready(sub_queue, message)) == Flow::Stop {

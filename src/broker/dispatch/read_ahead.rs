@@ -168,7 +168,7 @@ pub(crate) fn wanted(
         }
         if let Some(from) = unread(store, queue, priority, ahead) {
             let sub_queue = SubQueue::of(priority);
-            let until = store.cold_until(SubQueueId::new(queue.record().id, sub_queue));
+            let until = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
             // Streams go on and on; a Receive takes what it wants and is gone, and what was read beyond that with it. What is
             // stepped over it does not get.
             let many = *streams > 0 || blocked;
@@ -252,6 +252,6 @@ pub(crate) fn unread(
     let record = queue.sub_queue(priority);
     let sub_queue = SubQueue::of(priority);
     let from = ahead.end_of_run(sub_queue, record.cursor);
-    let cold_until = store.cold_until(SubQueueId::new(queue.record().id, sub_queue));
-    (record.messages > 0 && from < cold_until).then_some(from)
+    let cold_end = store.cold_end(SubQueueId::new(queue.record().id, sub_queue));
+    (record.messages > 0 && from < cold_end).then_some(from)
 }

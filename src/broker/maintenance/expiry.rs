@@ -99,7 +99,7 @@ impl Expiry {
 
     /// When a message expires, unless the store has too much to write for that.
     pub(crate) fn next_expiry(&self, core: &State) -> Option<Timestamp> {
-        self.next().filter(|_| !matches!(core.replica.store.pressure(), Pressure::Grants))
+        self.next().filter(|_| !matches!(core.replica.store.pressure(), Pressure::Leases))
     }
 
     /// Takes what has come to its time.
@@ -273,15 +273,15 @@ impl Expiry {
     ) {
         let (record, of) = (queue.sub_queue(priority), (priority, ReadKind::Untracked));
         let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        let cold_until = core.replica.store.cold_until(sub_queue);
+        let cold_end = core.replica.store.cold_end(sub_queue);
         let (mut from, mut left) = (record.cursor, record.messages);
-        while left > 0 && from < cold_until {
+        while left > 0 && from < cold_end {
             let Some(front) = self.first_from(core, queue, sub_queue, from, read) else {
                 // One tells whether more have to be read.
                 let bulk = read.is_some() && !look.over.is_empty();
                 let (messages, bytes) =
                     if bulk { (READ_MAX, core.settings.read_ahead_bytes) } else { (1, 1) };
-                let until = cold_until;
+                let until = cold_end;
                 return look.wants(|| ReadRequest::Untracked {
                     sub_queue: sub_queue.sub_queue,
                     from,

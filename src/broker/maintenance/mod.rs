@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use bbq_engine::{Outcome, Queue};
-use bbq_store::{Backup, BackupOrder, ReadError, Store};
+use bbq_store::{Backup, BackupRequest, ReadError, Store};
 use bbq_types::{Command, QueueId, QueueName, Sequence, WallTime};
 use tokio::sync::oneshot;
 
@@ -103,7 +103,13 @@ impl Backups {
         let hold = Arc::new(());
         self.running = Arc::downgrade(&hold);
         let (reply, begun) = oneshot::channel();
-        store.order_backup(BackupOrder { hold, journal: None, made_at, messages_bytes, reply });
+        store.request_backup(BackupRequest {
+            data_pin: hold,
+            journal_pin: None,
+            created_at: made_at,
+            messages_bytes,
+            reply,
+        });
         Ok(begun)
     }
 }

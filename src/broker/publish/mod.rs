@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use bbq_engine::{
     COMPARISONS_MAX, Outcome, PriorResult, PublishError, Queue, Removals, RouteBudget, RouteError, StaleAck,
 };
-use bbq_store::DiskRoom;
+use bbq_store::DiskSpace;
 use bbq_types::{
     Command, Content, Durability, Duration, Fanout, IdempotencyKey, LeaseRef, Overflow, Priority,
     Publication, Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
@@ -511,7 +511,7 @@ impl Admission {
         (core, publishing): (&State, &Publisher),
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
-        let durable = core.replica.journal.committed();
+        let durable = core.replica.journal.commit_index();
         if self.large.is_some() {
             let large = self.large.take_if(|large| large.after <= durable)?;
             return Some((large.caller, large.call));
@@ -529,11 +529,11 @@ impl Admission {
     /// it than is left free.
     fn admits(&self, core: &State, publishing: &Publisher, caller: &CallerName) -> bool {
         let limit = core.replica.store.options().memtable_publish_bytes_max;
-        let free = limit.saturating_sub(core.replica.store.overlay_bytes());
+        let free = limit.saturating_sub(core.replica.store.memtable_bytes());
         let much = free < limit / 2;
         publishing.waiting() < core.settings.inbox_calls
             && free > 0
-            && core.replica.store.disk_room() != DiskRoom::Unknown
+            && core.replica.store.disk_space() != DiskSpace::Unknown
             && (!much || self.unsaved.held_by(caller) <= free)
     }
 }

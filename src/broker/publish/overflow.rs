@@ -118,8 +118,8 @@ fn untracked(
 ) -> Option<HowToFit> {
     let record = queue.sub_queue(priority);
     let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-    let (mut from, cold_until) = (record.cursor, core.replica.store.cold_until(sub_queue));
-    while record.messages > 0 && from < cold_until {
+    let (mut from, cold_end) = (record.cursor, core.replica.store.cold_end(sub_queue));
+    while record.messages > 0 && from < cold_end {
         let Some((sequence, size)) = sizes.next(sub_queue, from) else {
             let messages = usize::try_from(making.excess.messages).unwrap_or(SIZES_MAX);
             return Some(HowToFit::Unknown(sub_queue, from, messages.clamp(SIZES_MIN, SIZES_MAX)));

@@ -34,7 +34,7 @@ struct Cluster {
     lines: Lines,
     directory: tempfile::TempDir,
     members: Vec<Option<Member>>,
-    disks: Vec<Watched>,
+    disks: Vec<FaultyDisk>,
     /// The newest entries that those know that start.
     level: u32,
 }
@@ -47,7 +47,7 @@ impl Cluster {
     fn new(size: u64) -> Self {
         let lines = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
         let directory = tempfile::tempdir().unwrap();
-        let disks = (0..=size).map(|_| Watched::default()).collect();
+        let disks = (0..=size).map(|_| FaultyDisk::default()).collect();
         let mut cluster = Self { lines, directory, members: Vec::new(), disks, level: FEATURE_VERSION };
         for number in 1..=size {
             cluster.members.push(None);
@@ -244,7 +244,7 @@ async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
         async |handle: &Handle| handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await;
     publish(&handle).await.unwrap();
     let place = |number: u64| usize::try_from(number).unwrap() - 1;
-    cluster.disks[place(first)].pretend_free(FREE / 2);
+    cluster.disks[place(first)].set_free_bytes(FREE / 2);
     let mut office = cluster.members[place(first)].as_ref().unwrap().node.leadership.clone();
     office.wait_for(|office| matches!(office, Leadership::Remote(_))).await.unwrap();
 
@@ -258,7 +258,7 @@ async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
     let look = cluster.look(second).await;
     assert!(look.node(first).unwrap().match_index < look.last_index, "{look:?}");
     let third = 6 - first - second;
-    cluster.disks[place(third)].pretend_free(FREE / 2);
+    cluster.disks[place(third)].set_free_bytes(FREE / 2);
     let mut refused = Ok(());
     for _ in 0..2000 {
         refused = publish(&handle).await.map(drop);
@@ -281,7 +281,7 @@ async fn while_one_node_is_away_a_full_disk_on_another_refuses_publishes() {
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     cluster.kill(leader % 3 + 1).await;
-    cluster.disks[usize::try_from((leader + 1) % 3).unwrap()].pretend_free(32 << 20);
+    cluster.disks[usize::try_from((leader + 1) % 3).unwrap()].set_free_bytes(32 << 20);
     let publish = || handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]);
     let refused = async {
         loop {

@@ -22,7 +22,7 @@ fn one(target: Target) -> Part {
 }
 
 impl Rig {
-    fn on(disk: &Watched, path: &Path) -> Self {
+    fn on(disk: &FaultyDisk, path: &Path) -> Self {
         let opened = Self::store_on(disk, path, &StoreOptions::default());
         let (handle, broker) = start(opened, BrokerSettings::default()).unwrap();
         Self { handle, task: tokio::spawn(broker.run()) }
@@ -47,8 +47,8 @@ impl Rig {
 #[tokio::test]
 async fn below_the_reserve_only_what_frees_room_is_done() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Watched::default();
-    disk.pretend_free(RESERVE * 3);
+    let disk = FaultyDisk::default();
+    disk.set_free_bytes(RESERVE * 3);
     let rig = Rig::on(&disk, dir.path());
     let dead: QueueName = "dead".parse().unwrap();
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
@@ -64,7 +64,7 @@ async fn below_the_reserve_only_what_frees_room_is_done() {
     rig.handle.bind(topic.clone(), binding.clone()).await.unwrap();
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
 
-    disk.pretend_free(RESERVE - 1);
+    disk.set_free_bytes(RESERVE - 1);
     rig.until(&queue, true).await;
 
     let key: RoutingKey = "k".parse().unwrap();
@@ -92,13 +92,13 @@ async fn below_the_reserve_only_what_frees_room_is_done() {
     assert_eq!(depth(&queue).await.unwrap().depth.dead, 1, "a dead letter waits: its move takes room first");
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
 
-    disk.pretend_free(RESERVE * 3);
+    disk.set_free_bytes(RESERVE * 3);
     rig.until(&queue, false).await;
     // If a checkpoint came first, the letter is read from the disk.
     rig.settles_down(&dead, (1, 0)).await;
     assert_eq!(depth(&queue).await.unwrap().depth.dead, 0);
 
-    disk.pretend_free(0);
+    disk.set_free_bytes(0);
     rig.until(&queue, true).await;
     assert!(rig.handle.purge(queue.clone()).await.unwrap() >= 2);
     rig.handle.unbind("all".parse().unwrap(), binding).await.unwrap();

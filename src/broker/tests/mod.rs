@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 mod looks;
 
-use bbq_store::host::Watched;
+use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
     Content, DeliveryMode, Durability, Duration, Envelope, LimitExceeded, LimitUnit, Overflow, Priority,
@@ -50,12 +50,12 @@ impl Rig {
 
     /// Opens a directory. A reader of a broker that was killed may hold it until its read is done.
     fn store(path: &Path, options: &StoreOptions) -> store::Opened {
-        Self::store_on(&Watched::default(), path, options)
+        Self::store_on(&FaultyDisk::default(), path, options)
     }
 
-    fn store_on(disk: &Watched, path: &Path, options: &StoreOptions) -> store::Opened {
+    fn store_on(disk: &FaultyDisk, path: &Path, options: &StoreOptions) -> store::Opened {
         for _ in 0..2000 {
-            match store::open_through(Arc::new(disk.clone()), path, options) {
+            match store::open_with_disk(Arc::new(disk.clone()), path, options) {
                 Err(store::OpenError::Locked { .. }) => std::thread::sleep(StdDuration::from_millis(10)),
                 opened => return opened.unwrap(),
             }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
-use bbq_store::host::{Disk, DiskFile};
+use bbq_store::env::{Disk, DiskFile};
 use rand::{Rng as _, RngExt as _};
 
 use super::{BODIES, Bug, Inode, Op, SimDisk, State, Target};
@@ -98,7 +98,7 @@ impl Disk for SimDisk {
         })
     }
 
-    fn free(&self, _: &Path) -> io::Result<u64> {
+    fn free_bytes(&self, _: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
     }
 

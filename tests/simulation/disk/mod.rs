@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use bbq_store::host::RowChange;
+use bbq_store::env::RowChange;
 use errors::{ErrorInjector, Target};
 pub use errors::{ErrorKind, ErrorPlan, FailedOp};
 pub use image::Image;

@@ -6,13 +6,13 @@ use std::collections::btree_map::Range;
 use std::io;
 use std::ops::Bound;
 
-use bbq_store::host::{Row, RowChange, Rows, Spool};
+use bbq_store::env::{KvStore, Row, RowChange, Spool};
 use rand::RngExt as _;
 
 use super::spool::TempFile;
 use super::{Bug, Op, SimDisk, State, Target, apply_change};
 
-impl Rows for SimDisk {
+impl KvStore for SimDisk {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
         self.with(|state| state.rows.get(tree)?.get(key).cloned())
     }
@@ -29,7 +29,7 @@ impl Rows for SimDisk {
         })
     }
 
-    fn change(&self, changes: Vec<RowChange>) -> io::Result<()> {
+    fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()> {
         self.with(|state| {
             if state.bug == Some(Bug::TornTransaction) && changes.len() > 1 {
                 for change in changes {

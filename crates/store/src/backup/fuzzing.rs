@@ -15,7 +15,7 @@ use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder,
 use super::restore::{adopt, insert};
 use crate::body_writer::BodyWriter;
 use crate::current::Current;
-use crate::host::{Host, Machine, Row, RowChange, Rows as HostedRows, Spool};
+use crate::env::{Env, KvStore, OsEnv, Row, RowChange, Spool};
 use crate::keys::ChunkKey;
 use crate::reader::Reader;
 use crate::state::State;
@@ -43,12 +43,12 @@ type Trees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     let mut decoder = Decoder::new(file).ok()?;
     let rows = Arc::new(Memory::default());
-    let machine = Arc::new(Machine);
-    let host = Host {
+    let machine = Arc::new(OsEnv);
+    let host = Env {
         disk: machine.clone(),
         journal: PathBuf::new(),
-        bodies: PathBuf::new(),
-        rows,
+        blobs: PathBuf::new(),
+        kv: rows,
         threads: machine,
     };
     let state = State::on(&host).ok()?;
@@ -77,12 +77,12 @@ fn read(state: Arc<State>) -> Result<usize, ReadError> {
     for queue in &queues {
         for sub_queue in SubQueue::all() {
             let (sub_queue, all) = (SubQueueId::new(queue.id, sub_queue), (Sequence(0), queue.next_sequence));
-            messages += reader.untracked(sub_queue, all, 1000, 1 << 20)?.len();
-            reader.sizes(sub_queue, all, 1000)?;
+            messages += reader.scan(sub_queue, all, 1000, 1 << 20)?.len();
+            reader.scan_sizes(sub_queue, all, 1000)?;
         }
     }
     for (queue, sequence, delivery_state) in tracked {
-        reader.messages(SubQueueId::new(queue, delivery_state.sub_queue), &[sequence])?;
+        reader.get_many(SubQueueId::new(queue, delivery_state.sub_queue), &[sequence])?;
     }
     Ok(messages)
 }
@@ -140,7 +140,7 @@ impl Memory {
     }
 }
 
-impl HostedRows for Memory {
+impl KvStore for Memory {
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
         self.rows().get(tree)?.get(key).cloned()
     }
@@ -153,7 +153,7 @@ impl HostedRows for Memory {
         self.within(tree, bounds, true)
     }
 
-    fn change(&self, changes: Vec<RowChange>) -> io::Result<()> {
+    fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()> {
         let mut rows = self.rows();
         for RowChange { tree, key, value } in changes {
             let tree = rows.entry(tree.to_owned()).or_default();

@@ -16,24 +16,26 @@ mod source;
 use std::sync::Arc;
 
 use bbq_types::WallTime;
-pub use restore::{RestoreError, Restored, build_beside, restore, restore_on, take_over, verify};
+pub use restore::{
+    BackupInfo, RestoreError, install_snapshot, restore, restore_with_env, stage_snapshot, verify,
+};
 pub use source::Backup;
 use tokio::sync::oneshot;
 
 use super::ReadError;
 
 /// Keeps what somebody still needs from being removed, while it lives.
-pub type Hold = Arc<()>;
+pub type PinGuard = Arc<()>;
 
 /// A backup that is wanted.
 #[derive(Debug)]
-pub struct BackupOrder {
+pub struct BackupRequest {
     /// Keeps chunks and parts. It lives as long as the order and the backup.
-    pub hold: Hold,
+    pub data_pin: PinGuard,
     /// Keeps the journal from the backup's entry on, for a node that goes on from there.
-    pub journal: Option<Hold>,
+    pub journal_pin: Option<PinGuard>,
     /// When it was ordered.
-    pub made_at: WallTime,
+    pub created_at: WallTime,
     /// The bytes of all messages, for who wants to know how far it is.
     pub messages_bytes: u64,
     pub reply: oneshot::Sender<Result<Backup, ReadError>>,

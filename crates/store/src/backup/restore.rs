@@ -13,8 +13,8 @@ use bbq_types::{Epoch, LogId, WallTime};
 use super::file::{Block, Decoder, Flaw, VERSION};
 use crate::body_writer::BodyWriter;
 use crate::directory::{self, Directory};
+use crate::env::{Disk, Env, OsEnv};
 use crate::error::Context as _;
-use crate::host::{Disk, Host, Machine};
 use crate::keys::ChunkKey;
 use crate::state::{DRAIN_BYTES, State};
 use crate::{OpenError, ReadError, StoreOptions, bodies, exchange, journal, meta};
@@ -24,10 +24,10 @@ const EPOCHS: u32 = 1 << 16;
 
 /// A summary of a backup's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct BackupInfo {
     /// The entry whose state it is.
     pub applied: LogId,
-    pub made_at: WallTime,
+    pub created_at: WallTime,
     /// Rows of all trees.
     pub rows: u64,
     /// Bytes of the file.
@@ -43,12 +43,12 @@ const STATE_BYTES_MIN: u64 = 32 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("{} is no backup of bbq; name a file that `bbq backup` wrote", .file.display())]
-    Foreign { file: PathBuf },
+    NotABackup { file: PathBuf },
     #[error(
         "{} is a backup of version {found}, this program knows version {VERSION} alone; use the version of bbq that made it",
         .file.display()
     )]
-    OtherVersion { file: PathBuf, found: u32 },
+    UnsupportedVersion { file: PathBuf, found: u32 },
     #[error(
         "{} is damaged at byte {offset}: {reason}. Nothing was restored; use another backup",
         .file.display()
@@ -69,7 +69,7 @@ pub enum RestoreError {
         .free >> 20,
         .needed.div_ceil(1 << 20)
     )]
-    NoRoom {
+    NoSpace {
         /// Bytes that are left.
         free: u64,
         /// Bytes that are needed.
@@ -95,7 +95,7 @@ pub fn restore(
     directory: &Path,
     options: &StoreOptions,
     mut progress: impl FnMut(u64, u64),
-) -> Result<Restored, RestoreError> {
+) -> Result<BackupInfo, RestoreError> {
     vacant(directory)?;
     let beside = beside(directory);
     if beside.is_dir() {
@@ -105,7 +105,7 @@ pub fn restore(
     let built = build(file, &beside, options, &mut progress);
     let named = built.and_then(|restored| {
         fs::rename(&beside, directory).context("rename", &beside)?;
-        directory::sync(&Machine, parent(directory))?;
+        directory::sync(&OsEnv, parent(directory))?;
         Ok(restored)
     });
     if named.is_err() {
@@ -117,15 +117,15 @@ pub fn restore(
 
 /// Builds journal and state from a backup of another node of the cluster, beside those that this node has and may be using. They count
 /// once they [take over](take_over). Blocking.
-pub fn build_beside(root: &Path, file: &Path, options: &StoreOptions) -> Result<Restored, RestoreError> {
-    let disk: Arc<dyn Disk> = Arc::new(Machine);
+pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
+    let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let directory = Directory::beside(Arc::clone(&disk), root, options.sled_segment_bytes)?;
     exchange::clear_install(&*disk, root)?;
     // After a write that failed for lack of room, sled keeps the room that it had until the process ends.
-    let free = disk.free(root).unwrap_or(u64::MAX);
+    let free = disk.free_bytes(root).unwrap_or(u64::MAX);
     let needed = fs::metadata(file).context("look at", file)?.len().saturating_mul(GROWS) + STATE_BYTES_MIN;
     if free < needed {
-        return Err(RestoreError::NoRoom { free, needed });
+        return Err(RestoreError::NoSpace { free, needed });
     }
     let [journal, state, bodies] = exchange::install_places(root);
     for place in [&journal, &state, &bodies] {
@@ -143,8 +143,8 @@ pub fn build_beside(root: &Path, file: &Path, options: &StoreOptions) -> Result<
 ///
 /// # Errors
 /// See `OpenError`. Then the node is as it was.
-pub fn take_over(root: &Path, charter: &[u8]) -> Result<(), OpenError> {
-    let disk: Arc<dyn Disk> = Arc::new(Machine);
+pub fn install_snapshot(root: &Path, charter: &[u8]) -> Result<(), OpenError> {
+    let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let _lock = directory::lock(&*disk, root)?;
     directory::upgrade(&*disk, root)?;
     let [journal, ..] = exchange::install_places(root);
@@ -153,7 +153,7 @@ pub fn take_over(root: &Path, charter: &[u8]) -> Result<(), OpenError> {
 }
 
 /// Reads a backup and says what it holds, if it is whole. Blocking.
-pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Restored, RestoreError> {
+pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupInfo, RestoreError> {
     read(file, &mut progress, |_| Ok(()))
 }
 
@@ -162,7 +162,7 @@ fn read(
     path: &Path,
     progress: &mut dyn FnMut(u64, u64),
     mut take: impl FnMut(Block) -> Result<(), RestoreError>,
-) -> Result<Restored, RestoreError> {
+) -> Result<BackupInfo, RestoreError> {
     let refused = |flaw| refusal(path, flaw);
     let file = File::open(path).context("open", path)?;
     let total = file.metadata().context("look at", path)?.len();
@@ -173,14 +173,14 @@ fn read(
     }
     let (header, rows, bytes) = (decoder.header, decoder.rows, decoder.offset());
     progress(bytes, total);
-    Ok(Restored { applied: header.applied, made_at: header.made_at, rows, bytes })
+    Ok(BackupInfo { applied: header.applied, created_at: header.made_at, rows, bytes })
 }
 
 fn refusal(path: &Path, flaw: Flaw) -> RestoreError {
     let file = path.to_owned();
     match flaw {
-        Flaw::Foreign => RestoreError::Foreign { file },
-        Flaw::OtherVersion(found) => RestoreError::OtherVersion { file, found },
+        Flaw::Foreign => RestoreError::NotABackup { file },
+        Flaw::OtherVersion(found) => RestoreError::UnsupportedVersion { file, found },
         Flaw::Damaged { offset, reason } => RestoreError::Damaged { file, offset, reason: reason.to_owned() },
         Flaw::Io(error) => OpenError::Io { action: "read", path: file, error }.into(),
     }
@@ -191,14 +191,14 @@ fn build(
     beside: &Path,
     options: &StoreOptions,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Restored, RestoreError> {
-    let directory = Directory::open(Arc::new(Machine), beside, options.sled_segment_bytes)?;
+) -> Result<BackupInfo, RestoreError> {
+    let directory = Directory::open(Arc::new(OsEnv), beside, options.sled_segment_bytes)?;
     let journal = directory.journal();
     let state = State::open(directory, options)?;
     let restored = fill(&state, beside, file, (EPOCHS, options), progress)?;
-    journal::begin(&Machine, &journal, restored.applied, options.segment_bytes)?;
+    journal::begin(&OsEnv, &journal, restored.applied, options.segment_bytes)?;
     drop(state);
-    directory::sync(&Machine, beside)?;
+    directory::sync(&OsEnv, beside)?;
     Ok(restored)
 }
 
@@ -206,7 +206,7 @@ fn build(
 ///
 /// # Errors
 /// See `RestoreError`. Then what there is on the host is of no use.
-pub fn restore_on(host: &Host, file: &Path, options: &StoreOptions) -> Result<Restored, RestoreError> {
+pub fn restore_with_env(host: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let state = State::on(host)?;
     let restored = fill(&state, &host.journal, file, (EPOCHS, options), &mut |_, _| {})?;
     journal::begin(&*host.disk, &host.journal, restored.applied, options.segment_bytes)?;
@@ -220,7 +220,7 @@ fn fill(
     file: &Path,
     (epochs, options): (u32, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Restored, RestoreError> {
+) -> Result<BackupInfo, RestoreError> {
     let failed = |error| RestoreError::Write { directory: place.to_owned(), error };
     let mut writer = BodyWriter::new(state, options.body_file_bytes());
     let mut written = 0;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bbq_types::{LogId, QueueId, Sequence, WallTime};
 use bytes::Bytes;
 
-use super::Hold;
+use super::PinGuard;
 use super::file::{BackupHeader, BlockRows, Encoder, PAYLOAD_BYTES};
 use crate::codec::length;
+use crate::env::Spool;
 use crate::guard::guarded;
-use crate::host::Spool;
 use crate::rows::Tree;
 use crate::state::{State, chunk_key};
 use crate::{ReadError, bodies};
@@ -27,7 +27,7 @@ pub struct Backup {
     next: BTreeMap<QueueId, Sequence>,
     stage: BackupStage,
     total_bytes: u64,
-    _hold: Hold,
+    _hold: PinGuard,
 }
 
 /// How far it has been read.
@@ -54,7 +54,7 @@ impl Backup {
         applied: LogId,
         made_at: WallTime,
         messages_bytes: u64,
-        hold: Hold,
+        hold: PinGuard,
     ) -> Result<Self, ReadError> {
         let failed = |error: io::Error| ReadError::State(format!("copying for a backup: {error}"));
         let mut spool = state.spool().map_err(failed)?;
@@ -99,7 +99,7 @@ impl Backup {
     ///
     /// # Errors
     /// The state files can't be read, or are damaged.
-    pub fn next_piece(&mut self) -> Result<Option<Bytes>, ReadError> {
+    pub fn next_bytes(&mut self) -> Result<Option<Bytes>, ReadError> {
         guarded(|| self.read_piece())
     }
 

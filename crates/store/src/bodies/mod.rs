@@ -20,7 +20,7 @@ use sled::IVec;
 
 use super::ReadError;
 use super::codec::{Malformed, size};
-use super::host::Disk;
+use super::env::Disk;
 use super::rows::Tree;
 
 /// The key of the row in `meta` that has the number of the newest file.
@@ -92,7 +92,7 @@ impl BodyFiles {
     }
 
     fn damaged(&self, file: u64, offset: u64, why: Malformed) -> ReadError {
-        ReadError::BodyFile { file: self.path(file), offset, reason: why.0 }
+        ReadError::BlobFile { file: self.path(file), offset, reason: why.0 }
     }
 
     /// Makes a file. When this returns, its bytes and its name are on disk.
@@ -138,7 +138,7 @@ impl BodyFiles {
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        self.disk.free(&self.directory).unwrap_or(u64::MAX)
+        self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX)
     }
 
     /// Notes that a row was removed.

@@ -81,7 +81,7 @@ mod tests {
         }
         let mut report = Report::default();
         kept_aside(directory.path(), &mut report).unwrap();
-        let files: Vec<_> = report.leftovers.first.iter().filter_map(|it| it.file.file_name()).collect();
+        let files: Vec<_> = report.leftovers.items.iter().filter_map(|it| it.file.file_name()).collect();
         assert_eq!(files, ["notes.txt"]);
     }
 }

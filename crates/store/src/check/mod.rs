@@ -15,9 +15,9 @@ use std::sync::Arc;
 use bbq_types::LogId;
 
 use super::directory::Directory;
+use super::env::OsEnv;
 use super::error::Context;
 use super::guard::guarded;
-use super::host::Machine;
 use super::state::State;
 use super::{OpenError, ReadError, StoreOptions, exchange};
 
@@ -32,8 +32,8 @@ const NOTHING: &str = "the next start cleans it up";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub file: PathBuf,
-    pub place: String,
-    pub what: String,
+    pub location: String,
+    pub problem: String,
     pub advice: &'static str,
 }
 
@@ -41,7 +41,7 @@ pub struct Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// The first thousand.
-    pub first: Vec<Finding>,
+    pub items: Vec<Finding>,
     pub count: u64,
 }
 
@@ -69,8 +69,8 @@ pub struct Report {
 impl Findings {
     fn add(&mut self, finding: Finding) {
         self.count += 1;
-        if self.first.len() < FINDINGS_MAX {
-            self.first.push(finding);
+        if self.items.len() < FINDINGS_MAX {
+            self.items.push(finding);
         }
     }
 }
@@ -86,9 +86,9 @@ impl Report {
                 self.damaged(&directory, "the state files".to_owned(), reason);
             }
             OpenError::Locked { .. }
-            | OpenError::Foreign { .. }
-            | OpenError::NoData { .. }
-            | OpenError::OtherFormat { .. }
+            | OpenError::ForeignDirectory { .. }
+            | OpenError::NotADataDirectory { .. }
+            | OpenError::UnsupportedFormat { .. }
             | OpenError::Io { .. }
             | OpenError::Options { .. } => return Err(error),
         }
@@ -101,11 +101,16 @@ impl Report {
     }
 
     fn damaged(&mut self, file: &Path, place: String, what: impl Into<String>) {
-        self.damage.add(Finding { file: file.to_owned(), place, what: what.into(), advice: RESTORE });
+        self.damage.add(Finding {
+            file: file.to_owned(),
+            location: place,
+            problem: what.into(),
+            advice: RESTORE,
+        });
     }
 
     fn left(&mut self, file: &Path, place: String, what: impl Into<String>, advice: &'static str) {
-        self.leftovers.add(Finding { file: file.to_owned(), place, what: what.into(), advice });
+        self.leftovers.add(Finding { file: file.to_owned(), location: place, problem: what.into(), advice });
     }
 }
 
@@ -145,7 +150,7 @@ fn no_data(path: &Path) -> Option<&'static str> {
 /// the report.
 pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, OpenError> {
     if let Some(problem) = no_data(path) {
-        return Err(OpenError::NoData { path: path.to_owned(), problem });
+        return Err(OpenError::NotADataDirectory { path: path.to_owned(), problem });
     }
     let mut report = Report::default();
     for part in ["journal", "state"] {
@@ -158,7 +163,7 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         return Ok(report);
     }
     let options = StoreOptions::default();
-    let directory = match Directory::open(Arc::new(Machine), path, options.sled_segment_bytes) {
+    let directory = match Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes) {
         Ok(directory) => directory,
         Err(error) => return report.note(error).map(|()| report),
     };
@@ -183,7 +188,7 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
         match checked {
             Ok(()) => applied = Some(report.applied),
             Err(ReadError::State(reason)) => report.damaged(&file, "the trees".to_owned(), reason),
-            Err(error @ (ReadError::Corrupt { .. } | ReadError::BodyFile { .. })) => {
+            Err(error @ (ReadError::Corrupt { .. } | ReadError::BlobFile { .. })) => {
                 report.damaged(&file, "the trees".to_owned(), error.to_string());
             }
         }
@@ -198,7 +203,7 @@ fn body_files(state: &State, report: &mut Report) -> Result<(), ReadError> {
     let newest = state.newest_body_file()?;
     for number in state.bodies.list()?.into_iter().filter(|&number| number <= newest) {
         match state.bodies.keys(number) {
-            Err(ReadError::BodyFile { file, reason, .. }) => {
+            Err(ReadError::BlobFile { file, reason, .. }) => {
                 let advice = "its disk space is never given back; back up and restore to get it";
                 report.left(&file, "the list of keys".to_owned(), reason, advice);
             }

@@ -81,7 +81,7 @@ impl RowCheck<'_, '_> {
     ) -> Result<Option<IVec>, ReadError> {
         self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
         match self.state.value(key, row) {
-            Err(ReadError::BodyFile { file, offset, reason }) => {
+            Err(ReadError::BlobFile { file, offset, reason }) => {
                 self.report.damaged(&file, format!("byte {offset}, {}", place()), reason);
                 Ok(None)
             }

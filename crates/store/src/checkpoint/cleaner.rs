@@ -116,7 +116,7 @@ fn used_values(state: &State, file: u64, keys: Vec<Vec<u8>>) -> Result<UsedValue
 
 /// A damaged file stays: its other messages can still be read.
 fn unless_damaged<T>(read: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
-    if let Err(error @ ReadError::BodyFile { .. }) = &read {
+    if let Err(error @ ReadError::BlobFile { .. }) = &read {
         tracing::warn!(%error, "a body file can't be cleaned");
         return Ok(None);
     }

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::backup::Hold;
+use crate::backup::PinGuard;
 
 #[derive(Debug, Default)]
 pub(super) struct Holds {
@@ -15,7 +15,7 @@ pub(super) struct Holds {
 
 impl Holds {
     /// A backup begins of the checkpoint of an entry.
-    pub(super) fn add(&mut self, backup: &Hold, journal: Option<&Hold>, entry: u64) {
+    pub(super) fn add(&mut self, backup: &PinGuard, journal: Option<&PinGuard>, entry: u64) {
         self.backups.retain(|hold| hold.strong_count() > 0);
         self.backups.push(Arc::downgrade(backup));
         self.journals.extend(journal.map(|hold| (Arc::downgrade(hold), entry)));

@@ -21,7 +21,7 @@ pub(super) use recycler::SegmentRecycler;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use worker::CheckpointWorker;
 
-use super::backup::BackupOrder;
+use super::backup::BackupRequest;
 use super::current::Current;
 use super::journal::Progress;
 use super::overlay::Overlay;
@@ -37,7 +37,7 @@ pub(super) struct Job {
     pub(super) engine: EngineRecord,
     pub(super) overlay: Arc<Overlay>,
     /// A request for a backup of this checkpoint.
-    pub(super) backup: Option<BackupOrder>,
+    pub(super) backup: Option<BackupRequest>,
     pub(super) dirty: DirtyRecords,
 }
 
@@ -47,7 +47,7 @@ enum CheckpointOrder {
     /// Read the latest checkpoint again.
     GoBack,
     /// Make a backup of the latest checkpoint.
-    BackUp(BackupOrder),
+    BackUp(BackupRequest),
 }
 
 /// The checkpoint thread. Dropping it waits for a checkpoint that runs.
@@ -69,7 +69,7 @@ impl Checkpointer {
         let (orders, receiver) = unbounded_channel();
         let threads = Arc::clone(&state.threads);
         let worker = CheckpointWorker::new((state, current), recycler, (sweeps, options), progress, events);
-        let thread = threads.run("bbq-checkpoint", Box::pin(worker.run(receiver)))?;
+        let thread = threads.spawn("bbq-checkpoint", Box::pin(worker.run(receiver)))?;
         Ok(Self { orders: Some(orders), thread })
     }
 
@@ -81,7 +81,7 @@ impl Checkpointer {
         self.order(CheckpointOrder::GoBack);
     }
 
-    pub(super) fn back_up(&self, order: BackupOrder) {
+    pub(super) fn back_up(&self, order: BackupRequest) {
         self.order(CheckpointOrder::BackUp(order));
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::Stop;
 use crate::codec::size;
-use crate::host::Disk;
+use crate::env::Disk;
 use crate::journal::{self, FreeSegments, Journal, Progress};
 use crate::{StoreOptions, compaction};
 
@@ -57,7 +57,7 @@ impl SegmentRecycler {
 
     /// Free segments take at most a tenth of the room that is left.
     fn free_max(&self, options: &StoreOptions) -> usize {
-        let free = self.disk.free(&self.directory).unwrap_or(u64::MAX);
+        let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         if compaction::is_low(free, options) { 0 } else { size(free / 10 / options.segment_bytes) }
     }
 

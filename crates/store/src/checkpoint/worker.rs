@@ -15,13 +15,13 @@ use super::plan::{self, Plan};
 use super::recycler::SegmentRecycler;
 use super::thinner::Thinner;
 use super::{CheckpointOrder, Job, Stop, merge, pack};
-use crate::backup::{Backup, BackupOrder};
+use crate::backup::{Backup, BackupRequest};
 use crate::body_writer::BodyWriter;
 use crate::codec::length;
 use crate::current::Current;
+use crate::env::turn;
 use crate::error::with_advice;
 use crate::guard::guarded;
-use crate::host::turn;
 use crate::journal::{Alarm, Progress};
 use crate::overlay::{LaneOverlay, Overlay};
 use crate::state::State;
@@ -90,7 +90,7 @@ impl CheckpointWorker {
             Err(Stop::Failed(why)) => {
                 progress.fail();
                 let what = with_advice(format!("checkpoint in {}: {why}", path.display()));
-                _ = events.send(StoreEvent::Failed { what });
+                _ = events.send(StoreEvent::Failed { error: what });
             }
         }
     }
@@ -182,8 +182,14 @@ impl CheckpointWorker {
     }
 
     /// Begins a backup of the latest checkpoint. If that fails, the checkpoint stands.
-    fn back_up(&mut self, order: BackupOrder) -> Result<(), Stop> {
-        let BackupOrder { hold, journal, made_at, messages_bytes, reply } = order;
+    fn back_up(&mut self, order: BackupRequest) -> Result<(), Stop> {
+        let BackupRequest {
+            data_pin: hold,
+            journal_pin: journal,
+            created_at: made_at,
+            messages_bytes,
+            reply,
+        } = order;
         let (applied, _) = self.state.applied()?;
         self.holds.add(&hold, journal.as_ref(), applied.index);
         // The caller may have gone; then the backup goes too.
@@ -252,7 +258,7 @@ impl CheckpointWorker {
         self.turn().await;
         let (recovered, sweeps) = guarded(|| recovery::recover(&self.state))?;
         self.sweeps = sweeps;
-        _ = self.events.send(StoreEvent::WentBack(Arc::new(recovered)));
+        _ = self.events.send(StoreEvent::RolledBack(Arc::new(recovered)));
         Ok(())
     }
 
@@ -318,7 +324,7 @@ impl CheckpointWorker {
             messages,
             chunks,
             removed,
-            blobs,
+            sled_blobs: blobs,
         });
         Ok(())
     }

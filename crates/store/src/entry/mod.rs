@@ -48,7 +48,7 @@ impl EntryBuilder {
 
     /// An entry that somebody else filled.
     #[must_use]
-    pub fn of(payload: &[u8]) -> Self {
+    pub fn from_payload(payload: &[u8]) -> Self {
         let mut buffer = Vec::with_capacity(RECORD_HEADER_BYTES + payload.len());
         buffer.resize(RECORD_HEADER_BYTES, 0);
         buffer.extend_from_slice(payload);

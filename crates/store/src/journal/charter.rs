@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::host::Disk;
+use crate::env::Disk;
 
 pub(super) const FILES: [&str; 2] = ["charter-0", "charter-1"];
 
 /// Where the charter is kept.
 #[derive(Debug)]
-pub struct CharterFile {
+pub struct ClusterConfigFile {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     count: u64,
@@ -35,7 +35,7 @@ fn decode(bytes: Vec<u8>) -> Option<(u64, Bytes)> {
     Some((count, Bytes::from(bytes).slice(8..end)))
 }
 
-impl CharterFile {
+impl ClusterConfigFile {
     pub(super) fn open(disk: &Arc<dyn Disk>, directory: &Path) -> io::Result<(Self, Option<Bytes>)> {
         let mut latest = None;
         let mut damaged = 0;
@@ -77,13 +77,13 @@ impl CharterFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::Machine;
+    use crate::env::OsEnv;
 
     #[test]
     fn the_latest_charter_is_kept_and_a_torn_one_leaves_the_one_before() {
         let directory = tempfile::tempdir().unwrap();
-        let disk: Arc<dyn Disk> = Arc::new(Machine);
-        let open = || CharterFile::open(&disk, directory.path());
+        let disk: Arc<dyn Disk> = Arc::new(OsEnv);
+        let open = || ClusterConfigFile::open(&disk, directory.path());
         assert_eq!(open().unwrap().1, None);
         for text in ["one", "two", "three"] {
             open().unwrap().0.write(text.as_bytes()).unwrap();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::host::Disk;
+use crate::env::Disk;
 
 const EXTENSION: &str = "free";
 /// A journal that needs no new segment for this long gains nothing from a free one.

@@ -5,7 +5,7 @@ use std::fs;
 use bbq_types::LogId;
 
 use super::{record, scan, segment};
-use crate::host::Machine;
+use crate::env::OsEnv;
 
 /// Writes a segment of records, changes the byte at `place` by `flip`, and reads it.
 pub(crate) fn segment(place: usize, flip: u8, payloads: &[u8]) {
@@ -30,7 +30,7 @@ pub(crate) fn segment(place: usize, flip: u8, payloads: &[u8]) {
     bytes[at] ^= flip;
     let directory = tempfile::tempdir().expect("a temporary directory");
     fs::write(name.path(directory.path()), &bytes).expect("it is written");
-    let Ok(scan) = scan::scan(&Machine, directory.path(), (0, 0)) else {
+    let Ok(scan) = scan::scan(&OsEnv, directory.path(), (0, 0)) else {
         assert_ne!(flip, 0, "nothing was changed");
         return;
     };

@@ -7,8 +7,8 @@ use bbq_types::LogId;
 
 use super::{Replay, scan, segment};
 use crate::OpenError;
+use crate::env::OsEnv;
 use crate::error::Context;
-use crate::host::Machine;
 
 /// A summary of the journal in a stopped server's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,14 +25,14 @@ pub struct JournalSummary {
 
 /// Reads the journal without changing it.
 pub(crate) fn summarize(directory: &Path, applied: LogId) -> Result<(JournalSummary, Replay), OpenError> {
-    let scan = scan::scan(&Machine, directory, (applied.index, 0))?;
+    let scan = scan::scan(&OsEnv, directory, (applied.index, 0))?;
     let summary = JournalSummary {
         last: scan.last,
         bytes: scan.bytes,
         segments: scan.segments.len(),
         torn_bytes: scan.torn.as_ref().map_or(0, |torn| torn.until - torn.from),
     };
-    Ok((summary, Replay::new(Arc::new(Machine), scan.segments, applied.index)))
+    Ok((summary, Replay::new(Arc::new(OsEnv), scan.segments, applied.index)))
 }
 
 /// The result of scanning the whole journal.
@@ -50,10 +50,10 @@ pub(crate) struct Survey {
 /// Looks at all of a journal without changing it. Without the entry of the checkpoint, nothing is said about where it begins.
 pub(crate) fn survey(directory: &Path, applied: Option<u64>) -> Result<Survey, OpenError> {
     let first =
-        segment::list(&Machine, directory).context("list", directory)?.first().map(|(name, _)| name.first);
+        segment::list(&OsEnv, directory).context("list", directory)?.first().map(|(name, _)| name.first);
     let applied = applied.or(first.map(|first| first.saturating_sub(1))).unwrap_or_default();
-    let scan = scan::scan(&Machine, directory, (applied, 0))?;
+    let scan = scan::scan(&OsEnv, directory, (applied, 0))?;
     let torn = scan.torn.map(|torn| (torn.path, torn.from, torn.until));
     let useless = scan.unused.into_iter().chain(scan.unborn.map(|(_, path)| path)).collect();
-    Ok(Survey { last: scan.last, torn, useless, replay: Replay::new(Arc::new(Machine), scan.segments, 0) })
+    Ok(Survey { last: scan.last, torn, useless, replay: Replay::new(Arc::new(OsEnv), scan.segments, 0) })
 }

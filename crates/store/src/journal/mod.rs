@@ -26,7 +26,7 @@ use std::thread::JoinHandle;
 
 use bbq_types::LogId;
 use bytes::Bytes;
-pub use charter::CharterFile;
+pub use charter::ClusterConfigFile;
 pub(super) use free::{FreeSegments, is_free_segment};
 pub use looks::JournalSummary;
 pub(super) use looks::{Survey, summarize, survey};
@@ -35,13 +35,13 @@ pub(super) use progress::Progress;
 pub use replay::{Records, Replay, ReplayEntry};
 pub(super) use segment::purgeable;
 use tokio::sync::mpsc::UnboundedSender;
-pub use votes::{Vote, Votes};
+pub use votes::{Vote, VoteFile};
 pub(super) use writer::Alarm;
 use writer::JournalOrder;
 
 use super::codec::length;
-use super::host::Disk;
-use super::{Awaited, EntryBuilder, StoreEvent};
+use super::env::Disk;
+use super::{EntryBuilder, NotifyOn, StoreEvent};
 
 /// The files that a cluster node needs besides the segments.
 pub(super) const NODE_FILES: [&str; 3] = [votes::FILE, charter::FILES[0], charter::FILES[1]];
@@ -87,7 +87,7 @@ impl JournalReader {
     ///
     /// # Errors
     /// If the disk refuses.
-    pub fn before(&self) -> io::Result<LogId> {
+    pub fn id_before_first(&self) -> io::Result<LogId> {
         let mut segments = segment::list(&*self.disk, &self.directory)?;
         segment::take_cut(&mut segments);
         let gone = || io::Error::new(io::ErrorKind::NotFound, "the journal is being made");
@@ -102,16 +102,16 @@ impl JournalReader {
     ///
     /// # Errors
     /// If it can't be read.
-    pub fn charter(&self) -> io::Result<(CharterFile, Option<Bytes>)> {
-        CharterFile::open(&self.disk, &self.directory)
+    pub fn open_cluster_config(&self) -> io::Result<(ClusterConfigFile, Option<Bytes>)> {
+        ClusterConfigFile::open(&self.disk, &self.directory)
     }
 
     /// Whom this node voted for. Blocking.
     ///
     /// # Errors
     /// If that can't be read.
-    pub fn votes(&self) -> io::Result<Votes> {
-        Votes::open(&*self.disk, &self.directory)
+    pub fn open_vote_file(&self) -> io::Result<VoteFile> {
+        VoteFile::open(&*self.disk, &self.directory)
     }
 }
 
@@ -125,9 +125,9 @@ pub struct TornTail {
     /// How much it was.
     pub bytes: u64,
     /// The last whole entry.
-    pub last: u64,
+    pub last_index: u64,
     /// The file that keeps it.
-    pub kept: PathBuf,
+    pub saved_to: PathBuf,
 }
 
 impl Journal {
@@ -136,7 +136,7 @@ impl Journal {
     ///
     /// # Panics
     /// If it is not the next one: that is a mistake of the caller.
-    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: Awaited) -> u64 {
+    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: NotifyOn) -> u64 {
         assert!(id.index == self.last.index + 1 && id.term >= self.last.term, "{id} after {}", self.last);
         self.last = id;
         let record = entry.into_record();
@@ -146,11 +146,11 @@ impl Journal {
     }
 
     /// Cuts it off behind `last`: what came after that never happened. Whoever carried it out has to begin anew, from a checkpoint and what
-    /// is left here. [`StoreEvent::Cut`] says when that lasts; other entries may be appended at once.
+    /// is left here. [`StoreEvent::Truncated`] says when that lasts; other entries may be appended at once.
     ///
     /// # Panics
     /// If `last` is not there, or something behind it can't be cut off any more: both are mistakes of the caller.
-    pub fn cut(&mut self, last: LogId) {
+    pub fn truncate(&mut self, last: LogId) {
         assert!(last <= self.last, "{last} is not there, the last is {}", self.last);
         assert!(self.committed.is_none_or(|committed| committed <= last.index), "{last} is followed by more");
         self.last = last;
@@ -192,14 +192,14 @@ impl Journal {
 
     /// Whether a cut is under way.
     #[must_use]
-    pub fn is_cutting(&self) -> bool {
+    pub fn is_truncating(&self) -> bool {
         self.cutting > 0
     }
 
     /// Takes note of what its thread reported.
     pub fn handle(&mut self, event: &StoreEvent) {
         match event {
-            StoreEvent::Cut { last } => {
+            StoreEvent::Truncated { last } => {
                 self.cutting = self.cutting.saturating_sub(1);
                 // While another cut is under way, this index may be that of a newer entry.
                 if self.cutting == 0 {
@@ -212,8 +212,8 @@ impl Journal {
             | StoreEvent::Durable { .. }
             | StoreEvent::Checkpointed { .. }
             | StoreEvent::Compacted(_)
-            | StoreEvent::Looked(_)
-            | StoreEvent::WentBack(_)
+            | StoreEvent::DiskChecked(_)
+            | StoreEvent::RolledBack(_)
             | StoreEvent::Failed { .. } => {}
         }
     }
@@ -226,37 +226,37 @@ impl Journal {
 
     /// The first entry that was there when it was opened, or the next, if there was none.
     #[must_use]
-    pub fn first(&self) -> u64 {
+    pub fn first_index(&self) -> u64 {
         self.first
     }
 
     /// The last entry that was appended.
     #[must_use]
-    pub fn last(&self) -> LogId {
+    pub fn last_id(&self) -> LogId {
         self.last
     }
 
     /// The last entry that survives a kill.
     #[must_use]
-    pub fn written(&self) -> u64 {
+    pub fn written_index(&self) -> u64 {
         self.written
     }
 
     /// The last entry that survives a power cut.
     #[must_use]
-    pub fn durable(&self) -> u64 {
+    pub fn durable_index(&self) -> u64 {
         self.durable
     }
 
     /// The last entry that can't be cut off any more. What follows from later ones must not leave.
     #[must_use]
-    pub fn committed(&self) -> u64 {
+    pub fn commit_index(&self) -> u64 {
         self.committed.unwrap_or(self.durable)
     }
 
     /// The torn tail that opening the journal cut off and kept aside.
     #[must_use]
-    pub fn torn(&self) -> Option<&TornTail> {
+    pub fn torn_tail(&self) -> Option<&TornTail> {
         self.torn.as_ref()
     }
 }

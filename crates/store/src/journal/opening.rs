@@ -9,11 +9,11 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::segment::{SegmentKind, SegmentName};
 use super::{
-    CharterFile, FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, Votes, charter,
+    ClusterConfigFile, FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, VoteFile, charter,
     is_free_segment, scan, segment, writer,
 };
+use crate::env::{Disk, Threads};
 use crate::error::Context;
-use crate::host::{Disk, Threads};
 use crate::space::affordable;
 use crate::{OpenError, StoreEvent, StoreOptions};
 
@@ -93,7 +93,7 @@ pub(crate) fn open(
     };
     let (orders, receiver) = unbounded_channel();
     let thread = threads
-        .run("bbq-journal", Box::pin(writer.run(receiver)))
+        .spawn("bbq-journal", Box::pin(writer.run(receiver)))
         .context("start the journal thread for", directory)?;
     let journal = Journal {
         orders: Some(orders),
@@ -129,9 +129,9 @@ pub(crate) fn found(
     (before, directory): (&Path, &Path),
     charter: &[u8],
 ) -> io::Result<()> {
-    let latest = Votes::open(&**disk, before)?.latest();
-    Votes::open(&**disk, directory)?.cast(latest)?;
-    CharterFile::open(disk, directory)?.0.write(charter)
+    let latest = VoteFile::open(&**disk, before)?.latest();
+    VoteFile::open(&**disk, directory)?.save(latest)?;
+    ClusterConfigFile::open(disk, directory)?.0.write(charter)
 }
 
 /// Makes the journal of a directory whose state files hold entry `applied`.
@@ -173,5 +173,5 @@ fn keep_aside(
     disk.open(&kept).and_then(|file| file.sync_all()).context("fsync", &kept)?;
     disk.sync_directory(directory).context("fsync directory", directory)?;
     let (offset, bytes) = (segment::position(torn.from), segment::position(torn.until - torn.from));
-    Ok(TornTail { file: torn.path.clone(), offset, bytes, last, kept })
+    Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index: last, saved_to: kept })
 }

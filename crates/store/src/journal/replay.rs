@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::scan::Segment;
 use super::{record, segment};
 use crate::codec::length;
-use crate::host::Disk;
+use crate::env::Disk;
 use crate::{OpenError, entry};
 
 /// An entry of the journal.

@@ -12,8 +12,8 @@ use super::segment::SegmentKind;
 use super::{record, segment};
 use crate::OpenError;
 use crate::codec::length;
+use crate::env::Disk;
 use crate::error::Context;
-use crate::host::Disk;
 
 /// A segment that counts.
 #[derive(Clone, Debug)]

@@ -18,7 +18,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use crate::codec::{Input, size};
-use crate::host::{Disk, DiskFile};
+use crate::env::{Disk, DiskFile};
 
 /// Bytes before the first record.
 pub(super) const HEADER_BYTES: usize = 44;

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use crate::codec::Input;
-use crate::host::{Disk, DiskFile};
+use crate::env::{Disk, DiskFile};
 
 pub(super) const FILE: &str = "vote";
 const PLACE_BYTES: usize = 4096;
@@ -25,7 +25,7 @@ pub struct Vote {
 
 /// The votes of a node.
 #[derive(Debug)]
-pub struct Votes {
+pub struct VoteFile {
     file: Box<dyn DiskFile>,
     count: u64,
     latest: Vote,
@@ -47,7 +47,7 @@ fn decode(place: &[u8]) -> Option<(u64, Vote)> {
     (encode(count, vote) == *bytes).then_some((count, vote))
 }
 
-impl Votes {
+impl VoteFile {
     pub(super) fn open(disk: &dyn Disk, directory: &Path) -> io::Result<Self> {
         let path = directory.join(FILE);
         let whole = 2 * PLACE_BYTES;
@@ -84,7 +84,7 @@ impl Votes {
     ///
     /// # Errors
     /// If the disk refuses. Then this node may not go on.
-    pub fn cast(&mut self, vote: Vote) -> io::Result<()> {
+    pub fn save(&mut self, vote: Vote) -> io::Result<()> {
         if vote == self.latest {
             return Ok(());
         }
@@ -100,18 +100,18 @@ impl Votes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::Machine;
+    use crate::env::OsEnv;
 
     #[test]
     fn the_latest_vote_is_kept_and_a_torn_one_leaves_the_one_before() {
         let directory = tempfile::tempdir().unwrap();
-        let open = || Votes::open(&Machine, directory.path());
+        let open = || VoteFile::open(&OsEnv, directory.path());
         assert_eq!(open().unwrap().latest(), Vote::default());
         let vote = |term| Vote { term, node: 7 };
         for term in 1..6 {
             let mut votes = open().unwrap();
-            votes.cast(vote(term)).unwrap();
-            votes.cast(vote(term)).unwrap();
+            votes.save(vote(term)).unwrap();
+            votes.save(vote(term)).unwrap();
             assert_eq!(open().unwrap().latest(), vote(term));
         }
         let path = directory.path().join(FILE);

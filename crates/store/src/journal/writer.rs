@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use super::segment::{SegmentHeader, SegmentKind, SegmentName};
 use super::{FreeSegments, Progress, record, segment};
 use crate::codec::length;
+use crate::env::{Disk, DiskFile, Threads, turn};
 use crate::error::with_advice;
-use crate::host::{Disk, DiskFile, Threads, turn};
 use crate::space::affordable;
-use crate::{Awaited, StoreEvent};
+use crate::{NotifyOn, StoreEvent};
 
 /// A batch stops growing at this size, so that the first of it need not wait for the sync of too much.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -36,7 +36,7 @@ pub(super) struct Append {
     /// Room for the header, then the payload.
     pub(super) record: Vec<u8>,
     /// When somebody waits for it first.
-    pub(super) awaited: Awaited,
+    pub(super) awaited: NotifyOn,
 }
 
 /// Owned by the journal thread.
@@ -78,7 +78,7 @@ impl Writer {
                     self.progress.fail();
                     let path = self.header.name.path(&self.directory);
                     let what = with_advice(format!("journal: could not write {}: {error}", path.display()));
-                    _ = self.events.send(StoreEvent::Failed { what });
+                    _ = self.events.send(StoreEvent::Failed { error: what });
                     return;
                 }
             }
@@ -93,7 +93,7 @@ impl Writer {
     ) -> io::Result<Option<JournalOrder>> {
         let started = Instant::now();
         let mut bytes = 0;
-        let mut awaited = Awaited::Durable;
+        let mut awaited = NotifyOn::Durable;
         let mut next = Some(JournalOrder::Append(first));
         while let Some(JournalOrder::Append(append)) = next {
             bytes += append.record.len();
@@ -102,7 +102,7 @@ impl Writer {
             self.write(append).await?;
             next = if bytes < BATCH_BYTES_MAX { orders.try_recv().ok() } else { None };
         }
-        if awaited == Awaited::Written {
+        if awaited == NotifyOn::Written {
             _ = self.events.send(StoreEvent::Written { index: self.written.index });
         }
         turn(&self.threads).await;
@@ -185,7 +185,7 @@ impl Writer {
         self.durable = last.index;
         self.cuts += 1;
         self.progress.reach(self.durable, self.cuts);
-        _ = self.events.send(StoreEvent::Cut { last });
+        _ = self.events.send(StoreEvent::Truncated { last });
         Ok(())
     }
 }
@@ -203,7 +203,7 @@ impl Drop for Alarm {
             let name = std::thread::current().name().unwrap_or("store").to_owned();
             _ = self
                 .events
-                .send(StoreEvent::Failed { what: format!("{name}: it panicked, see standard error") });
+                .send(StoreEvent::Failed { error: format!("{name}: it panicked, see standard error") });
         }
     }
 }

@@ -12,7 +12,7 @@ use bbq_types::{
 };
 
 use super::codec::length;
-use super::disposal::dispose;
+use super::disposal::drop_in_background;
 
 /// The memory overhead of a message, and the whole size of a track. Both are rough measurements, on the safe side.
 const MESSAGE_COST: u64 = 64;
@@ -173,7 +173,7 @@ impl Overlay {
             self.bytes -= before.runs.values().map(MessageRun::bytes).sum::<u64>();
             self.tracked -= length(before.deltas.len());
             if before.deltas.len() + before.runs.len() * RUN_MAX > DISPOSED_MIN {
-                dispose(before);
+                drop_in_background(before);
             }
         }
         let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
@@ -244,7 +244,7 @@ impl LaneOverlay {
         self.deltas.append(&mut deleted.split_off(&span.until));
         let count = length(deleted.len());
         if deleted.len() > DISPOSED_MIN {
-            dispose(deleted);
+            drop_in_background(deleted);
         }
         let mut whole = self.runs.split_off(&span.from);
         let mut freed = 0;
@@ -254,7 +254,7 @@ impl LaneOverlay {
         }
         freed += whole.values().map(MessageRun::bytes).sum::<u64>();
         if whole.len() * RUN_MAX > DISPOSED_MIN {
-            dispose(whole);
+            drop_in_background(whole);
         }
         let gone: Vec<_> = self
             .messages_from(span.from)

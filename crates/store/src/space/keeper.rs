@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::spare;
 use crate::DiskCheck;
 use crate::StoreEvent;
-use crate::host::{Disk, Threads, turn};
+use crate::env::{Disk, Threads, turn};
 
 /// How often to look while there is plenty of room.
 const SELDOM: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Keeper {
             written: 0,
         };
         let first = worker.look();
-        let thread = threads.run("bbq-space", Box::pin(worker.run(receiver, events)))?;
+        let thread = threads.spawn("bbq-space", Box::pin(worker.run(receiver, events)))?;
         Ok((Self { orders: Some(orders), thread }, first))
     }
 
@@ -87,7 +87,7 @@ impl SpaceWorker {
             turn(&self.threads).await;
             let look = self.look();
             pause = if look.free < self.reserve.saturating_mul(4) { OFTEN } else { SELDOM };
-            _ = events.send(StoreEvent::Looked(look));
+            _ = events.send(StoreEvent::DiskChecked(look));
         }
     }
 
@@ -114,6 +114,6 @@ impl SpaceWorker {
 
     /// A file system that can't tell has room, until it refuses.
     fn free(&self) -> u64 {
-        self.disk.free(&self.root).unwrap_or(u64::MAX)
+        self.disk.free_bytes(&self.root).unwrap_or(u64::MAX)
     }
 }

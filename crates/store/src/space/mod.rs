@@ -16,12 +16,12 @@ pub(super) use spare::{NAME as SPARE, make_way, size as spare_bytes};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::codec::length;
-use super::host::{Disk, Threads};
+use super::env::{Disk, Threads};
 use super::{DiskCheck, StoreEvent, StoreOptions};
 
 /// Whether the disk has room for more messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskRoom {
+pub enum DiskSpace {
     /// It has.
     Enough,
     /// Nobody knows before the next look, or the next checkpoint, which is under way.
@@ -77,16 +77,16 @@ impl Space {
     }
 
     /// Whether there is room for more, if `pending` bytes of messages still have to go to the state files.
-    pub(super) fn room(&self, pending: u64) -> DiskRoom {
+    pub(super) fn room(&self, pending: u64) -> DiskSpace {
         let (free, needed) = (self.last.free, self.needed());
         if self.is_low {
-            return DiskRoom::Low { free, needed };
+            return DiskSpace::Low { free, needed };
         }
         let written = self.written - self.last.written;
         if self.is_behind(pending) || free.saturating_sub(written) < needed {
-            DiskRoom::Unknown
+            DiskSpace::Unknown
         } else {
-            DiskRoom::Enough
+            DiskSpace::Enough
         }
     }
 
@@ -134,6 +134,6 @@ impl Space {
 /// into it at once.
 pub(super) fn affordable(disk: &dyn Disk, directory: &Path, wanted: u64, least: usize) -> u64 {
     // A disk that can't tell has to refuse.
-    let free = disk.free(directory).unwrap_or(u64::MAX);
+    let free = disk.free_bytes(directory).unwrap_or(u64::MAX);
     wanted.min(free / 8).max(length(least))
 }

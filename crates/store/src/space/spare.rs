@@ -10,14 +10,14 @@ use std::path::Path;
 
 use rustix::fs::FallocateFlags;
 
-use crate::host::Disk;
+use crate::env::Disk;
 
 /// Its name in the data directory.
 pub(crate) const NAME: &str = "spare";
 
 /// Deletes it if fewer bytes are free than are needed. What fails here is met again by who needs the room.
 pub(crate) fn make_way(disk: &dyn Disk, root: &Path, needed: u64) {
-    if disk.free(root).is_ok_and(|free| free < needed) {
+    if disk.free_bytes(root).is_ok_and(|free| free < needed) {
         _ = remove(&root.join(NAME));
     }
 }

@@ -9,16 +9,22 @@ use tokio::sync::oneshot;
 
 use super::model::{Harness, choice, expected, options};
 use crate::backup::fuzzing::{Right, restore as restore_in_memory, righted};
-use crate::{Backup, BackupOrder, ReadError, RestoreError, StoreOptions, build_beside, restore, verify};
+use crate::{Backup, BackupRequest, ReadError, RestoreError, StoreOptions, restore, stage_snapshot, verify};
 
-fn order(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupOrder {
-    BackupOrder { hold: Arc::new(()), journal: None, made_at: WallTime(7), messages_bytes: 0, reply }
+fn order(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupRequest {
+    BackupRequest {
+        data_pin: Arc::new(()),
+        journal_pin: None,
+        created_at: WallTime(7),
+        messages_bytes: 0,
+        reply,
+    }
 }
 
 /// Takes a checkpoint and begins a backup of it.
 pub(super) fn begin(harness: &mut Harness) -> Backup {
     let (reply, mut begun) = oneshot::channel();
-    harness.store.order_backup(order(reply));
+    harness.store.request_backup(order(reply));
     assert!(harness.store.checkpoint_due(), "a backup does not wait for changes");
     harness.checkpoint();
     begun.try_recv().unwrap().unwrap()
@@ -27,7 +33,7 @@ pub(super) fn begin(harness: &mut Harness) -> Backup {
 /// Reads a backup into a file; `between` happens between its pieces.
 fn read(mut backup: Backup, file: &Path, mut between: impl FnMut()) {
     let mut bytes = Vec::new();
-    while let Some(piece) = backup.next_piece().unwrap() {
+    while let Some(piece) = backup.next_bytes().unwrap() {
         bytes.extend_from_slice(&piece);
         between();
     }
@@ -74,7 +80,7 @@ fn a_backup_is_the_state_at_one_entry_while_everything_goes_on() {
         assert!(pieces >= 4, "seed {seed}: {pieces} pieces are too few to have something in between");
         harness.check();
         let held = verify(&file, |_, _| {}).unwrap();
-        assert_eq!((held.applied, held.made_at), (last, WallTime(7)));
+        assert_eq!((held.applied, held.created_at), (last, WallTime(7)));
         assert_eq!(held.bytes, fs::metadata(&file).unwrap().len());
         let restored = directory.path().join("restored");
         assert_eq!(restore(&file, &restored, &options(), |_, _| {}).unwrap(), held);
@@ -101,7 +107,7 @@ fn a_backup_of_the_latest_checkpoint_is_whole_while_the_next_one_waits_for_other
         (0..600).for_each(|_| harness.step());
         harness.begin_checkpoint();
         let (reply, begun) = oneshot::channel();
-        harness.store.copy_checkpoint(order(reply));
+        harness.store.back_up_last_checkpoint(order(reply));
         let backup = begun.blocking_recv().unwrap().unwrap();
         harness.journal.commit(harness.last.index);
         harness.until(|store| !store.checkpoint_running());
@@ -141,7 +147,7 @@ fn a_backup_that_is_not_whole_makes_no_directory() {
     let mut ends = vec![0];
     let mut bytes = Vec::new();
     let mut backup = backup;
-    while let Some(piece) = backup.next_piece().unwrap() {
+    while let Some(piece) = backup.next_bytes().unwrap() {
         bytes.extend_from_slice(&piece);
         ends.push(bytes.len());
     }
@@ -149,7 +155,7 @@ fn a_backup_that_is_not_whole_makes_no_directory() {
     let refuses = |damaged: &[u8], what: &str| {
         fs::write(&file, damaged).unwrap();
         let error = restore(&file, &restored, &options(), |_, _| {}).unwrap_err();
-        let known = matches!(error, RestoreError::Damaged { .. } | RestoreError::Foreign { .. });
+        let known = matches!(error, RestoreError::Damaged { .. } | RestoreError::NotABackup { .. });
         assert!(known, "{what}: {error}");
         let left: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(left.len(), 2, "{what}: only the first directory and the file: {left:?}");
@@ -225,7 +231,7 @@ fn a_copy_that_has_no_room_is_not_begun() {
     let file = root.path().join("copy");
     // No disk has half of that; only the length is written.
     std::fs::File::create(&file).unwrap().set_len(8 << 40).unwrap();
-    let refused = build_beside(root.path(), &file, &StoreOptions::default()).unwrap_err();
-    assert!(matches!(refused, RestoreError::NoRoom { .. }), "{refused}");
+    let refused = stage_snapshot(root.path(), &file, &StoreOptions::default()).unwrap_err();
+    assert!(matches!(refused, RestoreError::NoSpace { .. }), "{refused}");
     assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1, "nothing is left of it");
 }

@@ -10,9 +10,9 @@ use super::lifecycle::create;
 use super::model::{Harness, delivery_state, options};
 use super::removal::{cursor, store, store_all};
 use crate::check::check;
-use crate::host::Watched;
+use crate::env::FaultyDisk;
 use crate::keys::ChunkKey;
-use crate::opening::open_through;
+use crate::opening::open_with_disk;
 use crate::{StoreOptions, open};
 
 const QUEUE: QueueId = QueueId(0);
@@ -135,10 +135,10 @@ fn messages_that_were_never_delivered_stay_beside_a_leased_one() {
 #[test]
 fn settled_neighbours_that_a_full_disk_kept_go_after_a_start() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, disk) = (directory.path(), Watched::default());
+    let (path, disk) = (directory.path(), FaultyDisk::default());
     drop(filled_with_small_ones(path));
-    let mut harness = Harness::of(open_through(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
-    disk.pretend_free(options().reserve_bytes / 2);
+    let mut harness = Harness::of(open_with_disk(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
+    disk.set_free_bytes(options().reserve_bytes / 2);
     consume(&mut harness, 961, &every_twentieth());
     assert!(has(&harness, 6));
     drop(harness);
@@ -162,14 +162,14 @@ fn a_backup_keeps_the_messages_that_are_settled_while_it_is_read() {
 #[test]
 fn files_that_a_full_disk_kept_go_once_there_is_room() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, disk) = (directory.path(), Watched::default());
+    let (path, disk) = (directory.path(), FaultyDisk::default());
     drop(filled(path));
-    let mut harness = Harness::of(open_through(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
+    let mut harness = Harness::of(open_with_disk(Arc::new(disk.clone()), path, &options()).unwrap(), 0);
     let first = files(path).remove(0);
-    disk.pretend_free(options().reserve_bytes / 2);
+    disk.set_free_bytes(options().reserve_bytes / 2);
     consume(&mut harness, 60, &[3]);
     assert!(first.exists());
-    disk.pretend_free(1 << 40);
+    disk.set_free_bytes(1 << 40);
     consume(&mut harness, 60, &[]);
     assert!(!first.exists() && has(&harness, 3));
 }
@@ -214,7 +214,7 @@ fn a_file_with_damaged_keys_is_not_taken_for_an_unused_one() {
     let mut bytes = fs::read(&newest).unwrap();
     bytes[..100].fill(0);
     fs::write(&newest, bytes).unwrap();
-    assert!(check(path, |_, _| ()).unwrap().leftovers.first.iter().any(|finding| finding.file == newest));
+    assert!(check(path, |_, _| ()).unwrap().leftovers.items.iter().any(|finding| finding.file == newest));
     let mut harness = opened(path);
     consume(&mut harness, 1, &[]);
     assert!((1..=100).all(|sequence| has(&harness, sequence)));
@@ -227,9 +227,9 @@ fn a_missing_file_is_damage_and_no_acked_message() {
     let harness = filled(path);
     let first = files(path).remove(0);
     fs::remove_file(&first).unwrap();
-    let read = harness.store.reader().messages(QUEUE, &[Sequence(1)]).unwrap_err().to_string();
+    let read = harness.store.reader().get_many(QUEUE, &[Sequence(1)]).unwrap_err().to_string();
     drop(harness);
-    assert_eq!(check(path, |_, _| ()).unwrap().damage.first[0].file, first);
+    assert_eq!(check(path, |_, _| ()).unwrap().damage.items[0].file, first);
     for said in [read, open(path, &options()).unwrap_err().to_string()] {
         assert!(said.contains(first.to_str().unwrap()) && said.contains("missing"), "{said}");
     }

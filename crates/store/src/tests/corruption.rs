@@ -13,7 +13,7 @@ use super::crash::copy;
 use super::model::{Harness, Model, Queue, choice, content, cursor, expected, options};
 use crate::check::{Report, check};
 use crate::directory::Directory;
-use crate::host::Machine;
+use crate::env::OsEnv;
 use crate::rows::Tree;
 use crate::state::State;
 use crate::{Lookup, OpenError, open};
@@ -62,9 +62,9 @@ fn outcome(path: &Path, entries: u64) -> Outcome {
     assert_eq!(harness.model, expected(SEED, last), "the state is not that of entry {last}");
     let read = read(&harness, &harness.model);
     if last < entries {
-        let torn = harness.journal.torn().expect("what was cut off is told");
-        assert_eq!(torn.last, last);
-        assert!(torn.kept.is_file() && torn.bytes > 0);
+        let torn = harness.journal.torn_tail().expect("what was cut off is told");
+        assert_eq!(torn.last_index, last);
+        assert!(torn.saved_to.is_file() && torn.bytes > 0);
         return read.err().unwrap_or(Outcome::Torn);
     }
     read.err().unwrap_or(Outcome::Whole)
@@ -79,7 +79,7 @@ fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
                 Lookup::Hot(message) => Some(message),
                 Lookup::Gone => None,
                 Lookup::Cold => {
-                    let read = harness.store.reader().messages(id, &[sequence]);
+                    let read = harness.store.reader().get_many(id, &[sequence]);
                     read.map_err(|error| Outcome::Refused(error.to_string()))?.remove(0)
                 }
             };
@@ -117,7 +117,7 @@ fn places(bytes: &[u8], many: u64) -> Vec<usize> {
 fn checked(path: &Path) -> Report {
     match check(path, |_, _| {}) {
         Ok(report) => report,
-        Err(OpenError::OtherFormat { .. }) => Report::default(),
+        Err(OpenError::UnsupportedFormat { .. }) => Report::default(),
         Err(error) => panic!("{error}"),
     }
 }
@@ -186,7 +186,7 @@ fn flips(
     let (whole, damaged) = (home.path().join("whole"), home.path().join("damaged"));
     directory(&whole, entries, reopened);
     let report = checked(&whole);
-    assert_eq!(report.damage.first, [], "of what is whole");
+    assert_eq!(report.damage.items, [], "of what is whole");
     assert_eq!((report.last.index, report.applied.index), (entries, entries / 97 * 97));
     let mut tallies: BTreeMap<String, BTreeMap<&'static str, u64>> = BTreeMap::new();
     let mut wrong = Vec::new();
@@ -246,7 +246,7 @@ fn rows_of_an_earlier_checkpoint_are_noticed() {
     directory(&early, 194, false);
     directory(&late, 400, false);
     let state = |path: &Path| {
-        State::open(Directory::open(Arc::new(Machine), path, 4 << 20).unwrap(), &options()).unwrap()
+        State::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
     };
     let rows = |tree: &Tree| tree.iter().map(Result::unwrap).collect::<Vec<_>>();
     let early = state(&early);
@@ -297,10 +297,10 @@ fn ids_that_are_missing_or_changed_are_noticed() {
     let whole = home.path().join("whole");
     let queue = with_ids(&whole);
     let opened = open(&whole, &options()).unwrap();
-    assert_eq!(opened.snapshot.remembered.len(), 18, "13 to 30");
+    assert_eq!(opened.snapshot.deduplication_ids.len(), 18, "13 to 30");
     drop(opened.store);
     let state = |path: &Path| {
-        State::open(Directory::open(Arc::new(Machine), path, 4 << 20).unwrap(), &options()).unwrap()
+        State::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
     };
     let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
     type Damage<'a> = &'a dyn Fn(&Tree);
@@ -320,7 +320,10 @@ fn ids_that_are_missing_or_changed_are_noticed() {
         let why = open(&path, &options()).unwrap_err().to_string();
         assert!(why.contains("ids of queue 0") && why.contains("older"), "{name}: {why}");
         let report = check(&path, &mut |_, _| ()).unwrap();
-        assert!(report.damage.first.iter().any(|finding| finding.what.contains("ids of queue 0")), "{name}");
+        assert!(
+            report.damage.items.iter().any(|finding| finding.problem.contains("ids of queue 0")),
+            "{name}"
+        );
     }
 }
 
@@ -331,7 +334,7 @@ fn ids_that_do_not_count_are_in_no_sum() {
     let path = home.path().join("data");
     let queue = with_ids(&path);
     let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
-    let state = State::open(Directory::open(Arc::new(Machine), &path, 4 << 20).unwrap(), &options()).unwrap();
+    let state = State::open(Directory::open(Arc::new(OsEnv), &path, 4 << 20).unwrap(), &options()).unwrap();
     for dead in [key(5), key(31), key(99)] {
         state.ids.insert(dead, &[7; 24]).unwrap();
     }
@@ -347,11 +350,11 @@ fn ids_that_do_not_count_are_in_no_sum() {
     state.persist().unwrap();
     drop(state);
     for _ in 0..2 {
-        assert_eq!(open(&path, &options()).unwrap().snapshot.remembered.len(), 18);
+        assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 18);
     }
     let mut harness = Harness::open(&path, SEED);
     harness.push(&[bbq_types::Command::DeleteQueue { queue }]);
     harness.checkpoint();
     drop(harness);
-    assert_eq!(open(&path, &options()).unwrap().snapshot.remembered.len(), 0);
+    assert_eq!(open(&path, &options()).unwrap().snapshot.deduplication_ids.len(), 0);
 }

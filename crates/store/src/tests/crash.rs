@@ -76,7 +76,7 @@ fn child_that_appends_until_it_is_killed() {
             harness.begin_checkpoint();
         }
         harness.synced();
-        writeln!(std::io::stderr(), "durable {}", harness.journal.durable()).unwrap();
+        writeln!(std::io::stderr(), "durable {}", harness.journal.durable_index()).unwrap();
         harness.step();
     }
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::model::{Harness, expected, options};
 use crate::current::Current;
-use crate::host::{Machine, Operation, Watched};
+use crate::env::{FaultyDisk, Operation, OsEnv};
 use crate::state::State;
-use crate::{OpenError, StoreEvent, directory::Directory, opening::open_through};
+use crate::{OpenError, StoreEvent, directory::Directory, opening::open_with_disk};
 
 const SEED: u64 = 5;
 
@@ -21,9 +21,9 @@ struct Outcome {
 /// Handles events until all is durable and no checkpoint runs; or says what failed.
 pub(super) fn settle(harness: &mut Harness) -> Option<String> {
     let last = harness.last.index;
-    while harness.journal.durable() < last || harness.store.checkpoint_running() {
+    while harness.journal.durable_index() < last || harness.store.checkpoint_running() {
         let event = harness.events.blocking_recv()?;
-        if let StoreEvent::Failed { what } = event {
+        if let StoreEvent::Failed { error: what } = event {
             return Some(what);
         }
         harness.handle(&event);
@@ -32,13 +32,13 @@ pub(super) fn settle(harness: &mut Harness) -> Option<String> {
 }
 
 /// Starts, stops, entries over several segments, checkpoints with a purge, and a torn tail, as far as it goes.
-fn run(disk: &Watched, path: &Path) -> Outcome {
+fn run(disk: &FaultyDisk, path: &Path) -> Outcome {
     let mut durable = 0;
     for life in 1..=3_u64 {
         if life == 2 {
             tear(path);
         }
-        let opened = match open_through(Arc::new(disk.clone()), path, &options()) {
+        let opened = match open_with_disk(Arc::new(disk.clone()), path, &options()) {
             Ok(opened) => opened,
             Err(error) => return Outcome { durable, said: Some(error.to_string()) },
         };
@@ -51,7 +51,7 @@ fn run(disk: &Watched, path: &Path) -> Outcome {
             (0..20).for_each(|_| harness.step());
             harness.begin_checkpoint();
             let said = settle(&mut harness);
-            durable = durable.max(harness.journal.durable());
+            durable = durable.max(harness.journal.durable_index());
             if said.is_some() {
                 return Outcome { durable, said };
             }
@@ -60,7 +60,7 @@ fn run(disk: &Watched, path: &Path) -> Outcome {
         let Harness { journal, store, mut events, .. } = harness;
         drop((journal, store));
         while let Ok(event) = events.try_recv() {
-            if let StoreEvent::Failed { what } = event {
+            if let StoreEvent::Failed { error: what } = event {
                 return Outcome { durable, said: Some(what) };
             }
         }
@@ -84,10 +84,10 @@ fn tear(path: &Path) {
 #[test]
 fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
     let whole = tempfile::tempdir().unwrap();
-    let watched = Watched::default();
+    let watched = FaultyDisk::default();
     let outcome = run(&watched, &whole.path().join("data"));
     assert_eq!((outcome.durable, outcome.said), (120, None));
-    let done = watched.done();
+    let done = watched.operations();
     for kind in [
         Operation::Remove,
         Operation::Create,
@@ -106,9 +106,9 @@ fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
     for at in (0..done.len()).filter(|&at| !seen(at) || at % 9 == 0) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data");
-        let watched = Watched::failing_after(at);
+        let watched = FaultyDisk::failing_after(at);
         let Outcome { durable, said } = run(&watched, &path);
-        let Some((operation, file)) = watched.failed() else { continue };
+        let Some((operation, file)) = watched.failed_operation() else { continue };
         struck += 1;
         let said =
             said.unwrap_or_else(|| panic!("operation {at}, {operation:?} of {}: it went on", file.display()));
@@ -131,16 +131,17 @@ fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
 fn a_full_disk_is_called_full_at_a_start_and_while_it_runs() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    let disk = Watched::default();
-    disk.fill();
-    let mut harness = Harness::try_of(open_through(Arc::new(disk.clone()), &path, &options()).unwrap(), SEED)
-        .unwrap_or_else(|error| panic!("{error}"));
+    let disk = FaultyDisk::default();
+    disk.fail_with_enospc();
+    let mut harness =
+        Harness::try_of(open_with_disk(Arc::new(disk.clone()), &path, &options()).unwrap(), SEED)
+            .unwrap_or_else(|error| panic!("{error}"));
     disk.fail_next(Operation::SyncData);
     harness.step();
     let running = settle(&mut harness).expect("it fails");
     drop(harness);
     disk.fail_next(Operation::SyncAll);
-    let starting = open_through(Arc::new(disk), &path, &options()).unwrap_err().to_string();
+    let starting = open_with_disk(Arc::new(disk), &path, &options()).unwrap_err().to_string();
     for said in [running, starting] {
         assert!(
             said.contains("No space left") && said.contains("The disk is full; nothing is damaged"),
@@ -155,10 +156,10 @@ fn a_full_disk_is_called_full_at_a_start_and_while_it_runs() {
 fn directories_that_were_found_are_synced_as_if_they_were_new() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    drop(open_through(Arc::new(Machine), &path, &options()).unwrap());
-    let watched = Watched::default();
-    drop(open_through(Arc::new(watched.clone()), &path, &options()).unwrap());
-    let done = watched.done();
+    drop(open_with_disk(Arc::new(OsEnv), &path, &options()).unwrap());
+    let watched = FaultyDisk::default();
+    drop(open_with_disk(Arc::new(watched.clone()), &path, &options()).unwrap());
+    let done = watched.operations();
     for synced in [directory.path(), &path, &path.join("journal"), &path.join("state")] {
         let synced = (Operation::SyncDirectory, synced.to_owned());
         assert!(done.contains(&synced), "{synced:?} is not among {done:?}");
@@ -170,7 +171,7 @@ fn directories_that_were_found_are_synced_as_if_they_were_new() {
 fn sled_stays_open_after_a_failure() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let opened = Directory::open(Arc::new(Machine), path, 4 << 20).unwrap();
+    let opened = Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap();
     let state = State::open(opened, &options()).unwrap();
     let blobs = path.join("state/blobs");
     fs::remove_dir(&blobs).unwrap();
@@ -189,7 +190,7 @@ fn sled_stays_open_after_a_failure() {
 #[test]
 fn state_files_that_cannot_be_opened_again_say_why_to_whoever_reads() {
     let directory = tempfile::tempdir().unwrap();
-    let opened = Directory::open(Arc::new(Machine), directory.path(), 4 << 20).unwrap();
+    let opened = Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap();
     let state = Arc::new(State::open(opened, &options()).unwrap());
     let current = Current::new(Arc::clone(&state));
     drop(current.get().unwrap());

@@ -69,11 +69,13 @@ fn a_directory_of_another_format_or_program_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     fs::write(path.join("holiday.jpg"), b"x").unwrap();
-    let Err(OpenError::Foreign { found, .. }) = open(path, &options()) else { panic!("opened") };
+    let Err(OpenError::ForeignDirectory { found, .. }) = open(path, &options()) else { panic!("opened") };
     assert_eq!(found, "holiday.jpg");
     for other in [1, 4] {
         fs::write(path.join("FORMAT"), format!("bbq format {other} shards 3\n")).unwrap();
-        let Err(OpenError::OtherFormat { found, .. }) = open(path, &options()) else { panic!("opened") };
+        let Err(OpenError::UnsupportedFormat { found, .. }) = open(path, &options()) else {
+            panic!("opened")
+        };
         assert_eq!(found, other);
     }
     fs::write(path.join("FORMAT"), "something\n").unwrap();
@@ -133,12 +135,7 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     assert_eq!(harness.store.lookup(QUEUE, Sequence(1)), Lookup::Cold);
     assert_eq!(harness.store.lookup(QUEUE, Sequence(2)), Lookup::Gone, "and the state files");
     assert_eq!(
-        harness
-            .store
-            .reader()
-            .untracked(QUEUE, (Sequence(1), Sequence(u64::MAX)), 99, 9_999_999)
-            .unwrap()
-            .len(),
+        harness.store.reader().scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 99, 9_999_999).unwrap().len(),
         4
     );
     let tracked = Change::Tracked { queue: QUEUE, sequence: Sequence(3), delivery_state: delivery_state(1) };
@@ -200,7 +197,7 @@ fn short_lived_messages_never_reach_the_state_files() {
     while harness.store.checkpoint_running() {
         let event = harness.events.blocking_recv().unwrap();
         harness.store.handle(&event);
-        if let StoreEvent::Checkpointed { messages, chunks, blobs, .. } = event {
+        if let StoreEvent::Checkpointed { messages, chunks, sled_blobs: blobs, .. } = event {
             stored = Some((messages, chunks, blobs));
         }
     }
@@ -229,12 +226,7 @@ fn single_publishes_are_packed_together() {
     harness.dirty_all();
     harness.checkpoint();
     assert_eq!(
-        harness
-            .store
-            .reader()
-            .untracked(QUEUE, (Sequence(1), Sequence(u64::MAX)), 2000, 1 << 20)
-            .unwrap()
-            .len(),
+        harness.store.reader().scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 2000, 1 << 20).unwrap().len(),
         1000
     );
     drop(harness);
@@ -258,23 +250,23 @@ fn a_message_of_4_mib_reads_back() {
     assert_eq!(harness.read(QUEUE, Sequence(2)).unwrap().content.0, body, "from the state files");
     let reader = harness.store.reader();
     assert_eq!(
-        reader.untracked(QUEUE, (Sequence(1), Sequence(u64::MAX)), 9, 100).unwrap().len(),
+        reader.scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 9, 100).unwrap().len(),
         1,
         "bytes are bounded"
     );
     assert_eq!(
-        reader.untracked(QUEUE, (Sequence(2), Sequence(u64::MAX)), 9, 100).unwrap().len(),
+        reader.scan(QUEUE, (Sequence(2), Sequence(u64::MAX)), 9, 100).unwrap().len(),
         1,
         "but one always fits"
     );
     assert_eq!(
-        reader.untracked(QUEUE, (Sequence(1), Sequence(u64::MAX)), 2, 8 << 20).unwrap().len(),
+        reader.scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 2, 8 << 20).unwrap().len(),
         2,
         "messages are bounded"
     );
-    assert_eq!(reader.untracked(QUEUE, (Sequence(1), Sequence(u64::MAX)), 9, 8 << 20).unwrap().len(), 3);
-    assert_eq!(reader.untracked(QUEUE, (Sequence(4), Sequence(u64::MAX)), 9, 8 << 20).unwrap(), []);
-    let named = reader.messages(QUEUE, &[Sequence(3), Sequence(9), Sequence(2)]).unwrap();
+    assert_eq!(reader.scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 9, 8 << 20).unwrap().len(), 3);
+    assert_eq!(reader.scan(QUEUE, (Sequence(4), Sequence(u64::MAX)), 9, 8 << 20).unwrap(), []);
+    let named = reader.get_many(QUEUE, &[Sequence(3), Sequence(9), Sequence(2)]).unwrap();
     assert_eq!(named.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true]);
 }
 
@@ -303,7 +295,7 @@ fn publishers_wait_before_grants_do() {
     assert_eq!(stored(1), (Pressure::None, true));
     assert_eq!(stored(2), (Pressure::None, true));
     assert_eq!(stored(3), (Pressure::Publishers, true));
-    assert_eq!((4..7).map(stored).last(), Some((Pressure::Grants, true)));
+    assert_eq!((4..7).map(stored).last(), Some((Pressure::Leases, true)));
     for sequence in (1..7).map(Sequence) {
         opened.store.apply([Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence }]);
     }
@@ -311,12 +303,12 @@ fn publishers_wait_before_grants_do() {
     let settle = |n| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(n) };
     opened.store.apply((100..103).map(settle));
     assert!(opened.store.checkpoint_due(), "many settlements make a checkpoint due");
-    assert!(!opened.store.is_behind());
+    assert!(!opened.store.is_checkpoint_lagging());
     opened.store.apply((103..105).map(settle));
-    assert!(opened.store.is_behind(), "long work leaves room for others");
+    assert!(opened.store.is_checkpoint_lagging(), "long work leaves room for others");
     assert_eq!(opened.store.pressure(), Pressure::None);
     opened.store.apply((105..107).map(settle));
-    assert_eq!(opened.store.pressure(), Pressure::Grants);
+    assert_eq!(opened.store.pressure(), Pressure::Leases);
 }
 
 /// Its consumer took more than half of what may be tracked between two checkpoints.
@@ -327,16 +319,16 @@ fn a_queue_with_many_leases_leaves_room_for_others() {
     let store = &mut open(directory.path(), &small).unwrap().store;
     let settled = |n| Change::Settled { queue: QUEUE, sub_queue: SubQueue::default(), sequence: Sequence(n) };
     store.apply((0..5).map(settled));
-    assert!(store.may_grant(QUEUE));
+    assert!(store.may_lease(QUEUE));
     store.apply((5..8).map(settled));
-    assert!(!store.may_grant(QUEUE), "it waits for a checkpoint");
-    assert!(store.may_grant(QueueId(7)), "others don't");
+    assert!(!store.may_lease(QUEUE), "it waits for a checkpoint");
+    assert!(store.may_lease(QueueId(7)), "others don't");
     store.begin_checkpoint(
         bbq_types::LogId::default(),
         EngineRecord::default(),
         bbq_types::DirtyRecords::default(),
     );
-    assert!(!store.may_grant(QUEUE), "it has only begun");
+    assert!(!store.may_lease(QUEUE), "it has only begun");
 }
 
 /// A mistake of the engine fails the checkpoint instead of losing messages.
@@ -349,14 +341,14 @@ fn a_checkpoint_without_its_queue_record_fails() {
     harness.store.begin_checkpoint(harness.last, EngineRecord::default(), bbq_types::DirtyRecords::default());
     let failed = loop {
         match harness.events.blocking_recv().unwrap() {
-            StoreEvent::Failed { what } => break what,
+            StoreEvent::Failed { error: what } => break what,
             StoreEvent::Checkpointed { .. } => panic!("it was made"),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
-            | StoreEvent::Cut { .. }
-            | StoreEvent::WentBack(_)
+            | StoreEvent::Truncated { .. }
+            | StoreEvent::RolledBack(_)
             | StoreEvent::Compacted(_)
-            | StoreEvent::Looked(_) => {}
+            | StoreEvent::DiskChecked(_) => {}
         }
     };
     assert!(failed.contains("queue 0 has changes but no record"), "{failed}");

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    Awaited, EntryBuilder, Journal, Lookup, OpenError, Opened, Store, StoreEvent, StoreOptions, open,
+    EntryBuilder, Journal, Lookup, NotifyOn, OpenError, Opened, Store, StoreEvent, StoreOptions, open,
 };
 
 /// Small files, so that tests meet their ends.
@@ -324,7 +324,7 @@ impl Harness {
             harness.last = entry.id;
             entry.commands.iter().for_each(|command| harness.apply(entry.now, command));
         }
-        assert_eq!(harness.journal.last().index, harness.last.index);
+        assert_eq!(harness.journal.last_id().index, harness.last.index);
         Ok(harness)
     }
 
@@ -361,8 +361,8 @@ impl Harness {
         let mut entry = EntryBuilder::new(now);
         commands.iter().for_each(|command| entry.push(command));
         self.last = self.last.next();
-        let bytes = self.journal.append(self.last, entry, Awaited::Durable);
-        self.store.appended(bytes);
+        let bytes = self.journal.append(self.last, entry, NotifyOn::Durable);
+        self.store.record_append(bytes);
         commands.iter().for_each(|command| self.apply(now, command));
     }
 
@@ -393,7 +393,7 @@ impl Harness {
 
     fn wait(&mut self) {
         let event = self.events.blocking_recv().unwrap();
-        if let StoreEvent::Failed { what } = &event {
+        if let StoreEvent::Failed { error: what } = &event {
             panic!("{what}");
         }
         self.handle(&event);
@@ -411,7 +411,7 @@ impl Harness {
     }
 
     pub(super) fn synced(&mut self) {
-        while self.journal.durable() < self.last.index {
+        while self.journal.durable_index() < self.last.index {
             self.wait();
         }
     }
@@ -421,7 +421,7 @@ impl Harness {
         match self.store.lookup(queue, sequence) {
             Lookup::Hot(message) => Some(message),
             Lookup::Gone => None,
-            Lookup::Cold => self.store.reader().messages(queue, &[sequence]).unwrap().remove(0),
+            Lookup::Cold => self.store.reader().get_many(queue, &[sequence]).unwrap().remove(0),
         }
     }
 
@@ -455,8 +455,8 @@ impl Harness {
                 Lookup::Hot(_) => next = next.next(),
                 Lookup::Gone => panic!("message {next} of {id:?} is gone"),
                 Lookup::Cold => {
-                    let until = self.store.cold_until(id.into());
-                    let found = self.store.reader().untracked(id, (next, until), 37, 50_000).unwrap();
+                    let until = self.store.cold_end(id.into());
+                    let found = self.store.reader().scan(id, (next, until), 37, 50_000).unwrap();
                     assert!((1..=37).contains(&found.len()));
                     for message in found {
                         assert_eq!((message.sequence, &message.content), (next, &content(id, next)));

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::lifecycle::{create, publish};
 use super::model::{Harness, content, delivery_state, options, set_frontier};
 use crate::directory::Directory;
-use crate::host::Machine;
+use crate::env::OsEnv;
 use crate::inspect::inspect;
 use crate::keys::ChunkKey;
 use crate::state::State;
@@ -79,7 +79,7 @@ fn a_chunk_goes_when_its_last_message_is_settled() {
 
 fn chunks(harness: &Harness) -> usize {
     let all = (1..100).map(Sequence).collect::<Vec<_>>();
-    let found = harness.store.reader().messages(QUEUE, &all).unwrap();
+    let found = harness.store.reader().get_many(QUEUE, &all).unwrap();
     found.iter().flatten().count()
 }
 
@@ -130,7 +130,7 @@ fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
         harness
             .store
             .reader()
-            .untracked(QUEUE, (Sequence(19_990), Sequence(u64::MAX)), 100, 1 << 20)
+            .scan(QUEUE, (Sequence(19_990), Sequence(u64::MAX)), 100, 1 << 20)
             .unwrap()
             .len(),
         11
@@ -156,9 +156,8 @@ fn chunks_that_no_transaction_named_are_removed() {
     harness.push(&[publish(1, 5)]);
     harness.checkpoint();
     drop(harness);
-    let state =
-        State::open(Directory::open(Arc::new(Machine), directory.path(), 4 << 20).unwrap(), &options())
-            .unwrap();
+    let state = State::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
+        .unwrap();
     let stray = |queue: u32, first: u64| {
         let content = Content(Bytes::from(vec![9; 70_000]));
         let message = StoredMessage { sequence: Sequence(first), published_at: Timestamp(1), content };
@@ -176,7 +175,7 @@ fn chunks_that_no_transaction_named_are_removed() {
     drop(state);
     let harness = Harness::open(directory.path(), 0);
     harness.check();
-    assert_eq!(harness.store.reader().messages(QUEUE, &[Sequence(6)]).unwrap(), [None]);
+    assert_eq!(harness.store.reader().get_many(QUEUE, &[Sequence(6)]).unwrap(), [None]);
     drop(harness);
     let inspection = inspect(directory.path()).unwrap();
     assert_eq!(inspection.queues.len(), 1);
@@ -234,12 +233,9 @@ fn a_large_purge_is_swept_through_restarts_and_leaves_the_rest() {
     let harness = Harness::open(directory.path(), 0);
     let reader = harness.store.reader();
     let kept =
-        reader.messages(QUEUE, &[Sequence(1), Sequence(40), Sequence(5000), Sequence(20_001)]).unwrap();
+        reader.get_many(QUEUE, &[Sequence(1), Sequence(40), Sequence(5000), Sequence(20_001)]).unwrap();
     assert_eq!(kept.iter().map(Option::is_some).collect::<Vec<_>>(), [true, true, false, true]);
-    assert_eq!(
-        reader.untracked(QUEUE, (Sequence(20_001), Sequence(u64::MAX)), 100, 1 << 20).unwrap().len(),
-        10
-    );
+    assert_eq!(reader.scan(QUEUE, (Sequence(20_001), Sequence(u64::MAX)), 100, 1 << 20).unwrap().len(), 10);
 }
 
 #[test]
@@ -302,7 +298,7 @@ fn a_sweep_that_never_began_is_done_after_the_restart() {
     store(&mut harness, 3000, 1000);
     drop(harness);
     let state = Arc::new(
-        State::open(Directory::open(Arc::new(Machine), directory.path(), 4 << 20).unwrap(), &options())
+        State::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
             .unwrap(),
     );
     let row = state.queues.get(keys::queue(QUEUE)).unwrap();

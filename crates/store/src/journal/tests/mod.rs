@@ -11,8 +11,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use super::opening::TORN_MAX;
 use super::segment::SegmentName;
 use super::*;
-use crate::host::{Machine, Operation, Threads, Watched};
-use crate::{Awaited, EntryBuilder, OpenError, StoreOptions};
+use crate::env::{FaultyDisk, Operation, OsEnv, Threads};
+use crate::{EntryBuilder, NotifyOn, OpenError, StoreOptions};
 
 mod reuse;
 
@@ -62,9 +62,9 @@ impl Fixture {
     fn open(&self, applied: u64) -> Result<Running, OpenError> {
         let (sender, events) = unbounded_channel();
         let applied = LogId { term: u64::from(applied > 0), index: applied };
-        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(Machine), Arc::new(Machine));
+        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(OsEnv), Arc::new(OsEnv));
         let found = open((&machine.0, &machine.1), self.path(), &options(), applied, sender)?;
-        let next = found.journal.last().index + 1;
+        let next = found.journal.last_id().index + 1;
         Ok(Running { found, events, next })
     }
 
@@ -85,7 +85,7 @@ impl Fixture {
     }
 
     fn segments(&self) -> Vec<PathBuf> {
-        segment::list(&Machine, self.path()).unwrap().into_iter().map(|(_, path)| path).collect()
+        segment::list(&OsEnv, self.path()).unwrap().into_iter().map(|(_, path)| path).collect()
     }
 
     fn overwrite(&self, segment: usize, at: usize, bytes: &[u8]) {
@@ -107,7 +107,7 @@ impl Fixture {
 
     fn check_all(&self, running: Running) -> u64 {
         let count = running.check(1);
-        assert_eq!(running.found.journal.last().index, count);
+        assert_eq!(running.found.journal.last_id().index, count);
         running.append(1);
         let again = self.open(0).unwrap().check(1);
         assert_eq!(again, count + 1, "what was appended behind the salvaged part reads back");
@@ -121,11 +121,11 @@ impl Running {
         for _ in 0..count {
             let mut entry = EntryBuilder::new(Timestamp(self.next));
             entry.push(&command(self.next));
-            self.found.journal.append(LogId { term: 1, index: self.next }, entry, Awaited::Written);
+            self.found.journal.append(LogId { term: 1, index: self.next }, entry, NotifyOn::Written);
             loop {
                 match self.events.blocking_recv().unwrap() {
                     StoreEvent::Durable { index, .. } if index == self.next => break,
-                    StoreEvent::Failed { what } => panic!("{what}"),
+                    StoreEvent::Failed { error: what } => panic!("{what}"),
                     _ => {}
                 }
             }
@@ -135,8 +135,7 @@ impl Running {
 
     /// Reads the entries, which must begin with `first`; how many there are.
     fn check(&self, first: u64) -> u64 {
-        let replay =
-            Replay::new(Arc::new(Machine), self.found.replay.remaining(), self.found.replay.applied());
+        let replay = Replay::new(Arc::new(OsEnv), self.found.replay.remaining(), self.found.replay.applied());
         let mut count = 0;
         for (entry, index) in replay.zip(first..) {
             let entry = entry.unwrap();
@@ -219,7 +218,7 @@ fn a_torn_write_of_several_records_keeps_the_whole_ones_before_the_hole() {
     let bounds = bounds(&fixture.segments()[0]);
     // Entries 4 to 6 in one write that was never synced: all say that entry 3 was the last that was.
     let path = &fixture.segments()[0];
-    let salt = segment::SegmentHeader::read(&Machine, path).unwrap().unwrap().salt;
+    let salt = segment::SegmentHeader::read(&OsEnv, path).unwrap().unwrap().salt;
     let mut at = bounds[3];
     let mut starts = Vec::new();
     for index in 4..=6 {
@@ -282,7 +281,7 @@ fn a_payload_that_looks_like_a_record_proves_nothing() {
 
 fn append_large(running: &mut Running, bytes: usize) {
     let entry = EntryBuilder::filled(Timestamp(running.next), bytes);
-    running.found.journal.append(LogId { term: 1, index: running.next }, entry, Awaited::Written);
+    running.found.journal.append(LogId { term: 1, index: running.next }, entry, NotifyOn::Written);
     running.next += 1;
 }
 
@@ -302,23 +301,23 @@ fn the_journal_goes_on_in_further_segments() {
     let fixture = many_segments();
     let names: Vec<_> = fixture.segments().iter().map(|path| path.file_name().unwrap().to_owned()).collect();
     assert_eq!(names, (1..=4).map(|n| format!("{n:020}-0.seg").into()).collect::<Vec<std::ffi::OsString>>());
-    let scan = scan::scan(&Machine, fixture.path(), (0, 0)).unwrap();
+    let scan = scan::scan(&OsEnv, fixture.path(), (0, 0)).unwrap();
     assert_eq!((scan.segments.len(), scan.last.index), (4, 4));
 }
 
 #[test]
 fn purging_removes_whole_segments_below_the_checkpoint() {
     let fixture = many_segments();
-    assert_eq!(purge(&Machine, fixture.path(), (0, 0), LAST).unwrap(), 0);
-    assert_eq!(purge(&Machine, fixture.path(), (2, 0), LAST).unwrap(), 2);
+    assert_eq!(purge(&OsEnv, fixture.path(), (0, 0), LAST).unwrap(), 0);
+    assert_eq!(purge(&OsEnv, fixture.path(), (2, 0), LAST).unwrap(), 2);
     assert_eq!(fixture.segments().len(), 2);
     assert!(fixture.open(1).is_err(), "entry 2 is missing");
     let running = fixture.open(2).unwrap();
-    assert_eq!(running.found.journal.last().index, 4);
+    assert_eq!(running.found.journal.last_id().index, 4);
     drop(running);
-    assert_eq!(purge(&Machine, fixture.path(), (4, 0), LAST).unwrap(), 1, "the last stays");
+    assert_eq!(purge(&OsEnv, fixture.path(), (4, 0), LAST).unwrap(), 1, "the last stays");
     let running = fixture.open(4).unwrap();
-    assert_eq!(running.found.journal.last().index, 4);
+    assert_eq!(running.found.journal.last_id().index, 4);
     running.append(1);
     assert_eq!(fixture.open(4).unwrap().check(5), 1);
 }
@@ -370,14 +369,14 @@ fn a_start_removes_nothing_before_what_takes_its_place_is_on_disk() {
         fs::write(named(3).path(fixture.path()), []).unwrap();
         fixture
     };
-    let start = |fixture: &Fixture, disk: &Watched| {
-        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(disk.clone()), Arc::new(Machine));
+    let start = |fixture: &Fixture, disk: &FaultyDisk| {
+        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(disk.clone()), Arc::new(OsEnv));
         let applied = LogId { term: 1, index: 2 };
         open((&machine.0, &machine.1), fixture.path(), &options(), applied, unbounded_channel().0).map(drop)
     };
-    let (fixture, watched) = (begun(), Watched::default());
+    let (fixture, watched) = (begun(), FaultyDisk::default());
     start(&fixture, &watched).unwrap();
-    let done = watched.done();
+    let done = watched.operations();
     let places =
         |operation| done.iter().enumerate().filter(move |(_, one)| one.0 == operation).map(|one| one.0);
     let (removed, synced) = (places(Operation::Remove), places(Operation::SyncDirectory).collect::<Vec<_>>());
@@ -386,10 +385,11 @@ fn a_start_removes_nothing_before_what_takes_its_place_is_on_disk() {
         (vec![done.len() - 2], vec![done.len() - 3, done.len() - 1])
     );
     for good in 0..done.len() {
-        let (fixture, watched) = (begun(), Watched::failing_after(good));
-        assert!(start(&fixture, &watched).is_err(), "{:?}", watched.failed());
-        let running = fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", watched.failed()));
-        assert_eq!(running.found.journal.last().index, 2);
+        let (fixture, watched) = (begun(), FaultyDisk::failing_after(good));
+        assert!(start(&fixture, &watched).is_err(), "{:?}", watched.failed_operation());
+        let running =
+            fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", watched.failed_operation()));
+        assert_eq!(running.found.journal.last_id().index, 2);
         running.append(1);
         assert_eq!(fixture.open(2).unwrap().check(3), 1);
     }
@@ -427,11 +427,11 @@ fn a_torn_tail_is_kept_on_disk_before_the_original_is_cut_off() {
     let fixture = Fixture::with(1);
     let end = *bounds(&fixture.segments()[0]).last().unwrap();
     fixture.overwrite(0, end, b"torn");
-    let watched = Watched::default();
+    let watched = FaultyDisk::default();
     let (sender, _events) = unbounded_channel();
-    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(Machine));
+    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(OsEnv));
     drop(open((&machine.0, &machine.1), fixture.path(), &options(), LogId::default(), sender).unwrap());
-    let done = watched.done();
+    let done = watched.operations();
     let at = |operation, path: &Path| {
         let wanted = (operation, path.to_owned());
         done.iter()
@@ -448,9 +448,9 @@ fn a_torn_tail_is_kept_on_disk_before_the_original_is_cut_off() {
 #[test]
 fn a_segment_whose_name_is_not_on_disk_keeps_the_one_before_it() {
     let fixture = Fixture::new();
-    let watched = Watched::default();
+    let watched = FaultyDisk::default();
     let (sender, mut events) = unbounded_channel();
-    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(Machine));
+    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(OsEnv));
     let found = open((&machine.0, &machine.1), fixture.path(), &options(), LogId::default(), sender).unwrap();
     let mut running = Running { found, events: unbounded_channel().1, next: 1 };
     append_large(&mut running, 40_000);
@@ -462,7 +462,7 @@ fn a_segment_whose_name_is_not_on_disk_keeps_the_one_before_it() {
     append_large(&mut running, 40_000);
     while !matches!(events.blocking_recv().unwrap(), StoreEvent::Failed { .. }) {}
     assert_eq!((fixture.segments().len(), progress.newest()), (3, named(2)));
-    assert_eq!(purge(&Machine, fixture.path(), (2, 0), progress.newest()).unwrap(), 1);
+    assert_eq!(purge(&OsEnv, fixture.path(), (2, 0), progress.newest()).unwrap(), 1);
     assert_eq!(fixture.segments()[0], named(2).path(fixture.path()));
 }
 
@@ -487,7 +487,7 @@ fn a_journal_without_entries_goes_on_after_the_checkpoint() {
         let fixture = Fixture::with(3);
         let before = fixture.segments();
         let header = segment::SegmentHeader::new(named(4), 1, 9);
-        drop(segment::create(&Machine, fixture.path(), header, SEGMENT).unwrap());
+        drop(segment::create(&OsEnv, fixture.path(), header, SEGMENT).unwrap());
         before.iter().filter(|_| remove).for_each(|path| fs::remove_file(path).unwrap());
         check(fixture);
         for header in [&[][..], &[0; 100], b"BBQJRNL\0\0\0"] {
@@ -533,8 +533,8 @@ fn a_failed_write_is_final() {
     let (events, mut reported) = unbounded_channel();
     let progress = Progress::starting_at(0, named(1));
     let writer = writer::Writer {
-        disk: Arc::new(Machine),
-        threads: Arc::new(Machine),
+        disk: Arc::new(OsEnv),
+        threads: Arc::new(OsEnv),
         directory: directory.path().to_owned(),
         segment_bytes: SEGMENT,
         file: Box::new(OpenOptions::new().write(true).open("/dev/full").unwrap()),
@@ -549,14 +549,14 @@ fn a_failed_write_is_final() {
         events,
     };
     let (sender, receiver) = unbounded_channel();
-    let thread = Machine.run("journal", Box::pin(writer.run(receiver))).unwrap().unwrap();
+    let thread = OsEnv.spawn("journal", Box::pin(writer.run(receiver))).unwrap().unwrap();
     for index in 1..=3 {
         let record = EntryBuilder::new(Timestamp(1)).into_record();
-        let append = writer::Append { id: LogId { term: 1, index }, record, awaited: Awaited::Durable };
+        let append = writer::Append { id: LogId { term: 1, index }, record, awaited: NotifyOn::Durable };
         _ = sender.send(JournalOrder::Append(append));
     }
     thread.join().unwrap();
-    let Some(StoreEvent::Failed { what }) = reported.blocking_recv() else { panic!("no failure") };
+    let Some(StoreEvent::Failed { error: what }) = reported.blocking_recv() else { panic!("no failure") };
     assert!(what.contains("00000000000000000001-0.seg"), "{what}");
     assert_eq!(reported.blocking_recv(), None);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -571,7 +571,7 @@ fn scanning_takes_any_bytes() {
         let random = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
         let bytes: Vec<u8> = (0..40).flat_map(random).collect();
         fixture.overwrite(0, end, &bytes);
-        assert_eq!(scan::scan(&Machine, fixture.path(), (0, 0)).unwrap().last.index, 2);
+        assert_eq!(scan::scan(&OsEnv, fixture.path(), (0, 0)).unwrap().last.index, 2);
     }
 }
 
@@ -579,13 +579,13 @@ impl Running {
     /// Appends entries of a term, waiting for the last; which that was.
     fn append_of(&mut self, term: u64, count: u64) -> LogId {
         for _ in 0..count {
-            let index = self.found.journal.last().index + 1;
+            let index = self.found.journal.last_id().index + 1;
             let mut entry = EntryBuilder::new(Timestamp(term));
             entry.push(&command(index));
-            self.found.journal.append(LogId { term, index }, entry, Awaited::Durable);
+            self.found.journal.append(LogId { term, index }, entry, NotifyOn::Durable);
         }
-        let last = self.found.journal.last();
-        while self.found.journal.durable() < last.index {
+        let last = self.found.journal.last_id();
+        while self.found.journal.durable_index() < last.index {
             let event = self.events.blocking_recv().unwrap();
             assert!(!matches!(event, StoreEvent::Failed { .. }), "{event:?}");
             self.found.journal.handle(&event);
@@ -605,15 +605,15 @@ fn what_was_cut_off_never_comes_back() {
     let fixture = Fixture::new();
     let mut running = fixture.open(0).unwrap();
     running.append_of(1, 5);
-    running.found.journal.cut(LogId { term: 1, index: 3 });
+    running.found.journal.truncate(LogId { term: 1, index: 3 });
     // Reports about entries that were cut off don't apply to the entries that replace them.
-    assert_eq!((running.found.journal.last().index, running.found.journal.durable()), (3, 3));
+    assert_eq!((running.found.journal.last_id().index, running.found.journal.durable_index()), (3, 3));
     running.append_of(2, 1);
     assert_eq!(running.found.journal.read(1).unwrap().count(), 4);
     drop(running);
     assert_eq!(terms(&fixture), [1, 1, 1, 2]);
     let mut running = fixture.open(0).unwrap();
-    running.found.journal.cut(LogId::default());
+    running.found.journal.truncate(LogId::default());
     running.append_of(3, 2);
     drop(running);
     assert_eq!(terms(&fixture), [3, 3]);
@@ -626,15 +626,15 @@ fn segments_that_were_cut_off_count_for_nothing_though_they_are_there() {
     let fixture = many_segments();
     let before = fixture.copy();
     let mut running = fixture.open(0).unwrap();
-    running.found.journal.cut(LogId { term: 1, index: 2 });
+    running.found.journal.truncate(LogId { term: 1, index: 2 });
     running.append_of(2, 1);
     drop(running);
-    for (name, path) in segment::list(&Machine, before.path()).unwrap() {
+    for (name, path) in segment::list(&OsEnv, before.path()).unwrap() {
         fs::copy(path, name.path(fixture.path())).unwrap();
     }
-    let scan = scan::scan(&Machine, fixture.path(), (0, 0)).unwrap();
+    let scan = scan::scan(&OsEnv, fixture.path(), (0, 0)).unwrap();
     assert_eq!((scan.last, scan.unused.len()), (LogId { term: 2, index: 3 }, 2));
-    assert_eq!(purge(&Machine, fixture.path(), (3, 0), LAST).unwrap(), 2, "not for those that were cut off");
+    assert_eq!(purge(&OsEnv, fixture.path(), (3, 0), LAST).unwrap(), 2, "not for those that were cut off");
     fixture.open(3).unwrap();
 }
 
@@ -647,7 +647,7 @@ fn nobody_goes_on_waiting_for_what_was_cut_off() {
     let progress = running.found.journal.progress.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     assert!(runtime.block_on(progress.wait(3, 0)));
-    running.found.journal.cut(LogId { term: 1, index: 2 });
+    running.found.journal.truncate(LogId { term: 1, index: 2 });
     assert!(!runtime.block_on(progress.wait(3, 0)));
     running.append_of(2, 1);
     assert!(!runtime.block_on(progress.wait(3, 0)) && runtime.block_on(progress.wait(3, progress.cuts())));
@@ -675,11 +675,11 @@ fn entries_are_read_from_any_place_while_others_come() {
     assert_eq!(read(&running, 4), [4, 5, 6, 7]);
     assert_eq!(read(&running, 8), [] as [u64; 0]);
     let newest = running.found.journal.progress.newest();
-    assert_eq!(purge(&Machine, fixture.path(), (7, 2), newest).unwrap(), 2);
+    assert_eq!(purge(&OsEnv, fixture.path(), (7, 2), newest).unwrap(), 2);
     assert_eq!(read(&running, 3), [3, 4, 5, 6, 7]);
     assert_eq!(running.found.journal.read(2).unwrap_err().kind(), io::ErrorKind::NotFound);
     drop(running);
-    let scan = scan::scan(&Machine, fixture.path(), (7, 2)).unwrap();
+    let scan = scan::scan(&OsEnv, fixture.path(), (7, 2)).unwrap();
     assert_eq!((scan.first, scan.segments.len(), scan.unused.len()), (3, 1, 0), "a start keeps them, too");
 }
 
@@ -688,9 +688,9 @@ fn an_earlier_cut_says_nothing_of_entries_behind_a_later_one() {
     let fixture = Fixture::with(5);
     let mut running = fixture.open(0).unwrap();
     let journal = &mut running.found.journal;
-    journal.cut(LogId { term: 1, index: 4 });
-    journal.cut(LogId { term: 1, index: 2 });
-    journal.append(LogId { term: 2, index: 3 }, EntryBuilder::new(Timestamp(3)), Awaited::Durable);
+    journal.truncate(LogId { term: 1, index: 4 });
+    journal.truncate(LogId { term: 1, index: 2 });
+    journal.append(LogId { term: 2, index: 3 }, EntryBuilder::new(Timestamp(3)), NotifyOn::Durable);
     journal.handle(&running.events.blocking_recv().unwrap());
-    assert_eq!(journal.durable(), 2);
+    assert_eq!(journal.durable_index(), 2);
 }

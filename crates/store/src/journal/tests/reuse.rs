@@ -9,7 +9,7 @@ const APPLIED: u64 = 2;
 
 fn append_synced(running: &mut Running, bytes: usize) {
     append_large(running, bytes);
-    while running.found.journal.durable() + 1 < running.next {
+    while running.found.journal.durable_index() + 1 < running.next {
         running.found.journal.handle(&running.events.blocking_recv().unwrap());
     }
 }
@@ -21,21 +21,21 @@ fn reused() -> Fixture {
     append_synced(&mut running, 40_000);
     append_synced(&mut running, 100_000);
     fixture.overwrite(0, 1000, &[0xa5; 60_000]);
-    running.found.journal.free.add(&Machine, &fixture.segments()[..1], SEGMENT, 1).unwrap();
+    running.found.journal.free.add(&OsEnv, &fixture.segments()[..1], SEGMENT, 1).unwrap();
     running.append(4);
-    purge(&Machine, fixture.path(), (APPLIED, 0), LAST).unwrap();
+    purge(&OsEnv, fixture.path(), (APPLIED, 0), LAST).unwrap();
     assert_eq!(fs::read(&fixture.segments()[0]).unwrap()[50_000], 0xa5);
     fixture
 }
 
 fn header(fixture: &Fixture) -> segment::SegmentHeader {
-    segment::SegmentHeader::read(&Machine, &fixture.segments()[0]).unwrap().unwrap()
+    segment::SegmentHeader::read(&OsEnv, &fixture.segments()[0]).unwrap().unwrap()
 }
 
 /// The last entry that a start finds, and the size of the torn tail.
 fn found(fixture: &Fixture) -> (u64, Option<u64>) {
     let running = fixture.open(APPLIED).unwrap();
-    (APPLIED + running.check(APPLIED + 1), running.found.journal.torn().map(|torn| torn.bytes))
+    (APPLIED + running.check(APPLIED + 1), running.found.journal.torn_tail().map(|torn| torn.bytes))
 }
 
 #[test]
@@ -90,13 +90,13 @@ fn a_start_removes_a_free_name_that_a_power_cut_left_for_a_segment() {
 fn a_reader_of_a_segment_that_is_reused_finds_it_missing() {
     let fixture = Fixture::new();
     // More than a reader buffers.
-    segment::create(&Machine, fixture.path(), segment::SegmentHeader::new(named(1), 0, 7), 1 << 20).unwrap();
+    segment::create(&OsEnv, fixture.path(), segment::SegmentHeader::new(named(1), 0, 7), 1 << 20).unwrap();
     for (index, at) in [(1, segment::HEADER_BYTES), (2, segment::HEADER_BYTES + 400_000)] {
         let mut bytes = vec![1; 400_000];
         record::seal(&mut bytes, 7, LogId { term: 1, index }, 0);
         fixture.overwrite(0, at, &bytes);
     }
-    let mut records = Records::of(Arc::new(Machine), fixture.path(), 1, 3).unwrap();
+    let mut records = Records::of(Arc::new(OsEnv), fixture.path(), 1, 3).unwrap();
     records.next().unwrap().unwrap();
     fs::rename(named(1).path(fixture.path()), named(9).path(fixture.path())).unwrap();
     fixture.overwrite(0, 0, &vec![2; 1 << 20]);
@@ -110,11 +110,11 @@ fn a_reader_of_a_segment_that_is_reused_finds_it_missing() {
 #[test]
 fn each_step_of_a_reuse_is_on_disk_before_the_next() {
     use Operation::{Length, Open, Remove, Rename, SyncAll, SyncDirectory, WriteAt};
-    let (fixture, disk, free) = (many_segments(), Watched::default(), FreeSegments::default());
+    let (fixture, disk, free) = (many_segments(), FaultyDisk::default(), FreeSegments::default());
     free.add(&disk, &fixture.segments()[..3], SEGMENT, 1).unwrap();
     let header = segment::SegmentHeader::new(named(5), 1, 7);
     segment::reuse(&disk, (&free.take().unwrap(), fixture.path()), header, SEGMENT).unwrap();
-    let done: Vec<_> = disk.done().into_iter().map(|(operation, _)| operation).collect();
+    let done: Vec<_> = disk.operations().into_iter().map(|(operation, _)| operation).collect();
     assert_eq!(
         done[..8],
         [Open, Length, Rename, SyncDirectory, Remove, SyncDirectory, Remove, SyncDirectory]
@@ -126,11 +126,11 @@ fn each_step_of_a_reuse_is_on_disk_before_the_next() {
 async fn free_files_go_when_they_are_odd_too_many_or_old() {
     let (fixture, free) = (many_segments(), FreeSegments::default());
     let files = || fs::read_dir(fixture.path()).unwrap().count();
-    free.add(&Machine, &fixture.segments(), SEGMENT, 9).unwrap();
+    free.add(&OsEnv, &fixture.segments(), SEGMENT, 9).unwrap();
     assert_eq!(files(), 3, "the last one is larger");
-    free.trim(&Machine, 2).unwrap();
+    free.trim(&OsEnv, 2).unwrap();
     assert_eq!(files(), 2);
     tokio::time::advance(Duration::from_secs(10)).await;
-    free.trim(&Machine, 2).unwrap();
+    free.trim(&OsEnv, 2).unwrap();
     assert_eq!(files(), 0);
 }

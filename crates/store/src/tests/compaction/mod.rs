@@ -12,8 +12,8 @@ use super::model::{self, Harness, expected};
 use crate::check::check;
 use crate::compaction::{are_equal, fill};
 use crate::directory::Directory;
-use crate::host::{Machine, Operation, Watched};
-use crate::opening::open_through;
+use crate::env::{FaultyDisk, Operation, OsEnv};
+use crate::opening::open_with_disk;
 use crate::state::State;
 use crate::{OpenError, StoreOptions, open};
 
@@ -73,7 +73,7 @@ fn files_much_larger_than_what_lives_are_compacted() {
     assert_eq!(left(path), [false; 2]);
     verify(path, &compacting());
     let report = check(path, |_, _| ()).unwrap();
-    assert_eq!(report.damage.first, []);
+    assert_eq!(report.damage.items, []);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn body_files_outlast_a_compaction() {
     drop(harness);
     assert!(fs::read_dir(path.join("bodies")).unwrap().count() > 0);
     assert!(verify(path, &StoreOptions { bodies_in_sled: false, ..compacting() }).is_some());
-    assert_eq!(check(path, |_, _| ()).unwrap().damage.first, []);
+    assert_eq!(check(path, |_, _| ()).unwrap().damage.items, []);
 }
 
 /// Compaction is skipped if live data is more than a certain share of the files.
@@ -112,7 +112,7 @@ fn a_copy_that_differs_in_one_row_is_no_copy() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path();
     grown(path);
-    let directory = Directory::open(Arc::new(Machine), path, options().sled_segment_bytes).unwrap();
+    let directory = Directory::open(Arc::new(OsEnv), path, options().sled_segment_bytes).unwrap();
     let state = State::open(Arc::clone(&directory), &options()).unwrap();
     let next = path.join("state.next");
     fs::create_dir(&next).unwrap();
@@ -190,7 +190,7 @@ fn a_stop_at_any_step_leaves_one_state() {
             let copied = home.path().join("copied");
             copy(&path, &copied);
             let report = check(&copied, |_, _| ()).unwrap();
-            assert_eq!(report.damage.first, [], "{name}");
+            assert_eq!(report.damage.items, [], "{name}");
             fs::remove_dir_all(&copied).unwrap();
             copy(&path, &copied);
             verify(&copied, &again);
@@ -210,13 +210,13 @@ fn a_disk_that_refuses_on_the_way_loses_nothing() {
     for at in 0.. {
         let path = home.path().join("data");
         copy(&whole, &path);
-        let watched = Watched::failing_after(at);
-        let outcome = open_through(Arc::new(watched.clone()), &path, &compacting()).map(|opened| {
+        let watched = FaultyDisk::failing_after(at);
+        let outcome = open_with_disk(Arc::new(watched.clone()), &path, &compacting()).map(|opened| {
             let done = opened.store.compacted().is_some();
             drop(opened);
             done
         });
-        let failed = watched.failed();
+        let failed = watched.failed_operation();
         match outcome {
             Err(OpenError::Io { error, .. }) => {
                 assert!(error.to_string().contains("Input/output"));

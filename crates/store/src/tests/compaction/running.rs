@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bbq_types::{QueueId, Sequence};
 
 use super::{ENTRIES, SEED, compacting, left, options, verify};
-use crate::host::{Operation, Watched};
-use crate::opening::open_through;
+use crate::env::{FaultyDisk, Operation};
+use crate::opening::open_with_disk;
 use crate::tests::faults::settle;
 use crate::tests::model::{Harness, expected};
 use crate::{Reader, StoreOptions, open};
@@ -20,7 +20,7 @@ fn at_once() -> StoreOptions {
 fn read_on(reader: &Reader, enough: &AtomicBool) -> usize {
     let mut reads = 0;
     while !enough.load(Ordering::Relaxed) {
-        reader.sizes(QueueId(1), (Sequence(1), Sequence(u64::MAX)), 50).unwrap();
+        reader.scan_sizes(QueueId(1), (Sequence(1), Sequence(u64::MAX)), 50).unwrap();
         reads += 1;
     }
     reads
@@ -84,11 +84,11 @@ fn an_idle_store_gives_room_back() {
 fn a_read_that_does_not_end_keeps_the_files() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let watched = Watched::default();
-    let opened = open_through(Arc::new(watched.clone()), path, &at_once()).unwrap();
+    let watched = FaultyDisk::default();
+    let opened = open_with_disk(Arc::new(watched.clone()), path, &at_once()).unwrap();
     let mut harness = Harness::of(opened, SEED);
     let reading = harness.store.current.get().unwrap();
-    let tried = || watched.done().iter().any(|(_, path)| path.ends_with("state.next"));
+    let tried = || watched.operations().iter().any(|(_, path)| path.ends_with("state.next"));
     while !tried() {
         assert!(harness.last.index < 10 * ENTRIES, "it does not come to that");
         assert_eq!(live(&mut harness, 40), None);
@@ -108,27 +108,27 @@ fn a_read_that_does_not_end_keeps_the_files() {
 #[test]
 fn a_disk_that_refuses_meanwhile_loses_nothing() {
     let home = tempfile::tempdir().unwrap();
-    let start = Watched::default();
-    drop(open_through(Arc::new(start.clone()), &home.path().join("start/data"), &at_once()).unwrap());
+    let start = FaultyDisk::default();
+    drop(open_with_disk(Arc::new(start.clone()), &home.path().join("start/data"), &at_once()).unwrap());
     let mut ended = 0;
     let places = [("state.next", 3), ("blobs", 2), ("data", 4), ("state", 2)];
     for (name, at) in places.into_iter().flat_map(|(name, places)| (0..places).map(move |at| (name, at))) {
         let path = home.path().join(format!("{name}-{at}/data"));
         let before = start
-            .done()
+            .operations()
             .iter()
             .filter(|(of, path)| *of == Operation::SyncDirectory && path.ends_with(name))
             .count();
-        let watched = Watched::failing_to_sync(name, before + at);
-        let opened = open_through(Arc::new(watched.clone()), &path, &at_once()).unwrap();
+        let watched = FaultyDisk::failing_to_sync(name, before + at);
+        let opened = open_with_disk(Arc::new(watched.clone()), &path, &at_once()).unwrap();
         let mut harness = Harness::of(opened, SEED);
         let mut what = None;
-        while what.is_none() && watched.failed().is_none() {
+        while what.is_none() && watched.failed_operation().is_none() {
             assert!(harness.last.index < 10 * ENTRIES, "{name} {at}: it does not come to that");
             what = live(&mut harness, 40);
         }
         what = what.or_else(|| live(&mut harness, 80));
-        let durable = harness.journal.durable();
+        let durable = harness.journal.durable_index();
         drop(harness);
         if let Some(what) = &what {
             assert!(what.contains("Input/output"), "{what}");
@@ -150,14 +150,14 @@ fn a_disk_that_refuses_meanwhile_loses_nothing() {
 fn a_full_disk_lends_the_spare_file_to_the_copy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let watched = Watched::default();
+    let watched = FaultyDisk::default();
     // The copy has to leave that much free. With less than that, the spare file would go anyway.
     let free = 2 * options().sled_segment_bytes;
     let options = StoreOptions { reserve_bytes: 4 * free, compaction_bytes: 1 << 40, ..at_once() };
-    let mut harness = Harness::of(open_through(Arc::new(watched.clone()), path, &options).unwrap(), SEED);
+    let mut harness = Harness::of(open_with_disk(Arc::new(watched.clone()), path, &options).unwrap(), SEED);
     let spare = path.join("spare");
     assert_eq!(std::fs::metadata(&spare).unwrap().len(), options.reserve_bytes);
-    watched.pretend_free(free);
+    watched.set_free_bytes(free);
     while harness.compacted == 0 {
         assert!(harness.last.index < 10 * ENTRIES, "it never compacts");
         // A copy that has begun ends before the next checkpoint does.

@@ -1,6 +1,6 @@
 //! The host: what the store stands on. Files for the journal, rows for the state, threads for both.
 //!
-//! The real one is `Machine`: the operating system, sled and threads. A simulation brings its own, on which the power fails
+//! The real one is `OsEnv`: the operating system, sled and threads. A simulation brings its own, on which the power fails
 //! between any two steps and the order of events is drawn from a seed; everything above this line is the same code.
 
 mod machine;
@@ -17,27 +17,27 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 
-pub(super) use machine::Machine;
+pub(super) use machine::OsEnv;
 #[cfg(any(test, feature = "test-util"))]
-pub use watched::{Operation, Watched};
+pub use watched::{FaultyDisk, Operation};
 
 /// Something that runs beside the store's owner, to its end.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Resolves when a blocking job is done, or with the reason why it failed.
-pub type Ran = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+pub type JobFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 /// A host of somebody else's, to open a store on.
 #[derive(Clone, Debug)]
-pub struct Host {
+pub struct Env {
     /// Where the journal's files go.
     pub disk: Arc<dyn Disk>,
     /// The directory of the journal there.
     pub journal: PathBuf,
     /// The directory of the body files there.
-    pub bodies: PathBuf,
+    pub blobs: PathBuf,
     /// Where the state's rows go.
-    pub rows: Arc<dyn Rows>,
+    pub kv: Arc<dyn KvStore>,
     pub threads: Arc<dyn Threads>,
 }
 
@@ -65,7 +65,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes what is new in a directory last, and what is gone from it stay away.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
     /// How many bytes are free where a directory is.
-    fn free(&self, directory: &Path) -> io::Result<u64>;
+    fn free_bytes(&self, directory: &Path) -> io::Result<u64>;
     /// A number that nobody can guess.
     fn salt(&self) -> u64 {
         rand::random()
@@ -109,7 +109,7 @@ pub trait Spool: Read + Write + Seek + Send {}
 impl<T: Read + Write + Seek + Send> Spool for T {}
 
 /// Sorted rows in named trees. A power cut leaves what was persisted, and some of the first changes after that.
-pub trait Rows: Debug + Send + Sync {
+pub trait KvStore: Debug + Send + Sync {
     /// A value.
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>>;
     /// The first row within bounds.
@@ -120,7 +120,7 @@ pub trait Rows: Debug + Send + Sync {
     ///
     /// # Errors
     /// As of the operating system; so for all of them. Then it is not known what is there, and nothing may be written any more.
-    fn change(&self, changes: Vec<RowChange>) -> io::Result<()>;
+    fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()>;
     /// Lets what was written reach the operating system.
     fn flush(&self) -> io::Result<()>;
     /// Makes everything so far last.
@@ -135,17 +135,17 @@ pub trait Threads: Debug + Send + Sync {
     ///
     /// # Errors
     /// There are no more threads.
-    fn run(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>>;
+    fn spawn(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>>;
     /// Begins a job that may block; what it returns need not be waited for.
-    fn block(&self, job: Box<dyn FnOnce() + Send>) -> Ran;
+    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture;
     /// Asked before each step of a task that others can see: pending lets others go first. A thread of its own never waits here.
-    fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_yield(&self, cx: &mut Context<'_>) -> Poll<()> {
         let _ = cx;
         Poll::Ready(())
     }
 }
 
-/// Waits for a task's turn, see `Threads::poll_turn`. Cancel safe.
+/// Waits for a task's turn, see `Threads::poll_yield`. Cancel safe.
 pub(super) async fn turn(threads: &Arc<dyn Threads>) {
-    poll_fn(|cx| threads.poll_turn(cx)).await;
+    poll_fn(|cx| threads.poll_yield(cx)).await;
 }

@@ -8,13 +8,13 @@ use std::thread::JoinHandle;
 
 use rustix::fs::FallocateFlags;
 
-use super::{Disk, DiskFile, Ran, Task, Threads};
+use super::{Disk, DiskFile, JobFuture, Task, Threads};
 
 /// This machine.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Machine;
+pub(crate) struct OsEnv;
 
-impl Disk for Machine {
+impl Disk for OsEnv {
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
     }
@@ -54,7 +54,7 @@ impl Disk for Machine {
         File::open(directory)?.sync_all()
     }
 
-    fn free(&self, directory: &Path) -> io::Result<u64> {
+    fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(directory)?;
         // A disk that does not say how large it is has room.
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
@@ -92,14 +92,14 @@ impl DiskFile for File {
     }
 }
 
-impl Threads for Machine {
-    fn run(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
+impl Threads for OsEnv {
+    fn spawn(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(move || runtime.block_on(task)).map(Some)
     }
 
-    fn block(&self, job: Box<dyn FnOnce() + Send>) -> Ran {
+    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
         let ran = tokio::task::spawn_blocking(job);
         Box::pin(async move { ran.await.map_err(|failed| format!("the reader failed: {failed}")) })
     }

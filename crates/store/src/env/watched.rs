@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use super::{Disk, DiskFile, Machine};
+use super::{Disk, DiskFile, OsEnv};
 
 /// A kind of disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub enum Operation {
 
 /// See above. Clones share what they note.
 #[derive(Clone, Debug, Default)]
-pub struct Watched(Arc<Mutex<Notes>>);
+pub struct FaultyDisk(Arc<Mutex<Notes>>);
 
 #[derive(Debug, Default)]
 struct Notes {
@@ -45,7 +45,7 @@ struct Notes {
     free: Option<u64>,
 }
 
-impl Watched {
+impl FaultyDisk {
     /// After so many operations, one fails.
     pub fn failing_after(good: usize) -> Self {
         Self(Arc::new(Mutex::new(Notes { good: Some(good), ..Notes::default() })))
@@ -57,7 +57,7 @@ impl Watched {
     }
 
     /// From here on, what fails says that the disk is full.
-    pub fn fill(&self) {
+    pub fn fail_with_enospc(&self) {
         self.0.lock().unwrap().full = true;
     }
 
@@ -67,17 +67,17 @@ impl Watched {
     }
 
     /// From here on, it says that so much room is left.
-    pub fn pretend_free(&self, bytes: u64) {
+    pub fn set_free_bytes(&self, bytes: u64) {
         self.0.lock().unwrap().free = Some(bytes);
     }
 
     /// The operations so far, in order.
-    pub fn done(&self) -> Vec<(Operation, PathBuf)> {
+    pub fn operations(&self) -> Vec<(Operation, PathBuf)> {
         self.0.lock().unwrap().done.clone()
     }
 
     /// The operation that failed, if any.
-    pub fn failed(&self) -> Option<(Operation, PathBuf)> {
+    pub fn failed_operation(&self) -> Option<(Operation, PathBuf)> {
         self.0.lock().unwrap().failed.clone()
     }
 
@@ -106,55 +106,55 @@ impl Watched {
     }
 }
 
-impl Disk for Watched {
+impl Disk for FaultyDisk {
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         self.note(Operation::List, directory)?;
-        Machine.list(directory)
+        OsEnv.list(directory)
     }
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
         self.note(Operation::Read, file)?;
-        Machine.read(file)
+        OsEnv.read(file)
     }
 
     fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>> {
         self.note(Operation::Read, file)?;
-        Machine.reader(file, from)
+        OsEnv.reader(file, from)
     }
 
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
         self.note(Operation::Write, file)?;
-        Machine.write(file, bytes)
+        OsEnv.write(file, bytes)
     }
 
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.note(Operation::Create, file)?;
-        Ok(self.file(file, Machine.create(file)?))
+        Ok(self.file(file, OsEnv.create(file)?))
     }
 
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.note(Operation::Open, file)?;
-        Ok(self.file(file, Disk::open(&Machine, file)?))
+        Ok(self.file(file, Disk::open(&OsEnv, file)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.note(Operation::Rename, from)?;
-        Machine.rename(from, to)
+        OsEnv.rename(from, to)
     }
 
     fn remove(&self, file: &Path) -> io::Result<()> {
         self.note(Operation::Remove, file)?;
-        Machine.remove(file)
+        OsEnv.remove(file)
     }
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         self.note(Operation::SyncDirectory, directory)?;
-        Machine.sync_directory(directory)
+        OsEnv.sync_directory(directory)
     }
 
-    fn free(&self, directory: &Path) -> io::Result<u64> {
+    fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
         let pretended = self.0.lock().unwrap().free;
-        pretended.map_or_else(|| Machine.free(directory), Ok)
+        pretended.map_or_else(|| OsEnv.free_bytes(directory), Ok)
     }
 }
 
@@ -162,7 +162,7 @@ impl Disk for Watched {
 struct WatchedFile {
     inner: Box<dyn DiskFile>,
     path: PathBuf,
-    watched: Watched,
+    watched: FaultyDisk,
 }
 
 impl DiskFile for WatchedFile {
