@@ -1,9 +1,9 @@
 /*
- * sled writes its log with sync_file_range, takes that for an fsync, and then uses old parts of the file again. But it leaves the data
- * in the disk's cache, and a power cut may keep the new write and lose the one before it: then a whole checkpoint is gone.
+ * On Linux, sled flushes its log with sync_file_range and then reuses old segments as if that were an fsync.
+ * But the data may still be in the disk's cache, so a power loss can keep the new write and lose the one
+ * before it, and with it a whole checkpoint.
  *
- * This takes the place of the C library's function in every program that has the store, so that sled gets the fsync it counts on.
- * Nothing else here calls it.
+ * This definition overrides the C library's in every program that links the store. Only sled calls it.
  */
 #include <sys/types.h>
 #include <unistd.h>

@@ -274,8 +274,7 @@ impl Disk {
         let store = self.store();
         let (mut found, mut from, until) = (Vec::new(), record.cursor, store.cold_end(sub_queue));
         while record.messages > 0 && from < until {
-            let read =
-                store.reader().scan(sub_queue, (from, until), count, bytes).expect("it can be read");
+            let read = store.reader().scan(sub_queue, (from, until), count, bytes).expect("it can be read");
             let sizes = store.reader().scan_sizes(sub_queue, (from, until), count).expect("they can be read");
             assert!((1..=count).contains(&read.len()), "{} were read of {count} from {from}", read.len());
             let same = read.iter().zip(&sizes).all(|(message, &(sequence, size))| {

@@ -195,8 +195,8 @@ async fn a_file_that_is_no_backup_is_refused_with_the_place() {
         Cli::new(&["restore", &path(file), "--data-dir", &path("data")]).run().await.refused()
     };
     let cut = restore("cut").await;
-    assert!(cut.contains("damaged at byte") && cut.contains("without its trailer"), "{cut}");
-    assert!(restore("other").await.contains("no backup of bbq"));
+    assert!(cut.contains("damaged at byte") && cut.contains("without a trailer"), "{cut}");
+    assert!(restore("other").await.contains("is not a bbq backup"));
     let missing = restore("missing").await;
     assert!(missing.contains("missing"), "{missing}");
     assert_eq!(missing.matches("No such file").count(), 1, "once is enough: {missing}");

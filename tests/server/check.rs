@@ -106,11 +106,11 @@ async fn a_whole_directory_passes_however_it_was_stopped() {
     for (path, says) in [
         (Path::new("/nowhere"), "does not exist"),
         (&file, "is not a directory"),
-        (empty.path(), "is not a data directory of bbq"),
+        (empty.path(), "is not a data directory (it has no FORMAT file)"),
     ] {
         let shown = path.to_str().unwrap();
         let people = Cli::new(&["check", shown]).run().await.refused();
-        let words = [shown, says, "name the data directory of a server that does not run"];
+        let words = [shown, says, "pass the data directory of a stopped server"];
         assert!(words.iter().all(|word| people.contains(word)), "{people}");
     }
 }

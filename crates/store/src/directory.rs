@@ -1,8 +1,8 @@
-//! The data directory: who may open it, and what makes it one.
+//! The data directory: its lock, its `FORMAT` file, and crash-safe replacement of its subdirectories.
 //!
-//! It holds `FORMAT`, `LOCK`, `journal/`, `state/`, `bodies/`, `spare`, and what `compaction` may be about to put in its place. Made from nothing in an order that leaves, at any power cut, either a
-//! directory that counts as empty or one that opens: every file and directory is fsynced before the next step. So are directories
-//! that were found: whoever made them may have been killed before that.
+//! Invariant: after a power loss at any point, the directory either counts as empty or opens. Every file and
+//! directory is fsynced before the next is created. Existing directories are fsynced too, because the process
+//! that created them may have crashed before doing so.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -12,100 +12,102 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
-use super::env::Disk;
-use super::error::Context;
-use super::{FORMAT, FORMAT_MIN, OpenError, exchange, space};
+use crate::env::Disk;
+use crate::error::Context;
+use crate::{FORMAT, OpenError, space};
 
-const NAMES: [&str; 2] = ["LOCK", "FORMAT.new"];
+/// The files that an interrupted first start can leave behind.
+const FIRST_START_FILES: [&str; 2] = ["LOCK", "FORMAT.new"];
 
-/// An open data directory. If it has the lock, that lasts as long as this value.
+/// An open data directory. Holds the lock until dropped, unless it came from `without_lock`.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(crate) struct Directory {
     root: PathBuf,
-    /// Segment size of the state files, fixed when they were made.
-    pub(super) sled_segment_bytes: u64,
-    pub(super) disk: Arc<dyn Disk>,
+    /// sled's segment size, fixed when the directory was created.
+    pub(crate) sled_segment_bytes: u64,
+    pub(crate) disk: Arc<dyn Disk>,
     _lock: Option<DirectoryLock>,
 }
 
 #[derive(Debug)]
-pub(super) struct DirectoryLock(File);
+pub(crate) struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
-    /// Closing is not enough: a child process that is just starting has the file open, too.
+    /// Unlocks explicitly, because a child process between fork and exec shares the descriptor.
     fn drop(&mut self) {
         _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
     }
 }
 
 impl Directory {
-    /// Opens it, or makes it if there is nothing.
-    pub(super) fn open(
+    /// Opens and locks a data directory, initializing it if it is absent or empty.
+    pub(crate) fn open(
         disk: Arc<dyn Disk>,
         root: &Path,
         sled_segment_bytes: u64,
     ) -> Result<Arc<Self>, OpenError> {
         create(&*disk, root)?;
-        // Before anything is written there: a directory named by mistake stays as it is.
-        if format(root)?.is_none() {
-            empty(root)?;
+        // Check before creating LOCK, so that an unrelated directory is left untouched.
+        if read_format(root)?.is_none() {
+            ensure_empty(root)?;
         }
         let lock = lock(&*disk, root)?;
-        let sled_segment_bytes = match format(root)? {
-            Some((_, bytes)) => bytes,
+        let sled_segment_bytes = match read_format(root)? {
+            Some(bytes) => bytes,
             None => {
-                empty(root)?;
+                ensure_empty(root)?;
                 write_format(&*disk, root, sled_segment_bytes)?;
                 sled_segment_bytes
             }
         };
         let directory = Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: Some(lock) };
-        exchange::resume(&*directory.disk, root)?;
+        finish_interrupted_swaps(&*directory.disk, root)?;
         create(&*directory.disk, &directory.journal())?;
         create(&*directory.disk, &directory.state())?;
-        create(&*directory.disk, &directory.bodies())?;
+        create(&*directory.disk, &directory.blobs())?;
         Ok(Arc::new(directory))
     }
 
-    /// For building something in a directory that this process may have open: nothing that is in use there may be changed.
-    pub(super) fn beside(
+    /// A handle for staging a snapshot in a directory that this process may already have open. The caller
+    /// must not touch the files in use.
+    pub(crate) fn without_lock(
         disk: Arc<dyn Disk>,
         root: &Path,
         sled_segment_bytes: u64,
     ) -> Result<Arc<Self>, OpenError> {
-        let sled_segment_bytes = format(root)?.map_or(sled_segment_bytes, |(_, bytes)| bytes);
+        let sled_segment_bytes = read_format(root)?.unwrap_or(sled_segment_bytes);
         Ok(Arc::new(Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: None }))
     }
 
-    pub(super) fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Bytes that are free on its disk, if that says so.
-    pub(super) fn free(&self) -> Option<u64> {
+    /// Free bytes on the file system, or `None` if that query fails.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
         self.disk.free_bytes(&self.root).ok()
     }
 
-    pub(super) fn journal(&self) -> PathBuf {
+    pub(crate) fn journal(&self) -> PathBuf {
         self.root.join("journal")
     }
 
-    pub(super) fn bodies(&self) -> PathBuf {
+    pub(crate) fn blobs(&self) -> PathBuf {
         self.root.join("bodies")
     }
 
-    pub(super) fn state(&self) -> PathBuf {
+    pub(crate) fn state(&self) -> PathBuf {
         self.root.join("state")
     }
 }
 
-/// Makes what is new in a directory last: without it, a power cut forgets the names.
-pub(super) fn sync(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError> {
+/// Fsyncs a directory, which makes its entries durable.
+pub(crate) fn sync(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError> {
     disk.sync_directory(directory).context("fsync directory", directory)
 }
 
-/// Makes a directory, if it is not there, and its name last.
-pub(super) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError> {
+/// Creates a directory and its missing ancestors, and fsyncs it and its parent.
+pub(crate) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError> {
     let parent = match directory.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -119,14 +121,14 @@ pub(super) fn create(disk: &dyn Disk, directory: &Path) -> Result<(), OpenError>
     }
     sync(disk, directory)?;
     match sync(disk, parent) {
-        // Somebody else made it, in a directory that is not ours to read.
+        // The directory was provisioned for us inside a parent that we may not read.
         Err(OpenError::Io { error, .. }) if found && error.kind() == ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
-/// Makes sure that nobody else uses a data directory.
-pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenError> {
+/// Takes the exclusive lock on a data directory and records our pid in `LOCK`.
+pub(crate) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenError> {
     let path = root.join("LOCK");
     let options = OpenOptions::new().read(true).write(true).create(true).truncate(false).clone();
     let mut file = options.open(&path).context("open", &path)?;
@@ -141,7 +143,7 @@ pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenEr
         }
         Err(error) => return Err(error).context("lock", &path),
     }
-    space::make_way(disk, root, space::spare_bytes(root));
+    space::release_spare_if_needed(disk, root, space::spare_bytes(root));
     let write = |file: &mut File| {
         file.set_len(0)?;
         file.seek(SeekFrom::Start(0))?;
@@ -151,22 +153,8 @@ pub(super) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenEr
     Ok(DirectoryLock(file))
 }
 
-/// Marks an older directory as one of this format, before anything is written that an older program would take for damage.
-/// Format 2 is format 3 without body files, so nothing else changes.
-pub(super) fn upgrade(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
-    if let Some((from @ ..FORMAT, sled_segment_bytes)) = format(root)? {
-        write_format(disk, root, sled_segment_bytes)?;
-        tracing::info!(
-            from,
-            to = FORMAT,
-            "the data directory has a newer format now; older versions can't open it"
-        );
-    }
-    Ok(())
-}
-
-/// The format and the segment size in the format file, if there is one.
-fn format(root: &Path) -> Result<Option<(u32, u64)>, OpenError> {
+/// Validates the `FORMAT` file and returns sled's segment size from it, or `None` if the file is absent.
+fn read_format(root: &Path) -> Result<Option<u64>, OpenError> {
     let path = root.join("FORMAT");
     let corrupt = || OpenError::Corrupt {
         file: path.clone(),
@@ -184,7 +172,7 @@ fn format(root: &Path) -> Result<Option<(u32, u64)>, OpenError> {
         return Err(corrupt());
     }
     let found: u32 = words.next().and_then(|word| word.parse().ok()).ok_or_else(corrupt)?;
-    if !(FORMAT_MIN..=FORMAT).contains(&found) {
+    if found != FORMAT {
         return Err(OpenError::UnsupportedFormat { directory: root.to_owned(), found });
     }
     if words.next() != Some("sled-segment-bytes") {
@@ -194,20 +182,21 @@ fn format(root: &Path) -> Result<Option<(u32, u64)>, OpenError> {
     if words.next().is_some() {
         return Err(corrupt());
     }
-    Ok(Some((found, bytes.ok_or_else(corrupt)?)))
+    bytes.map(Some).ok_or_else(corrupt)
 }
 
-/// Refuses a directory that holds anything but what an interrupted first start leaves.
-fn empty(root: &Path) -> Result<(), OpenError> {
+/// Fails if the directory contains anything except the leftovers of an interrupted first start.
+fn ensure_empty(root: &Path) -> Result<(), OpenError> {
     for entry in fs::read_dir(root).context("list", root)? {
         let found = entry.context("list", root)?.file_name().to_string_lossy().into_owned();
-        if !NAMES.contains(&found.as_str()) {
+        if !FIRST_START_FILES.contains(&found.as_str()) {
             return Err(OpenError::ForeignDirectory { directory: root.to_owned(), found });
         }
     }
     Ok(())
 }
 
+/// Atomically writes `FORMAT`, a single line: `bbq format 3 sled-segment-bytes <size>`.
 fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
     let new = root.join("FORMAT.new");
     let mut file = File::create(&new).context("create", &new)?;
@@ -215,4 +204,83 @@ fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result
     file.sync_all().context("fsync", &new)?;
     fs::rename(&new, root.join("FORMAT")).context("rename", &new)?;
     sync(disk, root)
+}
+
+/// The current, new and old database directories of a compaction.
+pub(crate) fn compaction_paths(root: &Path) -> [PathBuf; 3] {
+    ["state", "state.next", "state.old"].map(|name| root.join(name))
+}
+
+/// Whether a compaction was interrupted between its two renames, so that `state/` does not exist.
+pub(crate) fn is_mid_swap(root: &Path) -> bool {
+    let [state, _, old] = compaction_paths(root);
+    !state.is_dir() && old.is_dir()
+}
+
+/// A marker file: the staged snapshot is complete and must replace the live directories.
+const INSTALL: &str = "install";
+const STAGED_DIRECTORIES: [&str; 3] = ["journal", "state", "bodies"];
+
+/// The directories in which a snapshot is staged.
+pub(crate) fn staging_paths(root: &Path) -> [PathBuf; 3] {
+    STAGED_DIRECTORIES.map(|name| root.join(format!("{name}.{INSTALL}")))
+}
+
+/// Replaces the live directories with the staged ones. Once the marker file is durable, the next startup
+/// finishes the job after a crash.
+pub(crate) fn install_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
+    let marker = root.join(INSTALL);
+    fs::File::create(&marker).and_then(|file| file.sync_all()).context("create", &marker)?;
+    disk.sync_directory(root).context("fsync directory", root)?;
+    finish_install(disk, root)
+}
+
+/// Removes the staging directories of an earlier attempt.
+pub(crate) fn clear_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
+    for path in staging_paths(root).iter().filter(|path| path.is_dir()) {
+        fs::remove_dir_all(path).context("remove", path)?;
+    }
+    disk.sync_directory(root).context("fsync directory", root)
+}
+
+/// Moves the staged directories into place if the marker file exists, and deletes them otherwise.
+fn finish_install(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
+    let marker = root.join(INSTALL);
+    let is_complete = marker.exists();
+    for (name, new) in STAGED_DIRECTORIES.iter().zip(staging_paths(root)).filter(|(_, new)| new.is_dir()) {
+        let old = if is_complete { root.join(name) } else { new.clone() };
+        if old.is_dir() {
+            fs::remove_dir_all(&old).context("remove", &old)?;
+        }
+        if is_complete {
+            rename(disk, root, &new, &old)?;
+        }
+    }
+    if is_complete {
+        fs::remove_file(&marker).context("remove", &marker)?;
+        disk.sync_directory(root).context("fsync directory", root)?;
+    }
+    Ok(())
+}
+
+/// Completes or undoes a snapshot installation or compaction that a crash interrupted.
+pub(crate) fn finish_interrupted_swaps(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {
+    finish_install(disk, root)?;
+    let [state, next, old] = compaction_paths(root);
+    if is_mid_swap(root) {
+        rename(disk, root, if next.is_dir() { &next } else { &old }, &state)?;
+    }
+    if state.is_dir() {
+        for leftover in [next, old] {
+            if leftover.is_dir() {
+                fs::remove_dir_all(&leftover).context("remove", &leftover)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn rename(disk: &dyn Disk, root: &Path, from: &Path, to: &Path) -> Result<(), OpenError> {
+    fs::rename(from, to).context("rename", from)?;
+    disk.sync_directory(root).context("fsync directory", root)
 }

@@ -1,13 +1,19 @@
-//! Errors from opening and reading the store. Each message names the file and the way out.
+//! The store's error types, and the conversion of sled's panics into errors.
+//!
+//! Operators read these messages, so each names the affected file and a remedy. A full disk gets its own
+//! advice, because it must not be mistaken for corruption.
 
+use std::cell::{Cell, RefCell};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 /// Why a data directory can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "data directory {} is in use by process {pid}; stop it, or name another directory",
+        "data directory {} is in use by process {pid}; stop it, or use another directory",
         .directory.display()
     )]
     Locked {
@@ -16,7 +22,8 @@ pub enum OpenError {
         pid: String,
     },
     #[error(
-        "{} is not a data directory of bbq: it holds {found:?} and no file FORMAT; name an empty or new directory",
+        "{} is not a data directory (it contains {found:?} but no FORMAT file); use an empty or \
+            new directory",
         .directory.display()
     )]
     ForeignDirectory {
@@ -24,43 +31,40 @@ pub enum OpenError {
         /// One of the files found.
         found: String,
     },
-    /// It is to be looked at, and is none.
-    #[error("{} {problem}; name the data directory of a server that does not run", .path.display())]
+    /// An offline tool was given a path that is not a data directory.
+    #[error("{} {problem}; pass the data directory of a stopped server", .path.display())]
     NotADataDirectory {
         path: PathBuf,
         /// The reason why it is not a data directory.
         problem: &'static str,
     },
     #[error(
-        "data directory {} has format {found}, this program knows formats {} to {}; use the version of bbq that wrote it, or name a \
-         new directory",
-        .directory.display(), super::FORMAT_MIN, super::FORMAT
+        "data directory {} has format {found}, but this build supports only format {}; use the version \
+         of bbq that wrote it, or a new directory",
+        .directory.display(), crate::FORMAT
     )]
     UnsupportedFormat { directory: PathBuf, found: u32 },
     #[error(
-        "{} is damaged at byte {offset}: {reason}. The server does not start, because confirmed messages may be lost. \
-         Restore a backup, or a copy of the file from before the damage",
+        "{} is damaged at byte {offset}: {reason}. The server does not start, because confirmed \
+            messages may be lost. Restore a backup, or a copy of the file from before the damage",
         .file.display()
     )]
-    Corrupt {
-        file: PathBuf,
-        offset: u64,
-        /// How that is known.
-        reason: String,
-    },
+    Corrupt { file: PathBuf, offset: u64, reason: String },
     #[error("state in {}: {reason}{}", .directory.display(), state_advice(.reason))]
     State {
-        /// The directory of the state files.
+        /// The directory of the state database.
         directory: PathBuf,
         reason: String,
     },
-    #[error("could not {action} {}: {error}{}", .path.display(), advice(&.error.to_string()).unwrap_or_default())]
+    #[error(
+        "could not {action} {}: {error}{}",
+        .path.display(), advice(&.error.to_string()).unwrap_or_default()
+    )]
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// On what.
         path: PathBuf,
-        /// Why not; not as the source, which whoever prints the whole chain would print a second time.
+        /// Part of the message and not the `source`, so that error chains do not print it twice.
         error: io::Error,
     },
     #[error("store.{field} is {value}, it must be {bound}")]
@@ -70,19 +74,18 @@ pub enum OpenError {
 /// Why stored messages can't be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The state files fail; the store must be given up.
-    #[error("state files: {0}")]
+    /// The state database failed. This is fatal for the store.
+    #[error("state database: {0}")]
     State(String),
     #[error("{tree} of queue {queue} at message {first} is damaged: {reason}; restore a backup")]
     Corrupt {
         tree: &'static str,
         queue: u32,
-        /// The first message of the value.
+        /// The sequence in the row's key.
         first: u64,
-        /// How that is known.
         reason: &'static str,
     },
-    /// A body file is not as it was written.
+    /// A blob file is missing, truncated or corrupt.
     #[error("{} is damaged at byte {offset}: {reason}; restore a backup", .file.display())]
     BlobFile { file: PathBuf, offset: u64, reason: &'static str },
 }
@@ -91,22 +94,22 @@ impl From<sled::Error> for ReadError {
     fn from(error: sled::Error) -> Self {
         Self::State(match &error {
             sled::Error::Corruption { at: Some(at), .. } => format!("db is damaged at byte {}", at.lid()),
-            sled::Error::Corruption { at: None, .. } => "db is damaged, or not what it was".to_owned(),
+            sled::Error::Corruption { at: None, .. } => "db is damaged".to_owned(),
             _ => error.to_string(),
         })
     }
 }
 
-/// The advice for a full disk.
-const DISK_FULL: &str = ". The disk is full; nothing is damaged, and nothing that was confirmed is lost. Delete or move other files \
-    on it, or move the data directory to a larger one, and start again";
+const DISK_FULL: &str = ". The disk is full; nothing is damaged, and no confirmed message is lost. \
+    Free some disk space, or move the data directory to a larger disk, and restart";
 const STATE_DAMAGED: &str = ". Restore a backup, or a copy of the directory from before the damage";
 
-/// Returns advice if the error text says that the disk is full. sled reports this only as text, also in its panics.
-fn advice(said: &str) -> Option<&'static str> {
-    // As an error shows itself, and as it is shown by `{:?}`.
+/// Returns advice if the error text says that the disk is full.
+/// sled reports that only as text, also in its panics.
+fn advice(message: &str) -> Option<&'static str> {
+    // Covers both the `Display` and the `Debug` form of an `io::Error`.
     let full = ["No space left on device", "os error 28)", "code: 28,", "Disk quota exceeded", "StorageFull"];
-    full.iter().any(|words| said.contains(words)).then_some(DISK_FULL)
+    full.iter().any(|pattern| message.contains(pattern)).then_some(DISK_FULL)
 }
 
 fn state_advice(reason: &str) -> &'static str {
@@ -114,15 +117,15 @@ fn state_advice(reason: &str) -> &'static str {
 }
 
 /// Appends advice to an error text, if there is any for it.
-pub(super) fn with_advice(said: String) -> String {
-    match advice(&said) {
-        Some(advice) if !said.contains(advice) => said + advice,
-        Some(_) | None => said,
+pub(crate) fn with_advice(message: String) -> String {
+    match advice(&message) {
+        Some(advice) if !message.contains(advice) => message + advice,
+        Some(_) | None => message,
     }
 }
 
-/// Names what was tried, and on what, when the operating system refuses.
-pub(super) trait Context<T> {
+/// Adds the failed operation and its path to an I/O error.
+pub(crate) trait Context<T> {
     fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError>;
 }
 
@@ -132,20 +135,61 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
+thread_local! {
+    static CATCHING: Cell<bool> = const { Cell::new(false) };
+    static PANIC_MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+static HOOK: Once = Once::new();
+
+/// Runs `work` and converts a panic into an error without printing it, because sled panics on some kinds of
+/// corruption. The state database must not be used after such an error.
+pub(crate) fn catch_panic<T, E: From<ReadError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    HOOK.call_once(|| {
+        let previous_hook = take_hook();
+        set_hook(Box::new(move |panic| {
+            if CATCHING.get() {
+                PANIC_MESSAGE.set(panic.to_string());
+            } else {
+                previous_hook(panic);
+            }
+        }));
+    });
+    let before = CATCHING.replace(true);
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    CATCHING.set(before);
+    outcome.unwrap_or_else(|_| {
+        let message = PANIC_MESSAGE.take();
+        let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+        Err(ReadError::State(format!("panic in the state database: {message}")).into())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// sled tells it in words, or panics with them.
+    /// sled reports ENOSPC only as text, in an error or in a panic message.
     #[test]
-    fn state_files_on_a_full_disk_are_not_called_damaged() {
+    fn full_disk_is_not_reported_as_corruption() {
         let state = |reason: &str| OpenError::State { directory: "state".into(), reason: reason.to_owned() };
         let full = io::Error::from(rustix::io::Errno::NOSPC);
         for reason in [full.to_string(), format!("called `Result::unwrap()` on an `Err` value: {full:?}")] {
-            let said = state(&reason).to_string();
-            assert!(said.contains("The disk is full") && !said.contains("Restore a backup"), "{said}");
-            assert_eq!(state(&with_advice(reason)).to_string(), said);
+            let message = state(&reason).to_string();
+            assert!(
+                message.contains("The disk is full") && !message.contains("Restore a backup"),
+                "{message}"
+            );
+            assert_eq!(state(&with_advice(reason)).to_string(), message);
         }
         assert!(state("db is damaged at byte 7").to_string().contains("Restore a backup"));
+    }
+
+    #[test]
+    fn panic_becomes_an_error_with_its_location() {
+        let outcome: Result<(), ReadError> = catch_panic(|| panic!("page\n7 is torn"));
+        let message = outcome.unwrap_err().to_string();
+        assert!(message.contains("page 7 is torn") && message.contains("error.rs"), "{message}");
+        catch_panic(|| Ok::<_, ReadError>(())).unwrap();
     }
 }

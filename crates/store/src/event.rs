@@ -1,90 +1,89 @@
-//! Events from the store's threads.
+//! Events that the store's background threads send to its owner.
+//!
+//! The journal, checkpoint and disk monitor threads share one channel, `Opened::events`. Events from the same
+//! thread arrive in order.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_types::LogId;
 
-use super::snapshot::Recovered;
+use crate::state::recovery::Recovered;
 
-/// The reports that the sender of an entry waits for. Each report wakes the owner, so only awaited ones are sent.
+/// Which events an appended entry needs. Every event wakes the owner, so `Written` is sent only on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NotifyOn {
-    /// That it is written, and then that it is on disk.
+    /// Send `StoreEvent::Written`, then `StoreEvent::Durable`.
     Written,
-    /// That it is on disk.
+    /// Send only `StoreEvent::Durable`.
     Durable,
 }
 
-/// Something happened on one of the store's threads. The owner passes each to `Store::handle`.
+/// An event from a background thread. The owner passes each to `Journal::handle` and `Store::handle`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreEvent {
-    /// All entries up to this one were given to the operating system: they survive a kill of the process. Reported if
-    /// one of them was appended with `NotifyOn::Written`.
-    Written {
-        /// The latest such entry.
-        index: u64,
-    },
-    /// All entries up to this one are on disk: they survive a power cut.
+    /// Entries up to `index` were written to the OS and survive a process crash. Sent only if one of them was
+    /// appended with `NotifyOn::Written`.
+    Written { index: u64 },
+    /// Entries up to `index` were fsynced and survive a power loss.
     Durable {
-        /// The latest such entry.
         index: u64,
-        /// How much was written at once.
+        /// The size of the batch.
         bytes: u64,
-        /// How long that took, the fsync included.
+        /// The time to write and fsync the batch.
         took: Duration,
     },
-    /// The journal ends behind this entry, for good. Entries that were appended since may follow.
+    /// A `Journal::truncate` is durable.
     Truncated {
-        /// The last that was left.
+        /// The last entry that was kept.
         last: LogId,
     },
-    /// The state is that of the latest checkpoint again.
+    /// A `Store::roll_back` has finished reloading the last checkpoint.
     RolledBack(Arc<Recovered>),
-    /// Writing failed. It is never tried again: nothing more becomes durable. Reported once by each thread at most.
+    /// A background thread failed and has stopped. This is fatal: failed writes are never retried.
     Failed {
         /// The operation that failed, its file, and the cause.
         error: String,
     },
-    /// A checkpoint is on disk, and the journal before it was removed.
+    /// A checkpoint is durable, and the journal segments that it covers were purged.
     Checkpointed {
-        /// The entry whose state it holds.
+        /// The last entry that it covers.
         applied: LogId,
-        /// How long it took, waiting for the journal included.
+        /// Its duration, including the wait for the journal.
         took: Duration,
-        /// Bytes of the messages that it stored.
+        /// The content size of the messages that it wrote.
         bytes: u64,
-        /// How many messages it stored.
+        /// The number of messages that it wrote.
         messages: u64,
-        /// How many chunks they were packed into.
+        /// The number of chunks that it wrote.
         chunks: u64,
-        /// How many chunks went.
+        /// The number of chunks that became dead.
         removed: u64,
-        /// Files in `state/blobs`, which should be none: sled never syncs them by itself.
+        /// The number of files in `state/blobs`. Should be 0, because sled does not fsync them.
         sled_blobs: u64,
     },
-    /// The state files gave room back to the disk.
+    /// The state database was compacted.
     Compacted(Compacted),
-    /// The disk was looked at, for how much room it has.
+    /// The disk monitor measured the free space.
     DiskChecked(DiskCheck),
 }
 
 /// The result of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// The size of the state files on disk before the compaction.
+    /// The size of the state database on disk before the compaction, in bytes.
     pub before: u64,
-    /// Their size after the compaction.
+    /// Its size afterwards.
     pub after: u64,
 }
 
 /// The result of checking the disk's free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskCheck {
-    /// Bytes that are free.
+    /// Free bytes on the file system.
     pub free: u64,
-    /// Whether the spare file is missing, and room has to be kept for it.
+    /// Whether the spare file is missing, so that space must be kept free to recreate it.
     pub spare_is_missing: bool,
-    /// Bytes that the store had written when the look was ordered, since it was opened.
-    pub(super) written: u64,
+    /// The value of `SpaceTracker::written` when the check was requested.
+    pub(crate) written: u64,
 }

@@ -1,16 +1,19 @@
-//! Fuzz targets for the formats on disk: journal, entries, keys, values of every tree, and backup files.
+//! Fuzz targets for the on-disk formats: journal segments, entries, keys, row values and backup files.
 //!
-//! Checksums that would reject the input are repaired first. Damage with a correct checksum must do no harm either.
+//! Most targets recompute checksums first, because decoders must also be safe on corrupt data with a valid
+//! checksum.
 
 use bbq_types::Sequence;
 use bytes::Bytes;
 
-use super::backup::fuzzing::Right;
-use super::keys::{self, ChunkKey};
-use super::record::{self, Tracks};
-use super::{backup, chunk, entry, journal, meta, producer, remembered, topic, transaction};
+use crate::backup::fuzzing::RepairLevel;
+use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::{chunk, entry, producer, topic, transaction};
+use crate::state::deduplication;
+use crate::{backup, journal};
 
-/// An entry of the journal: what decodes encodes to something that decodes to the same.
+/// Any journal entry that decodes must round-trip.
 pub fn entries(bytes: &[u8]) {
     let Ok((now, commands)) = entry::decode(&Bytes::copy_from_slice(bytes)) else { return };
     let mut again = entry::EntryBuilder::new(now);
@@ -19,39 +22,40 @@ pub fn entries(bytes: &[u8]) {
     assert_eq!(entry::decode(&record), Ok((now, commands)));
 }
 
-/// Keys of the trees.
+/// Any chunk or sweep key that decodes must round-trip.
 pub fn keys(bytes: &[u8]) {
     if let Ok(key) = ChunkKey::decode(bytes) {
         assert_eq!(key.encode(), bytes[..13]);
     }
-    if let Ok((sub_queue, from)) = keys::decode_sweep(bytes) {
-        assert_eq!(keys::sweep(sub_queue, from), bytes);
+    if let Ok((sub_queue, from)) = rows::decode_sweep_key(bytes) {
+        assert_eq!(rows::sweep_key(sub_queue, from), bytes);
     }
 }
 
-/// A value, of which the first byte says of which tree it is, with a key before it whose length the second byte says.
+/// Decodes a row. The input is a tree selector byte, a key length byte, the key and the value.
 pub fn records(bytes: &[u8]) {
     let [kind, length, rest @ ..] = bytes else { return };
     let (key, value) = rest.split_at(usize::from(*length).min(rest.len()));
     match kind % 8 {
         0 => {
             if let Ok(key) = ChunkKey::decode(key) {
-                let _ = record::decode(&chunk::checked(value, key.first), key, &mut Tracks::new());
+                let _ =
+                    record::decode(&chunk::with_checksum(value, key.first), key, &mut DeliveryStates::new());
             }
         }
         1 => {
-            if let Ok((applied, engine)) = meta::decode_state(value) {
-                let again = meta::encode_state(applied, engine);
-                assert_eq!(meta::decode_state(&again), Ok((applied, engine)));
+            if let Ok((applied, engine)) = rows::decode_state(value) {
+                let again = rows::encode_state(applied, engine);
+                assert_eq!(rows::decode_state(&again), Ok((applied, engine)));
             }
         }
         2 => {
-            if let Ok(record) = meta::decode_queue(key, value) {
-                let again = meta::encode_queue(&record);
-                assert_eq!(meta::decode_queue(key, &again), Ok(record));
+            if let Ok(record) = rows::decode_queue(key, value) {
+                let again = rows::encode_queue(&record);
+                assert_eq!(rows::decode_queue(key, &again), Ok(record));
             }
         }
-        3 => _ = remembered::decode(key, value),
+        3 => _ = deduplication::decode(key, value),
         4 => _ = topic::decode_topic(key, value),
         5 => {
             if let Ok((name, binding)) = topic::decode_binding(key, value) {
@@ -59,27 +63,29 @@ pub fn records(bytes: &[u8]) {
                 assert_eq!(topic::decode_binding(&topic::binding_key(&name), &again), Ok((name, binding)));
             }
         }
-        6 => _ = producer::page(key, value).and_then(|page| producer::join(vec![page])),
+        6 => _ = producer::decode_page(key, value).and_then(|page| producer::join_pages(vec![page])),
         _ => {
-            if let Ok((place, done)) = transaction::decode(key, value) {
-                let again = transaction::encode(&done);
-                assert_eq!(transaction::decode(&transaction::key(place), &again), Ok((place, done)));
+            if let Ok((position, row)) = transaction::decode(key, value) {
+                let again = transaction::encode(&row);
+                assert_eq!(transaction::decode(&transaction::key(position), &again), Ok((position, row)));
             }
         }
     }
 }
 
-/// A chunk, as it is, and with its checksum put right. Its messages lie within it.
+/// Decodes a chunk with and without a valid checksum. All content ranges must be in bounds.
 pub fn chunks(bytes: &[u8]) {
     let first = Sequence(1);
     let _ = (chunk::extent(bytes), chunk::decode(bytes, first));
-    let value = chunk::checked(bytes, first);
+    let value = chunk::with_checksum(bytes, first);
     if let Ok(decoded) = chunk::decode(&value, first) {
-        let text = decoded.text(&value).len();
+        let text = decoded.data(&value).len();
         for slot in &decoded.slots {
-            match &slot.place {
-                chunk::ContentPlace::Here(range) => assert!(range.start <= range.end && range.end <= text),
-                chunk::ContentPlace::Parts { .. } => {}
+            match &slot.location {
+                chunk::ContentLocation::Inline(range) => {
+                    assert!(range.start <= range.end && range.end <= text)
+                }
+                chunk::ContentLocation::Parts { .. } => {}
             }
         }
         assert_eq!(
@@ -89,17 +95,17 @@ pub fn chunks(bytes: &[u8]) {
     }
 }
 
-/// A segment of the journal: records with payloads of which a byte says the length, and then a change somewhere, or none.
+/// Corrupts one byte of a journal segment. The input is a position, an XOR mask and length-prefixed payloads.
 pub fn journal(bytes: &[u8]) {
-    let [place, flip, payloads @ ..] = bytes else { return };
-    journal::fuzzing::segment(usize::from(*place), *flip, payloads);
+    let [position, flip, payloads @ ..] = bytes else { return };
+    journal::fuzzing::segment(usize::from(*position), *flip, payloads);
 }
 
-/// A backup file, restored as it is, and with checksums put right: those of the file, and those of its rows as well.
+/// Restores a backup file as it is, and again at each `RepairLevel`.
 pub fn backup(bytes: &[u8]) {
     backup::fuzzing::restore(bytes);
-    for right in [Right::File, Right::Rows] {
-        let file = backup::fuzzing::righted(bytes, right);
+    for right in [RepairLevel::File, RepairLevel::Rows] {
+        let file = backup::fuzzing::repair_checksums(bytes, right);
         backup::fuzzing::restore(&file);
     }
 }

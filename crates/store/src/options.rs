@@ -1,53 +1,55 @@
-//! The store's settings, and the bounds within which they make sense.
+//! The `store.*` settings and their valid ranges.
+//!
+//! `validate` runs whenever a store is opened, so the rest of the crate can rely on the ranges.
 
 use std::path::Path;
 
-use super::OpenError;
-use super::codec::size;
-use super::env::Disk;
+use crate::OpenError;
+use crate::encoding::to_usize;
+use crate::env::Disk;
 
-/// How much the store keeps in memory and on disk. Every bound of the store is here.
+/// Memory and disk limits of the store.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreOptions {
-    /// Size of a journal file, allocated when it is made. Larger: fewer pauses of a few milliseconds for making files, but
-    /// more disk space taken while idle, and as much memory for a moment when the store opens. 64 KiB to 1 GiB.
+    /// Size of a journal segment, which is preallocated. Larger segments roll over less often, but use more
+    /// disk space when idle, and one is held in memory during startup. 64 KiB to 1 GiB; default 64 MiB.
     pub segment_bytes: u64,
-    /// A checkpoint begins after this much journal, and after eight times as much while messages are large. Larger: less work for checkpoints, a longer restart after a crash.
+    /// Journal growth that triggers a checkpoint; up to eight times as much while messages are large. Larger
+    /// values mean less checkpoint work but slower crash recovery. 64 KiB to 64 GiB; default 64 MiB.
     pub checkpoint_journal_bytes: u64,
-    /// A checkpoint begins this long after the one before, if anything changed. Larger: fewer short-lived messages reach
-    /// the state files, a longer restart after a crash.
+    /// Time between checkpoints while anything changes. Larger values keep more short-lived messages out of
+    /// the state database but slow down crash recovery. 10 ms to 1 hour; default 5 s.
     pub checkpoint_interval_ms: u64,
-    /// A checkpoint begins after this many leases and settlements. Larger: more memory, about 200 bytes each, and a larger
-    /// transaction, during which readers of the state files wait.
+    /// Number of messages with a changed delivery state (leased or settled) that triggers a checkpoint. Each
+    /// costs about 200 bytes and enlarges the transaction, which blocks readers. 1 to 1,000,000; default
+    /// 200,000.
     pub memtable_tracked_max: u64,
-    /// Publishers wait while messages that no checkpoint has stored take more memory than this; from half of it on, those callers
-    /// that published more of it than is left free.
+    /// Memtable size above which publishes wait. Above half of it, callers wait that account for more than
+    /// the remaining space. 1 MiB to 1 TiB; default 512 MiB.
     pub memtable_publish_bytes_max: u64,
-    /// Grants wait, too, above this. Settlements never wait.
+    /// Memtable size above which new leases wait too. At least the limit for publishes; default 640 MiB.
     pub memtable_lease_bytes_max: u64,
-    /// Cache of the state files. sled overshoots it several times.
+    /// Size of sled's cache, which sled can exceed several times over. 1 MiB to 1 TiB; default 64 MiB.
     pub sled_cache_bytes: u64,
-    /// State files are compacted that take more room than this, and four times as much as what lives in them: at a start, and while
-    /// the server runs. Smaller: less room on disk, and more often a copy of what lives, of 256 MiB at most at a start and of 64
-    /// MiB otherwise.
+    /// The state database is compacted once it exceeds this size and is four times larger than its live data
+    /// (at most 256 MiB at startup, 64 MiB at runtime). 1 MiB to 1 TiB; default 128 MiB.
     pub compaction_bytes: u64,
-    /// While the server runs, it looks this often whether that is worth it, if anything changed.
+    /// Time between checks for compaction while anything changes. 10 ms to 1 day; default 1 minute.
     pub compaction_interval_ms: u64,
-    /// While the disk has less room than this, publishes are refused; acks, purges and deletes go on. A spare file of the same
-    /// size is kept besides, which a start on a full disk deletes. Larger: more messages may be leased and given back on a
-    /// full disk. 1 MiB to 1 TiB.
+    /// Free disk space below which publishes are rejected, so that acks, purges and deletes still work. A
+    /// spare file of the same size lets the server start on a full disk. 1 MiB to 1 TiB; default 64 MiB.
     pub reserve_bytes: u64,
-    /// Segment size of the state files, a power of two from 4 to 16 MiB. Fixed when the directory is made; later changes
-    /// have no effect on it.
+    /// sled's segment size. Only applies when the directory is created. A power of two from 4 to 16 MiB;
+    /// default 8 MiB.
     pub sled_segment_bytes: u64,
-    /// So much of the journal stays behind a checkpoint, in whole segments, for nodes of a cluster that were away. Larger: they may
-    /// have been away longer, at a price of as much disk space. A server that is alone keeps none.
+    /// How much checkpointed journal a cluster node retains, so that lagging followers need no snapshot.
+    /// Rounded down to whole segments; 0 retains none, as does a standalone server. Default 1 GiB.
     pub journal_keep_bytes: u64,
-    /// Writes no body files, like format 2.
+    /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]
     #[serde(skip)]
-    pub bodies_in_sled: bool,
+    pub disable_blob_files: bool,
 }
 
 impl Default for StoreOptions {
@@ -66,28 +68,28 @@ impl Default for StoreOptions {
             sled_segment_bytes: 8 << 20,
             journal_keep_bytes: 1 << 30,
             #[cfg(test)]
-            bodies_in_sled: false,
+            disable_blob_files: false,
         }
     }
 }
 
 impl StoreOptions {
-    /// How many segments of a journal stay behind a checkpoint for other nodes: no more than a tenth of the room that is left.
-    pub(super) fn segments_kept(&self, disk: &dyn Disk, journal: &Path) -> usize {
+    /// How many checkpointed segments to retain for followers, capped at a tenth of the free disk space.
+    pub(crate) fn retained_segments(&self, disk: &dyn Disk, journal: &Path) -> usize {
         let free = disk.free_bytes(journal).unwrap_or(u64::MAX);
-        size(self.journal_keep_bytes.min(free / 10) / self.segment_bytes)
+        to_usize(self.journal_keep_bytes.min(free / 10) / self.segment_bytes)
     }
 
-    /// The size of a full body file. A checkpoint holds one in memory.
-    pub(super) fn body_file_bytes(&self) -> usize {
+    /// The target size of a blob file. A checkpoint buffers one in memory.
+    pub(crate) fn blob_file_bytes(&self) -> usize {
         #[cfg(test)]
-        if self.bodies_in_sled {
+        if self.disable_blob_files {
             return usize::MAX;
         }
-        size(self.segment_bytes.min(8 << 20))
+        to_usize(self.segment_bytes.min(8 << 20))
     }
 
-    pub(super) fn validate(&self) -> Result<(), OpenError> {
+    pub(crate) fn validate(&self) -> Result<(), OpenError> {
         let bounds = [
             ("segment_bytes", self.segment_bytes, 64 << 10, 1 << 30),
             ("checkpoint_journal_bytes", self.checkpoint_journal_bytes, 64 << 10, 64 << 30),
@@ -106,9 +108,9 @@ impl StoreOptions {
             ("reserve_bytes", self.reserve_bytes, 1 << 20, 1 << 40),
             ("sled_segment_bytes", self.sled_segment_bytes, 4 << 20, 16 << 20),
         ];
-        for (field, value, least, most) in bounds {
-            if !(least..=most).contains(&value) {
-                return Err(OpenError::Options { field, value, bound: format!("{least} to {most}") });
+        for (field, value, min, max) in bounds {
+            if !(min..=max).contains(&value) {
+                return Err(OpenError::Options { field, value, bound: format!("{min} to {max}") });
             }
         }
         if !self.sled_segment_bytes.is_power_of_two() {

@@ -243,8 +243,7 @@ impl PeekJob {
     /// looked at in full.
     fn gather(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
         for (sub_queue, from, until) in std::mem::take(&mut self.cold) {
-            let messages =
-                reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
+            let messages = reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
             if last.next() < until {
                 self.horizon = self.horizon.min(last.next());

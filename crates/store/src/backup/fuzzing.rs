@@ -1,7 +1,8 @@
-//! Backup files by the byte, and what is made of them: a state in memory, read as a start and a check read it.
+//! Fuzzing support for backups: restores arbitrary bytes into memory, then runs recovery and `check` on the
+//! result.
 //!
-//! A fuzzer makes no checksums, so they are made right here, from the innermost to the file's own: it is the restore and
-//! what comes after it that has to hold.
+//! A fuzzer cannot guess checksums, so `repair_checksums` recomputes them. That lets its input reach the code
+//! behind the checksum verification.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -12,67 +13,67 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
 use super::file::{BLOCK_BYTES, BackupHeader, Block, BlockRows, Decoder, Encoder, HEADER_BYTES};
-use super::restore::{adopt, insert};
-use crate::body_writer::BodyWriter;
-use crate::current::Current;
+use super::restore::{advance_epoch, insert_block};
+use crate::encoding::chunk;
+use crate::encoding::rows::ChunkKey;
 use crate::env::{Env, KvStore, OsEnv, Row, RowChange, Spool};
-use crate::keys::ChunkKey;
-use crate::reader::Reader;
-use crate::state::State;
-use crate::{ReadError, check, chunk, sums};
-use crate::{Snapshot, recovery};
+use crate::state::blob_writer::BlobWriter;
+use crate::state::reader::Reader;
+use crate::state::{SharedStateDb, StateDb, checksums, recovery};
+use crate::{ReadError, Snapshot, check};
 
-/// The level at which checksums are repaired.
+/// Which checksums `repair_checksums` recomputes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Right {
-    /// The file: header, blocks, trailer.
+pub(crate) enum RepairLevel {
+    /// Those of the header, the blocks and the trailer.
     File,
-    /// The file, the checksums in its rows, and the sums over them.
+    /// Also those inside row values. The per-tree checksum rows are dropped, so that recovery rebuilds them.
     Rows,
 }
 
-/// Rows in memory.
+/// An in-memory `KvStore`.
 #[derive(Debug, Default)]
 struct Memory(Mutex<Trees>);
 
-/// By name, and then by key.
+/// Rows by tree name and key.
 type Trees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Restores a file into memory, as far as it can be read, and reads what came of it; how many messages that were. What a start
-/// or a delivery refuses, a check must name.
+/// Restores `file` into memory and returns the number of readable messages, or `None` if any step fails.
+///
+/// Panics if recovery or a read fails although `check` reports no damage.
 pub(crate) fn restore(file: &[u8]) -> Option<usize> {
     let mut decoder = Decoder::new(file).ok()?;
     let rows = Arc::new(Memory::default());
     let machine = Arc::new(OsEnv);
-    let host = Env {
+    let env = Env {
         disk: machine.clone(),
         journal: PathBuf::new(),
         blobs: PathBuf::new(),
         kv: rows,
         threads: machine,
     };
-    let state = State::on(&host).ok()?;
-    // No file is ever full enough to be written.
-    let mut writer = BodyWriter::new(&state, usize::MAX);
+    let state = StateDb::with_env(&env).ok()?;
+    // With this file size, all values stay inline and no blob file is written.
+    let mut writer = BlobWriter::new(&state, usize::MAX);
     while let Some(block) = decoder.next().ok()? {
-        insert(&state, &mut writer, block).ok()?;
+        insert_block(&state, &mut writer, block).ok()?;
     }
     writer.flush().ok()?;
-    adopt(&state, 1).ok()?;
+    advance_epoch(&state, 1).ok()?;
     let checked = check::rows(&state);
     let read = read(Arc::new(state));
     if let Err(error) = &read {
-        assert!(!error.to_string().contains("reading them failed"), "{error}");
-        let named = checked.map_or(true, |report| report.damage.count > 0);
-        assert!(named, "a check finds nothing, but: {error}");
+        assert!(!error.to_string().contains("panic in the state database"), "{error}");
+        let is_reported = checked.map_or(true, |report| report.damage.count > 0);
+        assert!(is_reported, "check reports no damage, but reading failed: {error}");
     }
     read.ok()
 }
 
-/// Recovers the state as a start does, then reads all messages and returns their count.
-fn read(state: Arc<State>) -> Result<usize, ReadError> {
+/// Recovers the state as at startup, then reads all messages and returns their count.
+fn read(state: Arc<StateDb>) -> Result<usize, ReadError> {
     let Snapshot { queues, tracked, .. } = recovery::recover(&state)?.0.snapshot;
-    let reader = Reader::new(Arc::new(Current::new(state)));
+    let reader = Reader::new(Arc::new(SharedStateDb::new(state)));
     let mut messages = 0;
     for queue in &queues {
         for sub_queue in SubQueue::all() {
@@ -87,35 +88,35 @@ fn read(state: Arc<State>) -> Result<usize, ReadError> {
     Ok(messages)
 }
 
-/// The rows of a file, whatever its checksums say, in a file whose checksums are right.
-pub(crate) fn righted(bytes: &[u8], right: Right) -> Vec<u8> {
+/// Re-encodes the rows of `bytes` as a backup file with valid checksums.
+pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
     let mut encoder = Encoder::default();
-    let mut file = encoder.header(BackupHeader { made_at: WallTime(0), applied: LogId::default() });
+    let mut file = encoder.header(BackupHeader { created_at: WallTime(0), applied: LogId::default() });
     let mut rest = bytes.get(HEADER_BYTES..).unwrap_or_default();
     while let Some(length) = rest.first_chunk().map(|length| u32::from_be_bytes(*length)) {
         let end = usize::try_from(length).unwrap_or(usize::MAX).saturating_add(8);
         let Some(payload) = rest.get(BLOCK_BYTES..end.min(rest.len())) else { break };
         rest = &rest[end.min(rest.len())..];
-        // The trailer is no such block.
+        // Skips the trailer and undecodable blocks.
         let Ok(Block { tree, rows }) = Block::decode(payload) else { continue };
-        let mut righted = BlockRows::of(&tree);
+        let mut repaired = BlockRows::new(&tree);
         for (key, value) in rows {
-            match right {
-                Right::File => righted.push(&key, &value),
-                Right::Rows if tree == "meta" && sums::is_one(&key) => {}
-                Right::Rows => righted.push(&key, &checked(&tree, &key, value)),
+            match level {
+                RepairLevel::File => repaired.push(&key, &value),
+                RepairLevel::Rows if tree == "meta" && checksums::is_checksum_key(&key) => {}
+                RepairLevel::Rows => repaired.push(&key, &repair_value(&tree, &key, value)),
             }
         }
-        file.extend(encoder.block(&righted));
+        file.extend(encoder.block(&repaired));
     }
     file.extend(encoder.trailer());
     file
 }
 
-/// A row's value with the checksum that it should begin with, if its tree has checksums.
-fn checked(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
+/// Recomputes the leading checksum of a value, in the trees whose values have one.
+fn repair_value(tree: &str, key: &[u8], value: Vec<u8>) -> Vec<u8> {
     match (tree, ChunkKey::decode(key), value.get(8..)) {
-        ("chunks" | "parts" | "records", Ok(key), Some(content)) => chunk::checked(content, key.first),
+        ("chunks" | "parts" | "records", Ok(key), Some(content)) => chunk::with_checksum(content, key.first),
         _ => value,
     }
 }
@@ -125,7 +126,7 @@ impl Memory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first or the last row within bounds, which may leave nothing between them.
+    /// The first or last row within the bounds. Unlike `BTreeMap::range`, accepts an inverted range.
     fn within(&self, tree: &str, (from, to): (Bound<&[u8]>, Bound<&[u8]>), last: bool) -> Option<Row> {
         let rows = self.rows();
         let rows = rows.get(tree)?;
@@ -134,8 +135,8 @@ impl Memory {
             Bound::Excluded(to) => key.as_slice() < to,
             Bound::Unbounded => true,
         };
-        let mut fitting = rows.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| fits(key));
-        let row = if last { fitting.last() } else { fitting.next() };
+        let mut in_range = rows.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| fits(key));
+        let row = if last { in_range.last() } else { in_range.next() };
         row.map(|(key, value)| (key.clone(), value.clone()))
     }
 }

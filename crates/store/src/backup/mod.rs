@@ -1,42 +1,234 @@
-//! Backups: the state at one entry, while the server goes on.
+//! Online backups: a consistent copy of the state at one journal entry, taken while the server runs.
 //!
-//! sled has no snapshots. So a backup begins at a checkpoint, on the thread that makes them: all rows that are rewritten in place are
-//! copied into a file without a name, before the next checkpoint. Chunks and parts are never rewritten, only removed; while a
-//! backup is being read their removal is put off, and what was added since then is left out. So no checkpoint waits for a
-//! backup's reader, and publishers never do.
-//!
-//! Restoring builds a directory beside the one that is wanted, and gives it its name when it is whole and on disk.
+//! sled has no snapshots, so a backup starts on the checkpoint thread, between two checkpoints. The trees
+//! that are updated in place are copied to a spool file right away. `chunks` and `parts` are streamed
+//! afterwards: the backup pins them against removal and skips rows added since it started. A slow reader
+//! therefore blocks neither checkpoints nor publishers.
 
 mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzzing;
 mod restore;
-mod source;
 
+use std::collections::BTreeMap;
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::Arc;
 
-use bbq_types::WallTime;
+use bbq_types::{LogId, QueueId, Sequence, WallTime};
+use bytes::Bytes;
+use file::{BackupHeader, BlockRows, Encoder, PAYLOAD_BYTES};
 pub use restore::{
     BackupInfo, RestoreError, install_snapshot, restore, restore_with_env, stage_snapshot, verify,
 };
-pub use source::Backup;
 use tokio::sync::oneshot;
 
-use super::ReadError;
+use crate::encoding::to_u64;
+use crate::env::Spool;
+use crate::env::tree::Tree;
+use crate::error::catch_panic;
+use crate::state::{StateDb, chunk_key};
+use crate::{ReadError, blobs};
 
-/// Keeps what somebody still needs from being removed, while it lives.
+/// Pins data against removal until the last clone is dropped.
 pub type PinGuard = Arc<()>;
 
-/// A backup that is wanted.
+/// A request for a backup, handled by the checkpoint thread.
 #[derive(Debug)]
 pub struct BackupRequest {
-    /// Keeps chunks and parts. It lives as long as the order and the backup.
+    /// Pins `chunks` and `parts`. Moves into the `Backup`.
     pub data_pin: PinGuard,
-    /// Keeps the journal from the backup's entry on, for a node that goes on from there.
+    /// Pins the journal from the backup's entry onwards, for a follower that catches up from there.
     pub journal_pin: Option<PinGuard>,
-    /// When it was ordered.
+    /// The creation time to record in the file header.
     pub created_at: WallTime,
-    /// The bytes of all messages, for who wants to know how far it is.
+    /// The total size of all messages. Only used to estimate `Backup::total_bytes`.
     pub messages_bytes: u64,
     pub reply: oneshot::Sender<Result<Backup, ReadError>>,
+}
+
+/// A backup in progress, read with [`Backup::next_bytes`]. Pins the messages that it needs until dropped.
+pub struct Backup {
+    state: Arc<StateDb>,
+    /// The file header and the blocks of all trees that are updated in place, copied when the backup started.
+    spool: Box<dyn Spool>,
+    spooled: u64,
+    encoder: Encoder,
+    /// Each queue's next sequence when the backup started. Chunks at or after it are newer and are skipped.
+    next: BTreeMap<QueueId, Sequence>,
+    stage: BackupStage,
+    total_bytes: u64,
+    _pin: PinGuard,
+}
+
+/// The part of the file that is produced next.
+#[derive(Clone, Debug)]
+enum BackupStage {
+    Spool,
+    /// Holds the key to resume at, as does `Parts`.
+    Chunks(Vec<u8>),
+    Parts(Vec<u8>),
+    Trailer,
+    Done,
+}
+
+/// An encoded block (`None` if there were no rows), and the key to resume at (`None` at the end of the tree).
+struct NextBlock {
+    block: Option<Vec<u8>>,
+    next: Option<Vec<u8>>,
+}
+
+impl Backup {
+    /// Starts a backup of the last checkpoint. Nothing may write to `state` during this call.
+    pub(crate) fn begin(
+        state: Arc<StateDb>,
+        applied: LogId,
+        created_at: WallTime,
+        messages_bytes: u64,
+        pin: PinGuard,
+    ) -> Result<Self, ReadError> {
+        let failed =
+            |error: io::Error| ReadError::State(format!("cannot write the backup's spool file: {error}"));
+        let mut spool = state.spool().map_err(failed)?;
+        let mut encoder = Encoder::default();
+        spool.write_all(&encoder.header(BackupHeader { created_at, applied })).map_err(failed)?;
+        for (name, tree) in state.trees()? {
+            if name == "chunks" || name == "parts" {
+                continue;
+            }
+            let mut rows = BlockRows::new(&name);
+            for row in &tree {
+                let (key, value) = row?;
+                // A backup inlines all values, so it omits the rows that describe blob files.
+                if name == "meta" && key.starts_with(blobs::LAST_FILE_KEY) {
+                    continue;
+                }
+                rows.push(&key, &value);
+                if rows.is_full() {
+                    spool.write_all(&encoder.block(&rows)).map_err(failed)?;
+                    rows.clear();
+                }
+            }
+            if !rows.is_empty() {
+                spool.write_all(&encoder.block(&rows)).map_err(failed)?;
+            }
+        }
+        let spooled = spool.stream_position().map_err(failed)?;
+        spool.seek(SeekFrom::Start(0)).map_err(failed)?;
+        let next =
+            state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
+        let total_bytes = spooled + messages_bytes;
+        Ok(Self { state, spool, spooled, encoder, next, stage: BackupStage::Spool, total_bytes, _pin: pin })
+    }
+
+    /// An estimate of the file size, for progress reporting.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.total_bytes
+    }
+
+    /// Returns the next bytes of the backup file, or `None` at its end. Blocking.
+    ///
+    /// # Errors
+    /// Fails if the state database or a blob file is unreadable or corrupt.
+    pub fn next_bytes(&mut self) -> Result<Option<Bytes>, ReadError> {
+        catch_panic(|| self.read_next())
+    }
+
+    fn read_next(&mut self) -> Result<Option<Bytes>, ReadError> {
+        loop {
+            let bytes = match self.stage.clone() {
+                BackupStage::Spool => self.read_spool()?,
+                BackupStage::Chunks(from) => {
+                    let NextBlock { block, next } =
+                        self.next_block("chunks", &self.state.chunks.clone(), from)?;
+                    self.stage = next.map_or(BackupStage::Parts(Vec::new()), BackupStage::Chunks);
+                    block
+                }
+                BackupStage::Parts(from) => {
+                    let NextBlock { block, next } =
+                        self.next_block("parts", &self.state.parts.clone(), from)?;
+                    self.stage = next.map_or(BackupStage::Trailer, BackupStage::Parts);
+                    block
+                }
+                BackupStage::Trailer => {
+                    self.stage = BackupStage::Done;
+                    Some(self.encoder.trailer())
+                }
+                BackupStage::Done => return Ok(None),
+            };
+            if let Some(bytes) = bytes {
+                return Ok(Some(bytes.into()));
+            }
+        }
+    }
+
+    fn read_spool(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
+        let mut bytes = Vec::new();
+        let read = (&mut self.spool).take(to_u64(PAYLOAD_BYTES)).read_to_end(&mut bytes);
+        read.map_err(|error| ReadError::State(format!("cannot read the backup's spool file: {error}")))?;
+        if bytes.is_empty() {
+            self.stage = BackupStage::Chunks(Vec::new());
+            return Ok(None);
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Encodes the next block of `tree`, starting at the key `from`.
+    fn next_block(&mut self, name: &str, tree: &Tree, from: Vec<u8>) -> Result<NextBlock, ReadError> {
+        let mut rows = BlockRows::new(name);
+        let mut from = Some(from);
+        while let Some(begin) = from.take() {
+            for row in tree.range(begin..) {
+                let (key, value) = row?;
+                let chunk = chunk_key(&key)?;
+                if self.next.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
+                    // The rest of this sub-queue is newer than the backup, or its queue was deleted.
+                    from = next_prefix(&key);
+                    break;
+                }
+                if rows.is_full() {
+                    return Ok(NextBlock {
+                        block: Some(self.encoder.block(&rows)),
+                        next: Some(key.to_vec()),
+                    });
+                }
+                if let Some(value) = self.state.value(&key, value)? {
+                    rows.push(&key, &value);
+                }
+            }
+        }
+        Ok(NextBlock { block: (!rows.is_empty()).then(|| self.encoder.block(&rows)), next: None })
+    }
+}
+
+/// The smallest key after all keys of the same sub-queue, or `None` if there is none.
+fn next_prefix(key: &[u8]) -> Option<Vec<u8>> {
+    let mut sub_queue = key.get(..5)?.to_vec();
+    while let Some(last) = sub_queue.pop() {
+        if let Some(more) = last.checked_add(1) {
+            sub_queue.push(more);
+            return Some(sub_queue);
+        }
+    }
+    None
+}
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backup").field("spooled", &self.spooled).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encoding::rows::ChunkKey;
+
+    #[test]
+    fn next_prefix_skips_to_the_following_sub_queue() {
+        let key = ChunkKey::new(QueueId(0x0102_03ff), Sequence(9)).encode();
+        assert_eq!(next_prefix(&key), Some(vec![1, 2, 3, 0xff, 1]));
+        assert_eq!(next_prefix(&[1, 2, 0xff, 0xff, 0xff, 7]), Some(vec![1, 3]));
+        assert_eq!(next_prefix(&[0xff; 13]), None);
+    }
 }

@@ -1,7 +1,7 @@
-//! Making a data directory from a backup.
+//! Restores a backup file into a new data directory, or stages it as a Raft snapshot.
 //!
-//! The directory is built beside the one that is wanted, fsynced, and given its name last: what there is under that name is
-//! whole, or nothing.
+//! The directory is built under a temporary name, fsynced and then renamed, so the target is either complete
+//! or untouched.
 
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -10,42 +10,44 @@ use std::sync::Arc;
 
 use bbq_types::{Epoch, LogId, WallTime};
 
-use super::file::{Block, Decoder, Flaw, VERSION};
-use crate::body_writer::BodyWriter;
+use super::file::{Block, DecodeError, Decoder, VERSION};
 use crate::directory::{self, Directory};
+use crate::encoding::rows::{self, ChunkKey};
 use crate::env::{Disk, Env, OsEnv};
 use crate::error::Context as _;
-use crate::keys::ChunkKey;
-use crate::state::{DRAIN_BYTES, State};
-use crate::{OpenError, ReadError, StoreOptions, bodies, exchange, journal, meta};
+use crate::state::blob_writer::BlobWriter;
+use crate::state::{DRAIN_BYTES, StateDb};
+use crate::{OpenError, ReadError, StoreOptions, blobs, journal};
 
-/// A restored server must not take a receipt that the first one gave after the backup for one of its own.
-const EPOCHS: u32 = 1 << 16;
+/// A restore advances the epoch by this much, so that receipts which the original server issued after the
+/// backup are not valid on the restored one.
+const EPOCH_SKIP: u32 = 1 << 16;
 
 /// A summary of a backup's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupInfo {
-    /// The entry whose state it is.
+    /// The last entry applied to the state in the backup.
     pub applied: LogId,
     pub created_at: WallTime,
-    /// Rows of all trees.
+    /// The number of rows in all trees.
     pub rows: u64,
-    /// Bytes of the file.
+    /// The size of the file.
     pub bytes: u64,
 }
 
-/// By how much state files may be larger than the backup from which they are made.
-const GROWS: u64 = 2;
-/// Room that empty state files take.
+/// Assumed ratio of the restored state's size on disk to the size of the backup file.
+const RESTORE_SPACE_RATIO: u64 = 2;
+/// Disk space that an empty state database needs.
 const STATE_BYTES_MIN: u64 = 32 << 20;
 
-/// Why a backup can't be restored. Whatever it is, the wanted directory was not touched.
+/// Why a backup cannot be restored. The target directory is unchanged in every case.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("{} is no backup of bbq; name a file that `bbq backup` wrote", .file.display())]
+    #[error("{} is not a bbq backup; pass a file written by `bbq backup`", .file.display())]
     NotABackup { file: PathBuf },
     #[error(
-        "{} is a backup of version {found}, this program knows version {VERSION} alone; use the version of bbq that made it",
+        "{} has backup version {found}, but this build supports only version {VERSION}; use the \
+            version of bbq that wrote it",
         .file.display()
     )]
     UnsupportedVersion { file: PathBuf, found: u32 },
@@ -55,7 +57,7 @@ pub enum RestoreError {
     )]
     Damaged { file: PathBuf, offset: u64, reason: String },
     #[error(
-        "{} is not empty: it holds {found:?}; name a new or empty directory for what is restored",
+        "{} is not empty (it contains {found:?}); restore into a new or empty directory",
         .directory.display()
     )]
     NotEmpty {
@@ -63,169 +65,168 @@ pub enum RestoreError {
         /// One of the files in it.
         found: String,
     },
-    /// The disk has too little room for what is in it.
     #[error(
-        "there are {} MiB left on the disk, and {} are needed; make room on it",
+        "the disk has {} MiB free, but {} MiB are needed; free some disk space",
         .free >> 20,
         .needed.div_ceil(1 << 20)
     )]
-    NoSpace {
-        /// Bytes that are left.
-        free: u64,
-        /// Bytes that are needed.
-        needed: u64,
-    },
-    /// The new directory can't be made.
+    NoSpace { free: u64, needed: u64 },
+    /// A file or directory operation failed.
     #[error(transparent)]
     Open(#[from] OpenError),
     #[error("restoring to {}: {error}", .directory.display())]
     Write {
-        /// Where it was built.
+        /// The directory under construction.
         directory: PathBuf,
         error: ReadError,
     },
 }
 
-/// Makes `directory` from a backup, and tells `progress` how many of how many bytes are read. Blocking.
+/// Creates the data directory `directory` from a backup file. Calls `progress` with the bytes read and the
+/// file size. Blocking.
 ///
 /// # Errors
-/// See `RestoreError`. Then `directory` is as it was.
+/// See [`RestoreError`].
 pub fn restore(
     file: &Path,
     directory: &Path,
     options: &StoreOptions,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    vacant(directory)?;
-    let beside = beside(directory);
-    if beside.is_dir() {
-        // An earlier try that was killed.
-        fs::remove_dir_all(&beside).context("remove", &beside)?;
+    ensure_empty(directory)?;
+    let temporary = temporary_path(directory);
+    if temporary.is_dir() {
+        // Left over from an interrupted restore.
+        fs::remove_dir_all(&temporary).context("remove", &temporary)?;
     }
-    let built = build(file, &beside, options, &mut progress);
-    let named = built.and_then(|restored| {
-        fs::rename(&beside, directory).context("rename", &beside)?;
+    let built = build(file, &temporary, options, &mut progress);
+    let renamed = built.and_then(|restored| {
+        fs::rename(&temporary, directory).context("rename", &temporary)?;
         directory::sync(&OsEnv, parent(directory))?;
         Ok(restored)
     });
-    if named.is_err() {
-        // It is of no use; what can't be removed the next try removes.
-        let _ = fs::remove_dir_all(&beside);
+    if renamed.is_err() {
+        // Best effort: the next restore removes whatever is left.
+        let _ = fs::remove_dir_all(&temporary);
     }
-    named
+    renamed
 }
 
-/// Builds journal and state from a backup of another node of the cluster, beside those that this node has and may be using. They count
-/// once they [take over](take_over). Blocking.
+/// Builds a journal, state database and blob files from a Raft snapshot (a backup file) in the staging
+/// directories under `root`. The live store may stay open; nothing changes for it until [`install_snapshot`].
+/// Blocking.
 pub fn stage_snapshot(root: &Path, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
-    let directory = Directory::beside(Arc::clone(&disk), root, options.sled_segment_bytes)?;
-    exchange::clear_install(&*disk, root)?;
-    // After a write that failed for lack of room, sled keeps the room that it had until the process ends.
+    let directory = Directory::without_lock(Arc::clone(&disk), root, options.sled_segment_bytes)?;
+    directory::clear_staged(&*disk, root)?;
+    // Check first: after a write fails with ENOSPC, sled holds on to its disk space until the process exits.
     let free = disk.free_bytes(root).unwrap_or(u64::MAX);
-    let needed = fs::metadata(file).context("look at", file)?.len().saturating_mul(GROWS) + STATE_BYTES_MIN;
+    let needed =
+        fs::metadata(file).context("stat", file)?.len().saturating_mul(RESTORE_SPACE_RATIO) + STATE_BYTES_MIN;
     if free < needed {
         return Err(RestoreError::NoSpace { free, needed });
     }
-    let [journal, state, bodies] = exchange::install_places(root);
-    for place in [&journal, &state, &bodies] {
-        directory::create(&*disk, place)?;
+    let [journal, state, blobs] = directory::staging_paths(root);
+    for path in [&journal, &state, &blobs] {
+        directory::create(&*disk, path)?;
     }
-    let built = State::open_with_bodies(directory, (&state, bodies), options)?;
-    let restored = fill(&built, &state, file, (0, options), &mut |_, _| {})?;
+    let built = StateDb::open_with_blobs(directory, (&state, blobs), options)?;
+    let restored = load(&built, &state, file, (0, options), &mut |_, _| {})?;
     drop(built);
-    journal::begin(&*disk, &journal, restored.applied, options.segment_bytes)?;
+    journal::create_after(&*disk, &journal, restored.applied, options.segment_bytes)?;
     Ok(restored)
 }
 
-/// Puts what was built beside a stopped node, and the charter, in the place of what it has. Its votes stay: it must not vote twice.
-/// Blocking.
+/// Replaces the journal and state of a closed store with the snapshot staged by [`stage_snapshot`], and saves
+/// `cluster_config`. The node's vote is preserved, so that it cannot vote twice in a term. Blocking.
 ///
 /// # Errors
-/// See `OpenError`. Then the node is as it was.
-pub fn install_snapshot(root: &Path, charter: &[u8]) -> Result<(), OpenError> {
+/// See [`OpenError`]. The next open either completes or discards an interrupted installation.
+pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let _lock = directory::lock(&*disk, root)?;
-    directory::upgrade(&*disk, root)?;
-    let [journal, ..] = exchange::install_places(root);
-    journal::found(&disk, (&root.join("journal"), &journal), charter).context("write", &journal)?;
-    exchange::install(&*disk, root)
+    let [journal, ..] = directory::staging_paths(root);
+    journal::init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)
+        .context("write", &journal)?;
+    directory::install_staged(&*disk, root)
 }
 
-/// Reads a backup and says what it holds, if it is whole. Blocking.
+/// Verifies all checksums of a backup file and returns its summary. Blocking.
 pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupInfo, RestoreError> {
     read(file, &mut progress, |_| Ok(()))
 }
 
-/// Hands every block to `take`, and what it took counts only if this succeeds.
+/// Passes each block to `on_block`. The blocks are only known to be valid if this returns `Ok`.
 fn read(
     path: &Path,
     progress: &mut dyn FnMut(u64, u64),
-    mut take: impl FnMut(Block) -> Result<(), RestoreError>,
+    mut on_block: impl FnMut(Block) -> Result<(), RestoreError>,
 ) -> Result<BackupInfo, RestoreError> {
-    let refused = |flaw| refusal(path, flaw);
+    let to_error = |error| restore_error(path, error);
     let file = File::open(path).context("open", path)?;
-    let total = file.metadata().context("look at", path)?.len();
-    let mut decoder = Decoder::new(BufReader::with_capacity(1 << 20, file)).map_err(refused)?;
-    while let Some(block) = decoder.next().map_err(refused)? {
+    let total = file.metadata().context("stat", path)?.len();
+    let mut decoder = Decoder::new(BufReader::with_capacity(1 << 20, file)).map_err(to_error)?;
+    while let Some(block) = decoder.next().map_err(to_error)? {
         progress(decoder.offset(), total);
-        take(block)?;
+        on_block(block)?;
     }
     let (header, rows, bytes) = (decoder.header, decoder.rows, decoder.offset());
     progress(bytes, total);
-    Ok(BackupInfo { applied: header.applied, created_at: header.made_at, rows, bytes })
+    Ok(BackupInfo { applied: header.applied, created_at: header.created_at, rows, bytes })
 }
 
-fn refusal(path: &Path, flaw: Flaw) -> RestoreError {
+fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
     let file = path.to_owned();
-    match flaw {
-        Flaw::Foreign => RestoreError::NotABackup { file },
-        Flaw::OtherVersion(found) => RestoreError::UnsupportedVersion { file, found },
-        Flaw::Damaged { offset, reason } => RestoreError::Damaged { file, offset, reason: reason.to_owned() },
-        Flaw::Io(error) => OpenError::Io { action: "read", path: file, error }.into(),
+    match error {
+        DecodeError::NotABackup => RestoreError::NotABackup { file },
+        DecodeError::UnsupportedVersion(found) => RestoreError::UnsupportedVersion { file, found },
+        DecodeError::Damaged { offset, reason } => {
+            RestoreError::Damaged { file, offset, reason: reason.to_owned() }
+        }
+        DecodeError::Io(error) => OpenError::Io { action: "read", path: file, error }.into(),
     }
 }
 
 fn build(
     file: &Path,
-    beside: &Path,
+    temporary: &Path,
     options: &StoreOptions,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    let directory = Directory::open(Arc::new(OsEnv), beside, options.sled_segment_bytes)?;
+    let directory = Directory::open(Arc::new(OsEnv), temporary, options.sled_segment_bytes)?;
     let journal = directory.journal();
-    let state = State::open(directory, options)?;
-    let restored = fill(&state, beside, file, (EPOCHS, options), progress)?;
-    journal::begin(&OsEnv, &journal, restored.applied, options.segment_bytes)?;
+    let state = StateDb::open(directory, options)?;
+    let restored = load(&state, temporary, file, (EPOCH_SKIP, options), progress)?;
+    journal::create_after(&OsEnv, &journal, restored.applied, options.segment_bytes)?;
     drop(state);
-    directory::sync(&OsEnv, beside)?;
+    directory::sync(&OsEnv, temporary)?;
     Ok(restored)
 }
 
-/// Makes the rows and the journal of another host, on which there is nothing yet, from a backup. Blocking as far as that blocks.
+/// Restores a backup file into an empty custom [`Env`]. Blocking.
 ///
 /// # Errors
-/// See `RestoreError`. Then what there is on the host is of no use.
-pub fn restore_with_env(host: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
-    let state = State::on(host)?;
-    let restored = fill(&state, &host.journal, file, (EPOCHS, options), &mut |_, _| {})?;
-    journal::begin(&*host.disk, &host.journal, restored.applied, options.segment_bytes)?;
+/// See [`RestoreError`]. The contents of `env` are unusable after an error.
+pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Result<BackupInfo, RestoreError> {
+    let state = StateDb::with_env(env)?;
+    let restored = load(&state, &env.journal, file, (EPOCH_SKIP, options), &mut |_, _| {})?;
+    journal::create_after(&*env.disk, &env.journal, restored.applied, options.segment_bytes)?;
     Ok(restored)
 }
 
-/// Fills state files that are empty.
-fn fill(
-    state: &State,
-    place: &Path,
+/// Loads a backup file into an empty state database and advances its epoch by `epochs`.
+fn load(
+    state: &StateDb,
+    path: &Path,
     file: &Path,
     (epochs, options): (u32, &StoreOptions),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    let failed = |error| RestoreError::Write { directory: place.to_owned(), error };
-    let mut writer = BodyWriter::new(state, options.body_file_bytes());
+    let failed = |error| RestoreError::Write { directory: path.to_owned(), error };
+    let mut writer = BlobWriter::new(state, options.blob_file_bytes());
     let mut written = 0;
     let restored = read(file, progress, |block| {
-        written += insert(state, &mut writer, block).map_err(failed)?;
+        written += insert_block(state, &mut writer, block).map_err(failed)?;
         if written >= DRAIN_BYTES {
             written = 0;
             state.drain().map_err(failed)?;
@@ -233,29 +234,39 @@ fn fill(
         Ok(())
     })?;
     writer.flush().map_err(failed)?;
-    let applied = adopt(state, epochs).map_err(failed)?;
+    let applied = advance_epoch(state, epochs).map_err(failed)?;
     if applied != restored.applied {
         return Err(RestoreError::Damaged {
             file: file.to_owned(),
             offset: 0,
-            reason: format!("it should hold the state at entry {}, but that is {applied}", restored.applied),
+            reason: format!(
+                "the header names entry {}, but the state is at entry {applied}",
+                restored.applied
+            ),
         });
     }
     state.persist().map_err(failed)?;
     Ok(restored)
 }
 
-/// Writes the rows of a block. Says how many bytes went to sled and not through the writer.
-pub(super) fn insert(state: &State, writer: &mut BodyWriter<'_>, block: Block) -> Result<usize, ReadError> {
+/// Writes the rows of a block. Returns the bytes written directly to sled, bypassing `writer`.
+pub(super) fn insert_block(
+    state: &StateDb,
+    writer: &mut BlobWriter<'_>,
+    block: Block,
+) -> Result<usize, ReadError> {
     let known = state.trees()?.into_iter().find(|(name, _)| *name == block.tree);
     let Some((_, tree)) = known else {
-        return Err(ReadError::State(format!("it has a tree {:?}, of a newer program", block.tree)));
+        return Err(ReadError::State(format!(
+            "unknown tree {:?}; a newer version wrote this backup",
+            block.tree
+        )));
     };
     let mut written = 0;
     for (key, value) in block.rows {
         match (block.tree.as_str(), key.len()) {
             ("chunks", ChunkKey::BYTES) | ("parts", ChunkKey::PART_BYTES) => writer.put(&key, value)?,
-            ("meta", _) if key.starts_with(bodies::NEWEST) => {}
+            ("meta", _) if key.starts_with(blobs::LAST_FILE_KEY) => {}
             _ => {
                 written += key.len() + value.len();
                 tree.insert(key, value)?;
@@ -265,16 +276,16 @@ pub(super) fn insert(state: &State, writer: &mut BodyWriter<'_>, block: Block) -
     Ok(written)
 }
 
-/// Skips epochs, for a state that is another server's; the entry whose state it is.
-pub(super) fn adopt(state: &State, epochs: u32) -> Result<LogId, ReadError> {
+/// Advances the stored epoch by `epochs` and returns the last applied entry.
+pub(super) fn advance_epoch(state: &StateDb, epochs: u32) -> Result<LogId, ReadError> {
     let (applied, mut engine) = state.applied()?;
     engine.epoch = Epoch(engine.epoch.0.saturating_add(epochs));
-    state.meta.insert(meta::STATE, meta::encode_state(applied, engine))?;
+    state.meta.insert(rows::STATE_KEY, rows::encode_state(applied, engine))?;
     Ok(applied)
 }
 
-/// Refuses a directory with something in it.
-fn vacant(directory: &Path) -> Result<(), RestoreError> {
+/// Fails unless `directory` is absent or empty.
+fn ensure_empty(directory: &Path) -> Result<(), RestoreError> {
     if fs::symlink_metadata(directory).is_err() {
         return Ok(());
     }
@@ -294,8 +305,8 @@ fn parent(directory: &Path) -> &Path {
     }
 }
 
-/// Where a directory is built: on the same file system.
-fn beside(directory: &Path) -> PathBuf {
+/// A sibling of `directory`, so that the final rename stays on one file system.
+fn temporary_path(directory: &Path) -> PathBuf {
     let name = directory.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     parent(directory).join(format!(".{name}.restoring"))
 }

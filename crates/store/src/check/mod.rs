@@ -1,11 +1,9 @@
-//! Verifying a stopped data directory: everything in it is read, and what is not as it must be is reported with its file, its
-//! place and the way out.
+//! Offline verification of a data directory (`bbq check`). Reads everything and reports each problem with its
+//! file, location and remedy.
 //!
-//! It takes the directory's lock. Of the journal it changes nothing. sled, which the state files belong to, tidies them as at
-//! any start: it writes a snapshot, and cuts off what it takes for a torn tail of its log. So whoever wants to keep damage as
-//! it is checks a copy.
+//! Takes the directory lock and leaves the journal unchanged. Opening sled does modify its files (it writes a
+//! snapshot and truncates what it considers a torn tail), so check a copy to preserve evidence of corruption.
 
-mod journal;
 mod rows;
 
 use std::fs;
@@ -14,55 +12,56 @@ use std::sync::Arc;
 
 use bbq_types::LogId;
 
-use super::directory::Directory;
-use super::env::OsEnv;
-use super::error::Context;
-use super::guard::guarded;
-use super::state::State;
-use super::{OpenError, ReadError, StoreOptions, exchange};
+use crate::directory::{self, Directory};
+use crate::env::OsEnv;
+use crate::error::{Context, catch_panic};
+use crate::journal::{self, JournalScan};
+use crate::state::StateDb;
+use crate::{OpenError, ReadError, StoreOptions};
 
-/// How many findings of a kind are kept; all of them are counted.
+/// Maximum number of findings that `Findings` stores. Further ones are only counted.
 const FINDINGS_MAX: usize = 1000;
 
-/// The advice for damage.
-const RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
-const NOTHING: &str = "the next start cleans it up";
+const ADVICE_RESTORE: &str = "restore a backup, or a copy of the directory from before the damage";
+const ADVICE_AUTOMATIC: &str = "the next start cleans it up";
 
-/// Something that is not as it must be, or that is left over.
+/// One problem found by [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub file: PathBuf,
+    /// Where in the file, such as "byte 4096".
     pub location: String,
     pub problem: String,
     pub advice: &'static str,
 }
 
-/// Findings of a kind.
+/// A bounded list of findings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// The first thousand.
+    /// The first 1,000 findings.
     pub items: Vec<Finding>,
+    /// The total number, including those not in `items`.
     pub count: u64,
 }
 
 /// The result of checking a data directory: its contents and its problems.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The entry whose state the state files hold.
+    /// The last entry covered by the checkpoint.
     pub applied: LogId,
     /// The last entry of the journal.
     pub last: LogId,
-    /// Queues that the state files hold.
+    /// Queues in the checkpoint.
     pub queues: u64,
-    /// Messages that the state files hold, alive.
+    /// Live messages in the checkpoint.
     pub messages: u64,
-    /// Chunks of messages, dead ones included.
+    /// Chunks in the checkpoint, including those without live messages.
     pub chunks: u64,
-    /// Entries that the journal holds.
+    /// Entries in the journal.
     pub entries: u64,
-    /// Confirmed data that is lost or changed.
+    /// Loss or corruption of confirmed data.
     pub damage: Findings,
-    /// Harmless leftovers of a stop.
+    /// Harmless leftovers, usually from a crash.
     pub leftovers: Findings,
 }
 
@@ -76,14 +75,14 @@ impl Findings {
 }
 
 impl Report {
-    /// Damage, if that is what kept something from being opened.
-    fn note(&mut self, error: OpenError) -> Result<(), OpenError> {
+    /// Records `error` as damage if it reports corruption, and returns it otherwise.
+    fn record_error(&mut self, error: OpenError) -> Result<(), OpenError> {
         match error {
             OpenError::Corrupt { file, offset, reason } => {
-                self.damaged(&file, format!("byte {offset}"), reason);
+                self.add_damage(&file, format!("byte {offset}"), reason);
             }
             OpenError::State { directory, reason } => {
-                self.damaged(&directory, "the state files".to_owned(), reason);
+                self.add_damage(&directory, "the state database".to_owned(), reason);
             }
             OpenError::Locked { .. }
             | OpenError::ForeignDirectory { .. }
@@ -95,47 +94,53 @@ impl Report {
         Ok(())
     }
 
-    /// Adds damage that somebody else found.
+    /// Adds damage found outside the store, for example in the token file.
     pub fn add(&mut self, finding: Finding) {
         self.damage.add(finding);
     }
 
-    fn damaged(&mut self, file: &Path, place: String, what: impl Into<String>) {
+    fn add_damage(&mut self, file: &Path, location: String, problem: impl Into<String>) {
         self.damage.add(Finding {
             file: file.to_owned(),
-            location: place,
-            problem: what.into(),
-            advice: RESTORE,
+            location,
+            problem: problem.into(),
+            advice: ADVICE_RESTORE,
         });
     }
 
-    fn left(&mut self, file: &Path, place: String, what: impl Into<String>, advice: &'static str) {
-        self.leftovers.add(Finding { file: file.to_owned(), location: place, problem: what.into(), advice });
+    fn add_leftover(
+        &mut self,
+        file: &Path,
+        location: String,
+        problem: impl Into<String>,
+        advice: &'static str,
+    ) {
+        self.leftovers.add(Finding { file: file.to_owned(), location, problem: problem.into(), advice });
     }
 }
 
-/// How much of how much was read, and who is told.
+/// Counts the bytes read and reports them to a callback.
 struct CheckProgress<'a> {
     read: u64,
     total: u64,
-    tell: &'a mut dyn FnMut(u64, u64),
+    callback: &'a mut dyn FnMut(u64, u64),
 }
 
 impl CheckProgress<'_> {
     fn add(&mut self, bytes: u64) {
-        // Files have room to spare, and rows are read more than once: it is an estimate.
+        // Only an estimate: files are preallocated, and some rows are read twice.
         self.read = (self.read + bytes).min(self.total);
-        (self.tell)(self.read, self.total);
+        (self.callback)(self.read, self.total);
     }
 }
 
 /// The reason why `path` is not a data directory, if there is one.
-fn no_data(path: &Path) -> Option<&'static str> {
-    // A file of this name is the first thing that a start makes.
+fn data_directory_problem(path: &Path) -> Option<&'static str> {
+    // FORMAT is written before any data.
     if path.join("FORMAT").is_file() {
         None
     } else if path.is_dir() {
-        Some("is not a data directory of bbq: it has no file FORMAT")
+        Some("is not a data directory (it has no FORMAT file)")
     } else if path.exists() {
         Some("is not a directory")
     } else {
@@ -143,20 +148,21 @@ fn no_data(path: &Path) -> Option<&'static str> {
     }
 }
 
-/// Verifies a data directory that no server has open, and tells `progress` how many of how many bytes are read. Blocking.
+/// Verifies a data directory that no server has open. Calls `progress` with the bytes read and the estimated
+/// total. Blocking.
 ///
 /// # Errors
-/// If it can't be looked at: it is in use, of a newer program, not one of ours, or the disk refuses. Damage is no error, but in
-/// the report.
+/// Fails if the directory is locked, is not a data directory, has an unsupported format, or on an I/O error.
+/// Corruption is not an error; it is listed in the report.
 pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, OpenError> {
-    if let Some(problem) = no_data(path) {
+    if let Some(problem) = data_directory_problem(path) {
         return Err(OpenError::NotADataDirectory { path: path.to_owned(), problem });
     }
     let mut report = Report::default();
     for part in ["journal", "state"] {
-        let there = path.join(part).is_dir() || part == "state" && exchange::is_between_names(path);
-        if !there {
-            report.damaged(&path.join(part), "the directory".to_owned(), "it is missing");
+        let exists = path.join(part).is_dir() || part == "state" && directory::is_mid_swap(path);
+        if !exists {
+            report.add_damage(&path.join(part), "the directory".to_owned(), "it is missing");
         }
     }
     if report.damage.count > 0 {
@@ -165,68 +171,156 @@ pub fn check(path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Report, 
     let options = StoreOptions::default();
     let directory = match Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes) {
         Ok(directory) => directory,
-        Err(error) => return report.note(error).map(|()| report),
+        Err(error) => return report.record_error(error).map(|()| report),
     };
     let journal = directory.journal();
-    let total = bytes(&directory.state())? + bytes(&directory.bodies())? + bytes(&journal)?;
-    let mut progress = CheckProgress { read: 0, total, tell: &mut progress };
-    // Held until the journal is read as well.
-    let state = match State::open(directory, &options) {
+    let total =
+        directory_size(&directory.state())? + directory_size(&directory.blobs())? + directory_size(&journal)?;
+    let mut progress = CheckProgress { read: 0, total, callback: &mut progress };
+    // Keeps the directory locked until the journal has been checked too.
+    let state = match StateDb::open(directory, &options) {
         Ok(state) => Some(state),
         Err(error) => {
-            report.note(error)?;
+            report.record_error(error)?;
             None
         }
     };
     let mut applied = None;
     if let Some(state) = &state {
         let file = state.path().join("db");
-        let checked = guarded(|| {
+        let checked = catch_panic(|| {
             rows::check(state, &file, &mut report, &mut progress)?;
-            body_files(state, &mut report)
+            check_blob_files(state, &mut report)
         });
         match checked {
             Ok(()) => applied = Some(report.applied),
-            Err(ReadError::State(reason)) => report.damaged(&file, "the trees".to_owned(), reason),
+            Err(ReadError::State(reason)) => report.add_damage(&file, "the trees".to_owned(), reason),
             Err(error @ (ReadError::Corrupt { .. } | ReadError::BlobFile { .. })) => {
-                report.damaged(&file, "the trees".to_owned(), error.to_string());
+                report.add_damage(&file, "the trees".to_owned(), error.to_string());
             }
         }
     }
-    journal::check(&journal, applied, &mut report, &mut progress)?;
+    check_journal(&journal, applied, &mut report, &mut progress)?;
     progress.add(u64::MAX / 2);
     Ok(report)
 }
 
-/// The list of keys in each body file. The values are read with their rows.
-fn body_files(state: &State, report: &mut Report) -> Result<(), ReadError> {
-    let newest = state.newest_body_file()?;
-    for number in state.bodies.list()?.into_iter().filter(|&number| number <= newest) {
-        match state.bodies.keys(number) {
+/// Verifies the index of each blob file. The values were verified along with their rows.
+fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadError> {
+    let newest = state.last_blob_file()?;
+    for number in state.blobs.list()?.into_iter().filter(|&number| number <= newest) {
+        match state.blobs.keys(number) {
             Err(ReadError::BlobFile { file, reason, .. }) => {
-                let advice = "its disk space is never given back; back up and restore to get it";
-                report.left(&file, "the list of keys".to_owned(), reason, advice);
+                let advice = "its disk space cannot be reclaimed; back up and restore to free it";
+                report.add_leftover(&file, "the index".to_owned(), reason, advice);
             }
             read => _ = read?,
         }
     }
-    // Otherwise the chunks have named the missing files.
-    if report.damage.count == 0 { state.bodies.verify_complete(&state.meta) } else { Ok(()) }
+    // If there is damage already, the chunk check has reported any missing files.
+    if report.damage.count == 0 { state.blobs.verify_complete(&state.meta) } else { Ok(()) }
 }
 
-/// Checks the rows of a state.
-pub(super) fn rows(state: &State) -> Result<Report, ReadError> {
+/// Checks only the rows of an open state database.
+pub(crate) fn rows(state: &StateDb) -> Result<Report, ReadError> {
     let mut report = Report::default();
-    let mut progress = CheckProgress { read: 0, total: 0, tell: &mut |_, _| {} };
+    let mut progress = CheckProgress { read: 0, total: 0, callback: &mut |_, _| {} };
     rows::check(state, &state.path().join("db"), &mut report, &mut progress)?;
     Ok(report)
 }
 
-/// Bytes of the files in a directory.
-fn bytes(directory: &Path) -> Result<u64, OpenError> {
+/// The total size of the files in `directory`.
+fn directory_size(directory: &Path) -> Result<u64, OpenError> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory).context("list", directory)? {
         bytes += entry.and_then(|entry| entry.metadata()).context("list", directory)?.len();
     }
     Ok(bytes)
+}
+
+const ADVICE_TORN: &str =
+    "harmless after a power loss or crash, because it was never confirmed; otherwise check a backup";
+const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
+
+/// Verifies that the journal's segments are contiguous, that every record decodes, and that it covers the
+/// checkpoint at `applied` (`None` if the state database is unreadable).
+fn check_journal(
+    directory: &Path,
+    applied: Option<LogId>,
+    report: &mut Report,
+    progress: &mut CheckProgress<'_>,
+) -> Result<(), OpenError> {
+    check_other_files(directory, report)?;
+    let survey = match journal::verify(directory, applied.map(|applied| applied.index)) {
+        Ok(survey) => survey,
+        Err(error) => return report.record_error(error),
+    };
+    let JournalScan { last, torn, obsolete, replay } = survey;
+    report.last = last;
+    if let Some((file, from, until)) = torn {
+        let problem = format!("torn write: {} bytes after the last complete entry", until - from);
+        report.add_leftover(&file, format!("byte {from}"), problem, ADVICE_TORN);
+    }
+    for file in obsolete {
+        report.add_leftover(
+            &file,
+            "the file".to_owned(),
+            "obsolete segment that recovery does not read",
+            ADVICE_AUTOMATIC,
+        );
+    }
+    if let Some(applied) = applied.filter(|applied| applied.index > last.index) {
+        let problem = format!(
+            "the journal ends at entry {}, before the checkpoint at entry {}",
+            last.index, applied.index
+        );
+        report.add_damage(directory, format!("entry {}", last.index + 1), problem);
+    }
+    for entry in replay {
+        if let Err(error) = entry {
+            return report.record_error(error);
+        }
+        report.entries += 1;
+    }
+    progress.add(crate::check::directory_size(directory)?);
+    Ok(())
+}
+
+/// Reports saved torn tails and unknown files in the journal directory.
+fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenError> {
+    for entry in fs::read_dir(directory).context("list", directory)? {
+        let path = entry.context("list", directory)?.path();
+        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        if name.starts_with("torn-") {
+            report.add_leftover(
+                &path,
+                "the file".to_owned(),
+                "a torn tail saved by an earlier start",
+                ADVICE_REMOVE,
+            );
+        } else if path.extension().is_none_or(|ending| ending != "seg")
+            && !journal::is_free_segment(&path)
+            && !journal::RAFT_STATE_FILES.contains(&name.as_str())
+        {
+            report.add_leftover(&path, "the file".to_owned(), "not a journal file", ADVICE_REMOVE);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vote_and_cluster_config_files_are_not_reported_as_leftovers() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["vote", "charter-0", "charter-1", "0000000000000001.seg", "1.free", "notes.txt"] {
+            fs::write(directory.path().join(name), "").unwrap();
+        }
+        let mut report = Report::default();
+        check_other_files(directory.path(), &mut report).unwrap();
+        let files: Vec<_> = report.leftovers.items.iter().filter_map(|it| it.file.file_name()).collect();
+        assert_eq!(files, ["notes.txt"]);
+    }
 }

@@ -1,121 +1,117 @@
-//! Checkpoints: what is still alive goes to the state files, in one transaction, with the entry whose state it is.
+//! Checkpoints: a background thread flushes a frozen memtable to the state database.
 //!
-//! A thread takes one frozen overlay at a time. New messages are packed into chunks, which go ahead; the
-//! transaction that names them waits until the journal is on disk as far as the state goes. Once the transaction is on
-//! disk, and not before, the journal up to there is removed. Between checkpoints the thread sweeps what is dead, and cleans body files.
+//! 1. New live messages are packed into chunks and written ahead of the transaction.
+//! 2. The thread waits until the checkpoint's last entry is durable and committed.
+//! 3. One sled transaction writes everything else, including the applied index, and is fsynced.
+//! 4. Only then are the journal segments that it covers recycled.
 
-mod cleaner;
-mod holds;
-mod merge;
-mod pack;
+mod blob_gc;
+mod chunk_compactor;
 mod plan;
-mod recycler;
-mod thinner;
 mod worker;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use bbq_types::{DirtyRecords, EngineRecord, LogId};
-pub(super) use recycler::SegmentRecycler;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use worker::CheckpointWorker;
+pub(crate) use worker::SegmentRecycler;
 
-use super::backup::BackupRequest;
-use super::current::Current;
-use super::journal::Progress;
-use super::overlay::Overlay;
-use super::state::State;
-use super::sweep::Sweep;
-use super::{ReadError, StoreEvent, StoreOptions};
+use crate::backup::BackupRequest;
+use crate::journal::Progress;
+use crate::memtable::Memtable;
+use crate::state::sweep::Sweep;
+use crate::state::{SharedStateDb, StateDb};
+use crate::{ReadError, StoreEvent, StoreOptions};
 
 /// The input of one checkpoint.
-pub(super) struct Job {
-    pub(super) applied: LogId,
-    /// How often the journal had been cut off.
-    pub(super) cuts: u64,
-    pub(super) engine: EngineRecord,
-    pub(super) overlay: Arc<Overlay>,
-    /// A request for a backup of this checkpoint.
-    pub(super) backup: Option<BackupRequest>,
-    pub(super) dirty: DirtyRecords,
+pub(crate) struct CheckpointJob {
+    pub(crate) applied: LogId,
+    /// `Progress::truncations` when the memtable was frozen. A later truncation cancels the checkpoint.
+    pub(crate) truncations: u64,
+    pub(crate) engine: EngineRecord,
+    pub(crate) memtable: Arc<Memtable>,
+    /// A backup to start once this checkpoint is durable.
+    pub(crate) backup: Option<BackupRequest>,
+    pub(crate) dirty: DirtyRecords,
 }
 
-/// An order for the checkpoint thread.
-enum CheckpointOrder {
-    Checkpoint(Box<Job>),
-    /// Read the latest checkpoint again.
-    GoBack,
-    /// Make a backup of the latest checkpoint.
+/// A request to the checkpoint thread.
+enum CheckpointRequest {
+    Checkpoint(Box<CheckpointJob>),
+    /// Reload the last checkpoint.
+    RollBack,
+    /// Start a backup of the last checkpoint.
     BackUp(BackupRequest),
 }
 
-/// The checkpoint thread. Dropping it waits for a checkpoint that runs.
+/// Handle to the checkpoint thread. Dropping it waits for a running checkpoint to finish.
 #[derive(Debug)]
-pub(super) struct Checkpointer {
-    orders: Option<UnboundedSender<CheckpointOrder>>,
+pub(crate) struct Checkpointer {
+    requests: Option<UnboundedSender<CheckpointRequest>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Checkpointer {
-    pub(super) fn start(
-        state: Arc<State>,
-        current: &Arc<Current>,
+    pub(crate) fn start(
+        state: Arc<StateDb>,
+        shared: &Arc<SharedStateDb>,
         recycler: SegmentRecycler,
         (sweeps, options): (Vec<Sweep>, &StoreOptions),
         progress: Progress,
         events: UnboundedSender<StoreEvent>,
     ) -> std::io::Result<Self> {
-        let (orders, receiver) = unbounded_channel();
+        let (requests, receiver) = unbounded_channel();
         let threads = Arc::clone(&state.threads);
-        let worker = CheckpointWorker::new((state, current), recycler, (sweeps, options), progress, events);
+        let worker = CheckpointWorker::new((state, shared), recycler, (sweeps, options), progress, events);
         let thread = threads.spawn("bbq-checkpoint", Box::pin(worker.run(receiver)))?;
-        Ok(Self { orders: Some(orders), thread })
+        Ok(Self { requests: Some(requests), thread })
     }
 
-    pub(super) fn begin(&self, job: Job) {
-        self.order(CheckpointOrder::Checkpoint(Box::new(job)));
+    pub(crate) fn begin(&self, job: CheckpointJob) {
+        self.request(CheckpointRequest::Checkpoint(Box::new(job)));
     }
 
-    pub(super) fn go_back(&self) {
-        self.order(CheckpointOrder::GoBack);
+    pub(crate) fn roll_back(&self) {
+        self.request(CheckpointRequest::RollBack);
     }
 
-    pub(super) fn back_up(&self, order: BackupRequest) {
-        self.order(CheckpointOrder::BackUp(order));
+    pub(crate) fn back_up(&self, request: BackupRequest) {
+        self.request(CheckpointRequest::BackUp(request));
     }
 
-    fn order(&self, order: CheckpointOrder) {
-        if let Some(orders) = &self.orders {
-            // After a failure nobody is there, and the owner has been told.
-            let _ = orders.send(order);
+    fn request(&self, request: CheckpointRequest) {
+        if let Some(requests) = &self.requests {
+            // If the thread has exited, it has already sent `StoreEvent::Failed`.
+            let _ = requests.send(request);
         }
     }
 }
 
 impl Drop for Checkpointer {
     fn drop(&mut self) {
-        self.orders = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }
     }
 }
 
-/// Why a checkpoint was not made.
-enum Stop {
-    /// The journal failed, and has said so.
+/// Why the checkpoint thread stops.
+enum CheckpointError {
+    /// The journal failed or was closed. The journal thread reports its own failures.
     Journal,
     Failed(String),
 }
 
-impl From<ReadError> for Stop {
+impl From<ReadError> for CheckpointError {
     fn from(error: ReadError) -> Self {
         Self::Failed(error.to_string())
     }
 }
 
-impl From<sled::Error> for Stop {
+impl From<sled::Error> for CheckpointError {
     fn from(error: sled::Error) -> Self {
         Self::Failed(error.to_string())
     }

@@ -1,18 +1,34 @@
-//! The rows that a checkpoint's transaction writes.
+//! Turns a frozen memtable into the writes of one checkpoint, and commits them.
+//!
+//! `pack_new_messages` writes chunks for new messages right away. Everything else is collected in a `Plan`:
+//! `merge_changes` adds the updated delivery records and dead chunks, and `commit` applies the plan in one
+//! sled transaction.
 
-use bbq_types::{DirtyRecords, EngineRecord, LogId, QueueRecord, Sequence};
+use std::collections::BTreeMap;
+
+use bbq_types::{
+    DeliveryStatus, DirtyRecords, EngineRecord, LogId, Producer, ProducerName, QueueRecord, Sequence,
+    StoredMessage, SubQueue, SubQueueId,
+};
 use sled::transaction::TransactionError;
 
-use super::Stop;
-use crate::rows::{TransactionalTree, Write};
-use crate::state::{DRAIN_ROWS, Located, State};
-use crate::sums::Sums;
-use crate::sweep::{self, Sweep};
-use crate::{ReadError, keys, meta, producer, rows, topic, transaction};
+use super::CheckpointError;
+use crate::ReadError;
+use crate::encoding::chunk::{self, ChunkBuilder};
+use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::{producer, topic, transaction};
+use crate::env::tree::{self, TransactionalTree, Write};
+use crate::memtable::{Delta, Span, SubQueueChanges};
+use crate::state::blob_writer::BlobWriter;
+use crate::state::checksums::Checksums;
+use crate::state::sweep::{self, Sweep};
+use crate::state::{ChunkInfo, DRAIN_ROWS, StateDb, chunk_info};
 
-/// Keys and values of a tree; `None` removes.
+/// Writes to one tree. A `None` value deletes the key.
 pub(super) type RowWrites = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
+/// The writes of a checkpoint's transaction.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) queues: RowWrites,
@@ -21,19 +37,19 @@ pub(super) struct Plan {
     pub(super) bindings: RowWrites,
     pub(super) transactions: RowWrites,
     pub(super) producers: RowWrites,
-    /// Chunks without a record before the frontier.
-    pub(super) dead: Vec<Located>,
+    /// Chunks before the cursor that have no delivery record left.
+    pub(super) dead: Vec<ChunkInfo>,
     pub(super) sweeps: Vec<Sweep>,
-    /// How the sums of rows change that are written ahead.
-    pub(super) sums: Sums,
+    /// Checksum deltas for rows that were written ahead of the transaction.
+    pub(super) checksums: Checksums,
 }
 
 impl Plan {
     /// Starts a plan with the rows that come straight from `dirty`.
-    pub(super) fn of(state: &State, dirty: &DirtyRecords) -> Result<Self, ReadError> {
+    pub(super) fn new(state: &StateDb, dirty: &DirtyRecords) -> Result<Self, ReadError> {
         let DirtyRecords { queues, topics, bindings, transactions, producers } = dirty;
         let queue =
-            |record: &QueueRecord| (keys::queue(record.id).to_vec(), Some(meta::encode_queue(record)));
+            |record: &QueueRecord| (rows::queue_key(record.id).to_vec(), Some(rows::encode_queue(record)));
         Ok(Self {
             queues: queues.values().map(queue).collect(),
             topics: topics
@@ -46,47 +62,73 @@ impl Plan {
                 .collect(),
             transactions: transactions
                 .iter()
-                .map(|(key, one)| (transaction::key(*key), one.as_ref().map(transaction::encode)))
+                .map(|(key, value)| (transaction::key(*key), value.as_ref().map(transaction::encode)))
                 .collect(),
-            producers: producer::rows(state, producers)?,
+            producers: producer_writes(state, producers)?,
             ..Self::default()
         })
     }
 
-    /// Keeps the transaction small: what is more is dead anyway, and is swept. While a backup is read, all of it is, later.
-    pub(super) fn bound(&mut self, held: bool) {
+    /// Turns dead chunks into background sweeps if there are too many for one transaction, or if a backup has
+    /// pinned them.
+    pub(super) fn defer_removals(&mut self, is_pinned: bool) {
         let rows: usize = self.dead.iter().map(|chunk| 1 + usize::from(chunk.parts)).sum();
-        if held {
-            // One sweep a queue, however many checkpoints there are until then.
+        if is_pinned {
+            // Starting at 0 merges the sweeps of successive checkpoints into one per sub-queue.
             for chunk in std::mem::take(&mut self.dead) {
                 sweep::add(&mut self.sweeps, Sweep::new(chunk.key.sub_queue, Sequence(0), chunk.last.next()));
             }
         } else if rows > DRAIN_ROWS {
             self.dead.sort_unstable_by_key(|chunk| chunk.key);
-            sweep::add_over(&mut self.sweeps, &std::mem::take(&mut self.dead));
+            sweep::add_covering(&mut self.sweeps, &std::mem::take(&mut self.dead));
         }
     }
 }
 
-/// Writes a plan in one transaction.
-pub(super) fn commit(state: &State, applied: LogId, engine: EngineRecord, plan: &Plan) -> Result<(), Stop> {
-    let meta = meta::encode_state(applied, engine);
-    let State { queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers, .. } =
+/// Writes the pages of the changed producers, and deletes the pages that they no longer need.
+fn producer_writes(
+    state: &StateDb,
+    changed: &BTreeMap<ProducerName, Option<Producer>>,
+) -> Result<RowWrites, ReadError> {
+    let mut writes = Vec::with_capacity(changed.len());
+    for (name, producer) in changed {
+        let encoded = producer.as_ref().map(producer::encode).unwrap_or_default();
+        let mut page = 0;
+        for bytes in encoded.chunks(producer::PAGE_BYTES) {
+            writes.push((producer::key(name, page), Some(bytes.to_vec())));
+            page += 1;
+        }
+        for old in state.producers.range(producer::key(name, page)..=producer::key(name, u16::MAX)).keys() {
+            writes.push((old?.to_vec(), None));
+        }
+    }
+    Ok(writes)
+}
+
+/// Writes `plan` and the applied index in one transaction.
+pub(super) fn commit(
+    state: &StateDb,
+    applied: LogId,
+    engine: EngineRecord,
+    plan: &Plan,
+) -> Result<(), CheckpointError> {
+    let meta = rows::encode_state(applied, engine);
+    let StateDb { queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers, .. } =
         state;
     let trees =
         [&state.meta, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers];
-    let done = rows::transaction(
+    let done = tree::transaction(
         trees,
-        |[metas, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers]| {
-            metas.insert(meta::STATE, meta.clone())?;
-            let mut sums = plan.sums.clone();
-            write_all(&queues, ("queues", &plan.queues), &mut sums)?;
-            write_all(&topics, ("topics", &plan.topics), &mut sums)?;
-            write_all(&bindings, ("bindings", &plan.bindings), &mut sums)?;
-            write_all(&transactions, ("transactions", &plan.transactions), &mut sums)?;
-            write_all(&producers, ("producers", &plan.producers), &mut sums)?;
-            write_all(&records, ("records", &plan.records), &mut sums)?;
-            sums.write(&metas)?;
+        |[meta_tree, queues, chunks, records, parts, sweeps, topics, bindings, transactions, producers]| {
+            meta_tree.insert(rows::STATE_KEY, meta.clone())?;
+            let mut checksums = plan.checksums.clone();
+            write_all(&queues, ("queues", &plan.queues), &mut checksums)?;
+            write_all(&topics, ("topics", &plan.topics), &mut checksums)?;
+            write_all(&bindings, ("bindings", &plan.bindings), &mut checksums)?;
+            write_all(&transactions, ("transactions", &plan.transactions), &mut checksums)?;
+            write_all(&producers, ("producers", &plan.producers), &mut checksums)?;
+            write_all(&records, ("records", &plan.records), &mut checksums)?;
+            checksums.write(&meta_tree)?;
             for chunk in &plan.dead {
                 state.remove_chunk([&chunks, &parts], *chunk)?;
             }
@@ -99,18 +141,307 @@ pub(super) fn commit(state: &State, applied: LogId, engine: EngineRecord, plan: 
     );
     match done {
         Ok(()) => Ok(()),
-        Err(TransactionError::Abort(())) => Err(Stop::Failed("the transaction was given up".to_owned())),
+        Err(TransactionError::Abort(())) => {
+            Err(CheckpointError::Failed("the sled transaction was aborted".to_owned()))
+        }
         Err(TransactionError::Storage(error)) => Err(error.into()),
     }
 }
 
-fn write_all(tree: &TransactionalTree<'_>, (name, rows): (&str, &RowWrites), sums: &mut Sums) -> Write {
+fn write_all(
+    tree: &TransactionalTree<'_>,
+    (name, rows): (&str, &RowWrites),
+    checksums: &mut Checksums,
+) -> Write {
     for (key, value) in rows {
         let old = match value {
             Some(value) => tree.insert(key.clone(), value.clone())?,
             None => tree.remove(key.clone())?,
         };
-        sums.change(name, key, old.as_deref(), value.as_deref());
+        checksums.change(name, key, old.as_deref(), value.as_deref());
     }
     Ok(())
+}
+
+/// Statistics for `StoreEvent::Checkpointed`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Packed {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    pub(super) chunks: u64,
+}
+
+/// Writes new messages as chunks, ahead of the checkpoint's transaction.
+///
+/// Parts are written before their chunk, so a reader that finds a chunk also finds its parts. Rows are
+/// inserted individually: they need no atomicity before the transaction commits, and sled batches block
+/// readers.
+pub(super) struct Packer<'a> {
+    writer: BlobWriter<'a>,
+    packed: Packed,
+}
+
+impl<'a> Packer<'a> {
+    pub(super) fn new(writer: BlobWriter<'a>) -> Self {
+        Self { writer, packed: Packed::default() }
+    }
+
+    pub(super) fn finish(mut self) -> Result<Packed, CheckpointError> {
+        self.writer.flush()?;
+        Ok(self.packed)
+    }
+
+    fn write_chunk(&mut self, key: ChunkKey, value: Vec<u8>) -> Result<(), CheckpointError> {
+        self.packed.chunks += 1;
+        Ok(self.writer.put(&key.encode(), value)?)
+    }
+
+    fn write_large_message(
+        &mut self,
+        sub_queue: SubQueueId,
+        message: &StoredMessage,
+    ) -> Result<(), CheckpointError> {
+        let key = ChunkKey::new(sub_queue, message.sequence);
+        let (value, parts) = chunk::encode_large(message);
+        for (part, value) in (0_u16..).zip(parts) {
+            self.writer.put(&key.part(part), value)?;
+        }
+        self.write_chunk(key, value)
+    }
+}
+
+/// Packs the new messages of a sub-queue (sequence `next` and up) and plans their delivery records.
+pub(super) fn pack_new_messages(
+    packer: &mut Packer<'_>,
+    plan: &mut Plan,
+    id: SubQueueId,
+    changes: &SubQueueChanges,
+    next: Sequence,
+) -> Result<(), CheckpointError> {
+    let mut states = RecordSplitter { changes, id, from: next };
+    let mut open: Option<ChunkBuilder> = None;
+    for message in changes.messages() {
+        packer.packed.messages += 1;
+        packer.packed.bytes += u64::from(message.content.size());
+        if let Some(chunk) = open.as_mut().filter(|chunk| chunk.has_capacity_for(&message)) {
+            chunk.push(&message);
+            continue;
+        }
+        states.record_before(message.sequence, open.as_ref().map(ChunkBuilder::first), plan)?;
+        if let Some(full) = open.take() {
+            packer.write_chunk(ChunkKey::new(id, full.first()), full.finish())?;
+        }
+        if ChunkBuilder::is_small(&message) {
+            open = Some(ChunkBuilder::new(&message));
+        } else {
+            states.record_before(message.sequence.next(), Some(message.sequence), plan)?;
+            packer.write_large_message(id, &message)?;
+        }
+    }
+    states.record_before(Sequence(u64::MAX), open.as_ref().map(ChunkBuilder::first), plan)?;
+    if let Some(last) = open {
+        packer.write_chunk(ChunkKey::new(id, last.first()), last.finish())?;
+    }
+    Ok(())
+}
+
+/// Splits the delivery states of new messages into one record per chunk.
+struct RecordSplitter<'a> {
+    changes: &'a SubQueueChanges,
+    id: SubQueueId,
+    from: Sequence,
+}
+
+impl RecordSplitter<'_> {
+    /// Plans the record of the chunk that covers `first..until`.
+    fn record_before(
+        &mut self,
+        until: Sequence,
+        first: Option<Sequence>,
+        plan: &mut Plan,
+    ) -> Result<(), CheckpointError> {
+        if until <= self.from {
+            return Ok(());
+        }
+        let mut states = DeliveryStates::new();
+        for (&sequence, delta) in self.changes.deltas.range(self.from..until) {
+            if let Delta::Tracked(delivery_state) = delta {
+                states.insert(sequence, delivery_state.clone());
+            }
+        }
+        self.from = until;
+        let Some((&lowest, _)) = states.first_key_value() else { return Ok(()) };
+        match first {
+            Some(first) if first <= lowest => {
+                plan.put_record(ChunkKey::new(self.id, first), record::encode(first, &states), 0);
+                Ok(())
+            }
+            _ => Err(CheckpointError::Failed(format!(
+                "message {lowest} of queue {} was leased but never stored",
+                self.id.queue.0
+            ))),
+        }
+    }
+}
+
+impl Plan {
+    /// Plans to replace a record of `old_count` pieces with `pieces`. An empty `pieces` deletes the record.
+    pub(super) fn put_record(&mut self, key: ChunkKey, pieces: Vec<Vec<u8>>, old_count: u16) {
+        let name = |piece: u16| if piece == 0 { key.encode().to_vec() } else { key.part(piece).to_vec() };
+        let count = u16::try_from(pieces.len()).expect("a chunk has few messages");
+        self.records.extend((0..).map(name).zip(pieces.into_iter().map(Some)));
+        self.records.extend((count..old_count).map(|piece| (name(piece), None)));
+    }
+}
+
+/// Purged ranges longer than this are left to a background sweep instead of being visited in the checkpoint.
+const SWEEP_THRESHOLD: u64 = 16 << 10;
+
+/// The cursor of a sub-queue and the next sequence of its queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SubQueueBounds {
+    pub(super) cursor: Sequence,
+    pub(super) next: Sequence,
+}
+
+impl SubQueueBounds {
+    /// A delayed sub-queue has no untracked messages, so its cursor is always at the end.
+    pub(super) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
+        let next = record.next_sequence;
+        let cursor = record.sub_queues.get(sub_queue.priority()).cursor;
+        Self { cursor: if sub_queue.is_delayed() { next } else { cursor }, next }
+    }
+}
+
+/// Chunks to update, keyed by their first sequence.
+type ChunksBySequence = BTreeMap<Sequence, ChunkInfo>;
+
+/// Merges a memtable's changes into the existing chunks of a sub-queue whose bounds moved from `old` to
+/// `new`.
+///
+/// A chunk is visited if one of its messages changed state, or if the cursor moved into or past it. Its
+/// delivery record is rewritten. If that is empty and the chunk lies before the cursor, the chunk is dead.
+pub(super) fn merge_changes(
+    state: &StateDb,
+    plan: &mut Plan,
+    id: SubQueueId,
+    changes: &SubQueueChanges,
+    old: SubQueueBounds,
+    new: SubQueueBounds,
+) -> Result<(), CheckpointError> {
+    let mut chunks = ChunksBySequence::new();
+    collect_changed(state, id, changes, old, &mut chunks)?;
+    collect_passed(state, plan, id, changes, old.cursor..new.cursor.min(old.next), &mut chunks)?;
+    for chunk in chunks.values() {
+        let (mut states, pieces) = state.record(chunk.key)?;
+        let deltas = changes.deltas.range(chunk.key.first..=chunk.last);
+        for (&sequence, delta) in deltas {
+            match delta {
+                Delta::Tracked(delivery_state) => states.insert(sequence, delivery_state.clone()),
+                Delta::Settled => states.remove(&sequence),
+            };
+        }
+        // A tombstone is no longer needed once the cursor has passed it.
+        states.retain(|&sequence, delivery_state| {
+            sequence >= new.cursor || delivery_state.status != DeliveryStatus::Deleted
+        });
+        if !states.is_empty() {
+            plan.put_record(chunk.key, record::encode(chunk.key.first, &states), pieces);
+            continue;
+        }
+        if pieces > 0 {
+            plan.put_record(chunk.key, Vec::new(), pieces);
+        }
+        if chunk.last < new.cursor {
+            plan.dead.push(*chunk);
+        }
+    }
+    Ok(())
+}
+
+/// Collects the chunks of messages whose delivery state changed.
+fn collect_changed(
+    state: &StateDb,
+    id: SubQueueId,
+    changes: &SubQueueChanges,
+    old: SubQueueBounds,
+    chunks: &mut ChunksBySequence,
+) -> Result<(), CheckpointError> {
+    let mut current: Option<ChunkInfo> = None;
+    for (&sequence, delta) in changes.deltas.range(..old.next) {
+        let contains = |chunk: &ChunkInfo| (chunk.key.first..=chunk.last).contains(&sequence);
+        if current.as_ref().is_some_and(contains) {
+            continue;
+        }
+        current = chunk_at_or_before(state, id, sequence)?.filter(contains);
+        match (current, delta) {
+            (Some(chunk), _) => _ = chunks.insert(chunk.key.first, chunk),
+            (None, Delta::Settled) => {}
+            (None, Delta::Tracked(_)) => {
+                return Err(CheckpointError::Failed(format!(
+                    "message {sequence} of queue {} was leased but is not stored",
+                    id.queue.0
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Collects the chunks that the cursor moved into or past. Large purged ranges become sweeps instead.
+fn collect_passed(
+    state: &StateDb,
+    plan: &mut Plan,
+    id: SubQueueId,
+    changes: &SubQueueChanges,
+    moved: std::ops::Range<Sequence>,
+    chunks: &mut ChunksBySequence,
+) -> Result<(), CheckpointError> {
+    if moved.is_empty() {
+        return Ok(());
+    }
+    let begin = chunk_at_or_before(state, id, moved.start)?.filter(|chunk| chunk.last >= moved.start);
+    let mut from = begin.map_or(moved.start, |chunk| chunk.key.first);
+    let large = |span: &&Span| span.until.0 - span.from.0 > SWEEP_THRESHOLD;
+    for span in changes.purged.iter().filter(large) {
+        let until = span.until.min(moved.end);
+        if from >= until {
+            continue;
+        }
+        let stop = span.from.max(from);
+        collect(state, id, from..stop, chunks)?;
+        // A sweep skips chunks that have a record (here: tombstones from before the purge), so visit those
+        // now.
+        for chunk in state.recorded_between(id, stop, until) {
+            let chunk = chunk?;
+            chunks.insert(chunk.key.first, chunk);
+        }
+        sweep::add(&mut plan.sweeps, Sweep::new(id, stop, until));
+        // A chunk that extends past the range was collected if its next message was leased. Otherwise it is
+        // still live.
+        from = until;
+    }
+    collect(state, id, from..moved.end, chunks)
+}
+
+fn collect(
+    state: &StateDb,
+    id: SubQueueId,
+    range: std::ops::Range<Sequence>,
+    chunks: &mut ChunksBySequence,
+) -> Result<(), CheckpointError> {
+    for row in state.chunks_between(id, range.start, range.end) {
+        let (key, value) = row?;
+        chunks.insert(key.first, chunk_info(key, &value)?);
+    }
+    Ok(())
+}
+
+fn chunk_at_or_before(
+    state: &StateDb,
+    id: SubQueueId,
+    sequence: Sequence,
+) -> Result<Option<ChunkInfo>, CheckpointError> {
+    let found = state.chunk_before(id, sequence)?;
+    Ok(found.map(|(key, value)| chunk_info(key, &value)).transpose()?)
 }

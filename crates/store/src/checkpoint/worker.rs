@@ -1,7 +1,12 @@
-//! The checkpoint thread. It writes checkpoints on request, and sweeps and compacts in between.
+//! The checkpoint thread, which is the only writer of the state database while the store is open.
+//!
+//! Requests (checkpoint, rollback, backup) take priority. Between them the thread does maintenance in bounded
+//! steps: sweeps, chunk compaction, blob garbage collection and compaction of the database itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bbq_types::{QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
@@ -9,56 +14,51 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
 
-use super::cleaner::Cleaner;
-use super::holds::Holds;
+use super::blob_gc::BlobGc;
+use super::chunk_compactor::ChunkCompactor;
 use super::plan::{self, Plan};
-use super::recycler::SegmentRecycler;
-use super::thinner::Thinner;
-use super::{CheckpointOrder, Job, Stop, merge, pack};
-use crate::backup::{Backup, BackupRequest};
-use crate::body_writer::BodyWriter;
-use crate::codec::length;
-use crate::current::Current;
-use crate::env::turn;
-use crate::error::with_advice;
-use crate::guard::guarded;
-use crate::journal::{Alarm, Progress};
-use crate::overlay::{LaneOverlay, Overlay};
-use crate::state::State;
-use crate::sweep::{self, Sweep};
-use crate::{ReadError, StoreEvent, StoreOptions, compaction, keys, recovery, remembered};
+use super::{CheckpointError, CheckpointJob, CheckpointRequest};
+use crate::backup::{Backup, BackupRequest, PinGuard};
+use crate::encoding::{rows, to_u64, to_usize};
+use crate::env::{Disk, yield_point};
+use crate::error::{catch_panic, with_advice};
+use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
+use crate::memtable::{Memtable, SubQueueChanges};
+use crate::state::blob_writer::BlobWriter;
+use crate::state::sweep::{self, Sweep};
+use crate::state::{SharedStateDb, StateDb, compaction, deduplication, recovery};
+use crate::{ReadError, StoreEvent, StoreOptions};
 
-/// Ids that are forgotten which a checkpoint removes of each queue, at least.
-const REMOVED_IDS: usize = 50_000;
-/// How often to look whether a backup is still being read, when there is something to sweep behind it.
-const HELD_PAUSE: Duration = Duration::from_secs(1);
-/// How often an idle store tries to give room back, while that is urgent or was put off.
-const LOW_PAUSE: Duration = Duration::from_secs(2);
+/// Minimum per-queue budget for removing expired deduplication ids after a checkpoint.
+const ID_REMOVAL_BUDGET: usize = 50_000;
+/// Poll interval while maintenance is waiting for a backup to finish.
+const PINNED_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Poll interval while disk space is low or free segments are waiting to expire.
+const LOW_DISK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct CheckpointWorker {
-    state: Arc<State>,
-    /// The same, for those who read.
-    current: Arc<Current>,
+    state: Arc<StateDb>,
+    /// The readers' handle to `state`.
+    shared: Arc<SharedStateDb>,
     options: StoreOptions,
-    /// When it was last seen whether compacting is worth it.
-    looked: Instant,
-    /// The next look was put off. It takes place even if nothing else happens.
-    is_look_owed: bool,
-    /// The last copy that was given up.
-    useless: Option<compaction::Useless>,
+    /// When the need for a database compaction was last checked.
+    last_compaction_check: Instant,
+    /// A compaction check was skipped, so the thread must wake up for it even when idle.
+    compaction_check_pending: bool,
+    failed_copy: Option<compaction::FailedCopy>,
     recycler: SegmentRecycler,
     sweeps: Vec<Sweep>,
-    thinner: Thinner,
+    chunk_compactor: ChunkCompactor,
     progress: Progress,
     events: UnboundedSender<StoreEvent>,
-    /// Orders that came while a checkpoint waited for the journal.
-    postponed: VecDeque<CheckpointOrder>,
-    holds: Holds,
+    /// Requests that arrived while a checkpoint was waiting for the journal.
+    postponed: VecDeque<CheckpointRequest>,
+    pins: Pins,
 }
 
 impl CheckpointWorker {
     pub(super) fn new(
-        (state, current): (Arc<State>, &Arc<Current>),
+        (state, shared): (Arc<StateDb>, &Arc<SharedStateDb>),
         recycler: SegmentRecycler,
         (sweeps, options): (Vec<Sweep>, &StoreOptions),
         progress: Progress,
@@ -66,172 +66,180 @@ impl CheckpointWorker {
     ) -> Self {
         Self {
             state,
-            current: Arc::clone(current),
+            shared: Arc::clone(shared),
             options: options.clone(),
-            looked: Instant::now(),
-            is_look_owed: false,
-            useless: None,
+            last_compaction_check: Instant::now(),
+            compaction_check_pending: false,
+            failed_copy: None,
             recycler,
             sweeps,
-            thinner: Thinner::default(),
+            chunk_compactor: ChunkCompactor::default(),
             progress,
             events,
             postponed: VecDeque::new(),
-            holds: Holds::default(),
+            pins: Pins::default(),
         }
     }
 
-    pub(super) async fn run(self, orders: UnboundedReceiver<CheckpointOrder>) {
+    pub(super) async fn run(self, requests: UnboundedReceiver<CheckpointRequest>) {
         let (progress, events, path) =
             (self.progress.clone(), self.events.clone(), self.state.path().to_owned());
-        let _alarm = Alarm { progress: progress.clone(), events: events.clone() };
-        match self.work(orders).await {
-            Ok(()) | Err(Stop::Journal) => {}
-            Err(Stop::Failed(why)) => {
+        let _guard = PanicGuard { progress: progress.clone(), events: events.clone() };
+        match self.work(requests).await {
+            Ok(()) | Err(CheckpointError::Journal) => {}
+            Err(CheckpointError::Failed(reason)) => {
                 progress.fail();
-                let what = with_advice(format!("checkpoint in {}: {why}", path.display()));
-                _ = events.send(StoreEvent::Failed { error: what });
+                let error = with_advice(format!("checkpoint in {}: {reason}", path.display()));
+                _ = events.send(StoreEvent::Failed { error });
             }
         }
     }
 
-    /// Until there is nothing more to do.
-    async fn work(mut self, mut orders: UnboundedReceiver<CheckpointOrder>) -> Result<(), Stop> {
-        let mut cleaner = Cleaner::start(&self.state)?;
+    /// Runs until the request channel closes or an error occurs.
+    async fn work(
+        mut self,
+        mut requests: UnboundedReceiver<CheckpointRequest>,
+    ) -> Result<(), CheckpointError> {
+        let mut blob_gc = BlobGc::start(&self.state)?;
         for row in &self.state.records {
-            self.thinner.note(&row.map_err(ReadError::from)?.0)?;
+            self.chunk_compactor.add_candidate(&row.map_err(ReadError::from)?.0)?;
         }
         loop {
             let next = match self.postponed.pop_front() {
-                Some(order) => Next::Order(order),
-                None => self.wait(&cleaner, &mut orders).await,
+                Some(request) => Action::Request(request),
+                None => self.next_action(&blob_gc, &mut requests).await,
             };
             match next {
-                Next::Order(CheckpointOrder::Checkpoint(job)) => {
-                    self.checkpoint(*job, &mut orders).await?;
-                    // Also while checkpoints and sweeps leave no pause.
-                    self.clean(&mut cleaner).await?;
+                Action::Request(CheckpointRequest::Checkpoint(job)) => {
+                    self.checkpoint(*job, &mut requests).await?;
+                    // Run a step here too, or back-to-back checkpoints would starve it.
+                    self.reclaim_space(&mut blob_gc).await?;
                 }
-                Next::Order(CheckpointOrder::GoBack) => self.go_back().await?,
-                Next::Order(CheckpointOrder::BackUp(order)) => self.back_up(order)?,
-                Next::Sweep => self.sweep().await?,
-                Next::Clean => self.clean(&mut cleaner).await?,
-                Next::Nothing => {}
-                Next::End => return self.recycler.finish(),
+                Action::Request(CheckpointRequest::RollBack) => self.roll_back().await?,
+                Action::Request(CheckpointRequest::BackUp(request)) => self.back_up(request)?,
+                Action::Sweep => self.sweep().await?,
+                Action::Maintain => self.reclaim_space(&mut blob_gc).await?,
+                Action::Poll => {}
+                Action::Exit => return self.recycler.finish(),
             }
             self.recycler.trim(&self.options)?;
-            cleaner.find_due(&self.state);
+            blob_gc.update_candidates(&self.state);
             self = self.compact()?;
         }
     }
 
-    /// Exchanges the state files for smaller ones if that is worth it, once in a while, when nothing in them is dead and nobody
-    /// reads a backup.
-    fn compact(mut self) -> Result<Self, Stop> {
-        if !self.sweeps.is_empty() || self.holds.are_held() {
+    /// Compacts the state database if a check is due, no sweep is pending and no backup is in progress.
+    fn compact(mut self) -> Result<Self, CheckpointError> {
+        if !self.sweeps.is_empty() || self.pins.has_backup() {
             return Ok(self);
         }
         let interval = Duration::from_millis(self.options.compaction_interval_ms);
-        let interval = if self.is_low() { interval.min(LOW_PAUSE) } else { interval };
-        self.is_look_owed = self.looked.elapsed() < interval;
-        if self.is_look_owed {
+        let interval = if self.is_disk_low() { interval.min(LOW_DISK_POLL_INTERVAL) } else { interval };
+        self.compaction_check_pending = self.last_compaction_check.elapsed() < interval;
+        if self.compaction_check_pending {
             return Ok(self);
         }
-        self.looked = Instant::now();
-        let done = compaction::while_running(&self.current, self.state, &self.options, &mut self.useless);
-        let (state, compacted) = done.map_err(|error| Stop::Failed(error.to_string()))?;
+        self.last_compaction_check = Instant::now();
+        let done = compaction::at_runtime(&self.shared, self.state, &self.options, &mut self.failed_copy);
+        let (state, compacted) = done.map_err(|error| CheckpointError::Failed(error.to_string()))?;
         if let Some(compacted) = compacted {
             _ = self.events.send(StoreEvent::Compacted(compacted));
         }
         Ok(Self { state, ..self })
     }
 
-    async fn wait(&self, cleaner: &Cleaner, orders: &mut UnboundedReceiver<CheckpointOrder>) -> Next {
-        let pause = match (self.sweeps.is_empty(), self.holds.are_held()) {
-            (true, _) if cleaner.is_due() || self.may_thin() => None,
-            (true, _) if self.thinner.is_due() => Some(HELD_PAUSE),
-            (true, _) if self.is_low() || cleaner.waits_for_room() || self.recycler.has_free_segments() => {
-                Some(LOW_PAUSE)
+    /// Waits for a request, or returns the next maintenance step if no request is queued.
+    async fn next_action(
+        &self,
+        blob_gc: &BlobGc,
+        requests: &mut UnboundedReceiver<CheckpointRequest>,
+    ) -> Action {
+        let timeout = match (self.sweeps.is_empty(), self.pins.has_backup()) {
+            (true, _) if blob_gc.is_due() || self.may_compact_chunks() => None,
+            (true, _) if self.chunk_compactor.is_due() => Some(PINNED_POLL_INTERVAL),
+            (true, _)
+                if self.is_disk_low()
+                    || blob_gc.is_waiting_for_space()
+                    || self.recycler.has_free_segments() =>
+            {
+                Some(LOW_DISK_POLL_INTERVAL)
             }
-            (true, _) if self.is_look_owed => {
+            (true, _) if self.compaction_check_pending => {
                 Some(Duration::from_millis(self.options.compaction_interval_ms))
             }
-            (true, _) => return orders.recv().await.map_or(Next::End, Next::Order),
-            (false, true) => Some(HELD_PAUSE),
+            (true, _) => return requests.recv().await.map_or(Action::Exit, Action::Request),
+            (false, true) => Some(PINNED_POLL_INTERVAL),
             (false, false) => None,
         };
-        if let Some(pause) = pause {
-            return match tokio::time::timeout(pause, orders.recv()).await {
-                Ok(Some(order)) => Next::Order(order),
-                Ok(None) => Next::End,
-                Err(_) => Next::Nothing,
+        if let Some(timeout) = timeout {
+            return match tokio::time::timeout(timeout, requests.recv()).await {
+                Ok(Some(request)) => Action::Request(request),
+                Ok(None) => Action::Exit,
+                Err(_) => Action::Poll,
             };
         }
-        match orders.try_recv() {
-            Ok(order) => Next::Order(order),
-            Err(TryRecvError::Empty) if self.sweeps.is_empty() => Next::Clean,
-            Err(TryRecvError::Empty) => Next::Sweep,
-            Err(TryRecvError::Disconnected) => Next::End,
+        match requests.try_recv() {
+            Ok(request) => Action::Request(request),
+            Err(TryRecvError::Empty) if self.sweeps.is_empty() => Action::Maintain,
+            Err(TryRecvError::Empty) => Action::Sweep,
+            Err(TryRecvError::Disconnected) => Action::Exit,
         }
     }
 
     /// Whether the disk is nearly full.
-    fn is_low(&self) -> bool {
-        let free = self.state.directory().and_then(|directory| directory.free());
-        free.is_some_and(|free| compaction::is_low(free, &self.options))
+    fn is_disk_low(&self) -> bool {
+        let free = self.state.directory().and_then(|directory| directory.free_bytes());
+        free.is_some_and(|free| compaction::is_disk_low(free, &self.options))
     }
 
-    /// Begins a backup of the latest checkpoint. If that fails, the checkpoint stands.
-    fn back_up(&mut self, order: BackupRequest) -> Result<(), Stop> {
-        let BackupRequest {
-            data_pin: hold,
-            journal_pin: journal,
-            created_at: made_at,
-            messages_bytes,
-            reply,
-        } = order;
+    /// Starts a backup of the last checkpoint. A failure to start it only goes to the requester.
+    fn back_up(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
+        let BackupRequest { data_pin, journal_pin, created_at, messages_bytes, reply } = request;
         let (applied, _) = self.state.applied()?;
-        self.holds.add(&hold, journal.as_ref(), applied.index);
-        // The caller may have gone; then the backup goes too.
-        let _ = reply.send(Backup::begin(self.state.clone(), applied, made_at, messages_bytes, hold));
+        self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
+        // If the requester is gone, the backup is dropped and releases its pin.
+        let _ = reply.send(Backup::begin(self.state.clone(), applied, created_at, messages_bytes, data_pin));
         Ok(())
     }
 
-    /// Waits until entry `index` is on disk and can't be cut off: false if that will never be. Another node may need a backup before
-    /// the cluster can agree on anything, so those are made meanwhile.
-    async fn settled(
+    /// Waits until entry `index` is durable and committed. Returns false if the journal fails, closes or is
+    /// truncated first.
+    ///
+    /// Serves backup requests meanwhile: the entry may not commit until a follower has received a snapshot.
+    async fn wait_for_commit(
         &mut self,
-        (index, cuts): (u64, u64),
-        orders: &mut UnboundedReceiver<CheckpointOrder>,
-    ) -> Result<bool, Stop> {
+        (index, truncations): (u64, u64),
+        requests: &mut UnboundedReceiver<CheckpointRequest>,
+    ) -> Result<bool, CheckpointError> {
         let progress = self.progress.clone();
-        let mut settled = std::pin::pin!(progress.wait(index, cuts));
+        let mut committed = std::pin::pin!(progress.wait(index, truncations));
         loop {
             tokio::select! {
                 biased;
-                settled = &mut settled => return Ok(settled),
-                Some(order) = orders.recv() => match order {
-                    CheckpointOrder::BackUp(order) => self.back_up(order)?,
-                    CheckpointOrder::Checkpoint(_) | CheckpointOrder::GoBack => self.postponed.push_back(order),
+                committed = &mut committed => return Ok(committed),
+                Some(request) = requests.recv() => match request {
+                    CheckpointRequest::BackUp(request) => self.back_up(request)?,
+                    CheckpointRequest::Checkpoint(_) | CheckpointRequest::RollBack => {
+                        self.postponed.push_back(request);
+                    }
                 },
             }
         }
     }
 
-    /// Removes the journal up to a checkpoint, but for what other nodes may need.
-    fn purge_journal(&mut self, applied: u64) -> Result<(), Stop> {
-        // A disk without room would end this node; the others can get another copy.
-        let needed = self.holds.journal_from().filter(|_| !self.is_low());
+    /// Purges the journal up to index `applied`, except for pinned entries.
+    fn purge_journal(&mut self, applied: u64) -> Result<(), CheckpointError> {
+        // Ignore pins when disk space is low. A full disk stops this node; a follower can get a new snapshot.
+        let needed = self.pins.pinned_journal_index().filter(|_| !self.is_disk_low());
         self.recycler.purge(needed.map_or(applied, |needed| needed.min(applied)), &self.options)
     }
 
-    /// Lets others go first where what comes next shows.
-    async fn turn(&self) {
-        turn(&self.state.threads).await;
+    async fn yield_point(&self) {
+        yield_point(&self.state.threads).await;
     }
 
-    async fn sweep(&mut self) -> Result<(), Stop> {
-        self.turn().await;
+    async fn sweep(&mut self) -> Result<(), CheckpointError> {
+        self.yield_point().await;
         if let Some(sweep) = self.sweeps.last_mut()
             && sweep::step(&self.state, sweep)?
         {
@@ -240,23 +248,25 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    fn may_thin(&self) -> bool {
-        self.thinner.is_due() && !self.holds.are_held() && Thinner::has_room(&self.state, &self.options)
+    fn may_compact_chunks(&self) -> bool {
+        self.chunk_compactor.is_due()
+            && !self.pins.has_backup()
+            && ChunkCompactor::has_space(&self.state, &self.options)
     }
 
-    async fn clean(&mut self, cleaner: &mut Cleaner) -> Result<(), Stop> {
-        if self.may_thin() {
-            self.turn().await;
-            self.thinner.step(&self.state, &self.options)?;
+    async fn reclaim_space(&mut self, blob_gc: &mut BlobGc) -> Result<(), CheckpointError> {
+        if self.may_compact_chunks() {
+            self.yield_point().await;
+            self.chunk_compactor.step(&self.state, &self.options)?;
         }
-        self.turn().await;
-        Ok(cleaner.step(&self.state, &self.options)?)
+        self.yield_point().await;
+        Ok(blob_gc.step(&self.state, &self.options)?)
     }
 
-    /// Reads the latest checkpoint again, as a start does.
-    async fn go_back(&mut self) -> Result<(), Stop> {
-        self.turn().await;
-        let (recovered, sweeps) = guarded(|| recovery::recover(&self.state))?;
+    /// Reloads the last checkpoint, as at startup.
+    async fn roll_back(&mut self) -> Result<(), CheckpointError> {
+        self.yield_point().await;
+        let (recovered, sweeps) = catch_panic(|| recovery::recover(&self.state))?;
         self.sweeps = sweeps;
         _ = self.events.send(StoreEvent::RolledBack(Arc::new(recovered)));
         Ok(())
@@ -264,58 +274,68 @@ impl CheckpointWorker {
 
     async fn checkpoint(
         &mut self,
-        job: Job,
-        orders: &mut UnboundedReceiver<CheckpointOrder>,
-    ) -> Result<(), Stop> {
+        job: CheckpointJob,
+        requests: &mut UnboundedReceiver<CheckpointRequest>,
+    ) -> Result<(), CheckpointError> {
         let started = Instant::now();
-        let Job { applied, cuts, engine, overlay, dirty, backup } = job;
-        let mut plan = Plan::of(&self.state, &dirty)?;
+        let CheckpointJob { applied, truncations, engine, memtable, dirty, backup } = job;
+        let mut plan = Plan::new(&self.state, &dirty)?;
         let dirty = dirty.queues;
-        let mut packer = pack::Packer::new(BodyWriter::new(&self.state, self.options.body_file_bytes()));
-        let changed = overlay.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
+        let mut packer = plan::Packer::new(BlobWriter::new(&self.state, self.options.blob_file_bytes()));
+        let changed =
+            memtable.sub_queues.keys().map(|sub_queue| sub_queue.queue).chain(dirty.keys().copied());
         for id in changed.collect::<BTreeSet<_>>() {
-            self.turn().await;
-            self.queue(id, &overlay, dirty.get(&id), &mut packer, &mut plan)?;
+            self.yield_point().await;
+            self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan)?;
         }
-        for &id in &overlay.deleted {
+        for &id in &memtable.deleted {
             if self.state.queue(id)?.is_some() {
-                plan.queues.push((keys::queue(id).to_vec(), None));
+                plan.queues.push((rows::queue_key(id).to_vec(), None));
                 sweep::add(&mut plan.sweeps, Sweep::all_of(id));
             }
         }
-        remembered::write(&self.state, overlay.ids.iter())?;
-        remembered::change(&self.state, overlay.ids.iter(), dirty.values(), &mut plan.sums)?;
+        deduplication::write(&self.state, memtable.ids.iter())?;
+        deduplication::update_checksums(
+            &self.state,
+            memtable.ids.iter(),
+            dirty.values(),
+            &mut plan.checksums,
+        )?;
         let packed = packer.finish()?;
-        let removed = length(plan.dead.len());
-        // The state must never be ahead of the journal: what is not on disk there, or may still be cut off, may be taken back.
-        if !self.settled((applied.index, cuts), orders).await? {
-            // Data written ahead of the transaction is removed when the previous checkpoint is read again.
-            return if self.progress.cuts() == cuts { Err(Stop::Journal) } else { Ok(()) };
+        let removed = to_u64(plan.dead.len());
+        // The checkpoint must not include an entry that a crash or a truncation could still remove.
+        if !self.wait_for_commit((applied.index, truncations), requests).await? {
+            // After a truncation, the rollback removes the chunks that were written ahead.
+            return if self.progress.truncations() == truncations {
+                Err(CheckpointError::Journal)
+            } else {
+                Ok(())
+            };
         }
-        // Not before: a backup may have begun meanwhile, which needs what is dead now.
-        plan.bound(self.holds.are_held());
-        // Rows of one key are one sweep, old or new.
+        // Decide only now: a backup that started during the wait still needs the dead chunks.
+        plan.defer_removals(self.pins.has_backup());
+        // Merge with pending sweeps, because sweeps with the same key share a row.
         let mut sweeps = self.sweeps.clone();
         for sweep in std::mem::take(&mut plan.sweeps) {
             sweep::add(&mut sweeps, sweep);
         }
         plan.sweeps.clone_from(&sweeps);
         self.state.drain()?;
-        self.turn().await;
+        self.yield_point().await;
         plan::commit(&self.state, applied, engine, &plan)?;
         self.sweeps = sweeps;
-        self.turn().await;
-        let blobs = self.state.persist()?;
+        self.yield_point().await;
+        let sled_blobs = self.state.persist()?;
         let mut written = plan.records.iter().filter(|(_, record)| record.is_some());
-        written.try_for_each(|(key, _)| self.thinner.note(key))?;
-        self.turn().await;
-        self.tidy(&overlay, &dirty)?;
-        self.turn().await;
+        written.try_for_each(|(key, _)| self.chunk_compactor.add_candidate(key))?;
+        self.yield_point().await;
+        self.remove_expired_ids(&memtable, &dirty)?;
+        self.yield_point().await;
         self.purge_journal(applied.index)?;
-        if let Some(order) = backup {
-            self.back_up(order)?;
+        if let Some(request) = backup {
+            self.back_up(request)?;
         }
-        let pack::Packed { messages, bytes, chunks } = packed;
+        let plan::Packed { messages, bytes, chunks } = packed;
         let took = started.elapsed();
         _ = self.events.send(StoreEvent::Checkpointed {
             applied,
@@ -324,62 +344,160 @@ impl CheckpointWorker {
             messages,
             chunks,
             removed,
-            sled_blobs: blobs,
+            sled_blobs,
         });
         Ok(())
     }
 
-    /// Removes ids that are forgotten: at least twice as many as were written, so that they don't pile up. Should it not come to
-    /// that, the next start does it.
-    fn tidy(&self, overlay: &Overlay, dirty: &BTreeMap<QueueId, QueueRecord>) -> Result<(), Stop> {
+    /// Removes expired deduplication ids, up to twice as many as were just written so that they cannot
+    /// accumulate. Startup removes any that remain.
+    fn remove_expired_ids(
+        &self,
+        memtable: &Memtable,
+        dirty: &BTreeMap<QueueId, QueueRecord>,
+    ) -> Result<(), CheckpointError> {
         if self.state.ids.is_empty() {
             return Ok(());
         }
-        let most = REMOVED_IDS.max(2 * overlay.ids.len());
-        for &id in &overlay.deleted {
-            remembered::remove_before(&self.state, id, Sequence(u64::MAX), most)?;
+        let max_rows = ID_REMOVAL_BUDGET.max(2 * memtable.ids.len());
+        for &id in &memtable.deleted {
+            deduplication::remove_before(&self.state, id, Sequence(u64::MAX), max_rows)?;
         }
         for record in dirty.values() {
-            remembered::remove_before(&self.state, record.id, record.deduplication_start, most)?;
+            deduplication::remove_before(&self.state, record.id, record.deduplication_start, max_rows)?;
         }
         Ok(())
     }
 
-    fn queue(
+    /// Plans the writes for all sub-queues of one queue. `record` is its new row, if that changed.
+    fn plan_queue(
         &self,
         id: QueueId,
-        overlay: &Overlay,
+        memtable: &Memtable,
         record: Option<&QueueRecord>,
-        packer: &mut pack::Packer<'_>,
+        packer: &mut plan::Packer<'_>,
         plan: &mut Plan,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), CheckpointError> {
         let stored = self.state.queue(id)?;
         let Some(record) = record.or(stored.as_ref()) else {
-            return Err(Stop::Failed(format!("queue {} has changes but no record", id.0)));
+            return Err(CheckpointError::Failed(format!("queue {} has changes but no record", id.0)));
         };
-        let nothing = LaneOverlay::default();
+        let no_changes = SubQueueChanges::default();
         for sub_queue in SubQueue::all() {
             let id = SubQueueId::new(id, sub_queue);
-            let changes = overlay.sub_queues.get(&id).unwrap_or(&nothing);
+            let changes = memtable.sub_queues.get(&id).unwrap_or(&no_changes);
             if changes.stored_last.is_some_and(|last| last >= record.next_sequence) {
                 let next = record.next_sequence;
-                let what = format!("queue {} has messages past its next sequence {next}", id.queue.0);
-                return Err(Stop::Failed(what));
+                let error = format!("queue {} has messages past its next sequence {next}", id.queue.0);
+                return Err(CheckpointError::Failed(error));
             }
             let old = stored
                 .as_ref()
-                .map_or(merge::LaneBounds::default(), |old| merge::LaneBounds::of(old, sub_queue));
-            pack::sub_queue(packer, plan, id, changes, old.next)?;
-            merge::sub_queue(&self.state, plan, id, changes, old, merge::LaneBounds::of(record, sub_queue))?;
+                .map_or(plan::SubQueueBounds::default(), |old| plan::SubQueueBounds::of(old, sub_queue));
+            plan::pack_new_messages(packer, plan, id, changes, old.next)?;
+            plan::merge_changes(
+                &self.state,
+                plan,
+                id,
+                changes,
+                old,
+                plan::SubQueueBounds::of(record, sub_queue),
+            )?;
         }
         Ok(())
     }
 }
 
-enum Next {
-    Order(CheckpointOrder),
+enum Action {
+    Request(CheckpointRequest),
     Sweep,
-    Clean,
-    Nothing,
-    End,
+    Maintain,
+    Poll,
+    Exit,
+}
+
+/// The data that backups and Raft snapshots in progress have pinned against removal.
+#[derive(Debug, Default)]
+pub(super) struct Pins {
+    /// While any of these is alive, no chunk is removed or rewritten.
+    backups: Vec<Weak<()>>,
+    /// While one of these is alive, the journal is kept from the paired index onwards.
+    journals: Vec<(Weak<()>, u64)>,
+}
+
+impl Pins {
+    /// Registers the pins of a backup of the checkpoint at index `entry`.
+    pub(super) fn add(&mut self, backup: &PinGuard, journal: Option<&PinGuard>, entry: u64) {
+        self.backups.retain(|pin| pin.strong_count() > 0);
+        self.backups.push(Arc::downgrade(backup));
+        self.journals.extend(journal.map(|pin| (Arc::downgrade(pin), entry)));
+    }
+
+    pub(super) fn has_backup(&self) -> bool {
+        self.backups.iter().any(|pin| pin.strong_count() > 0)
+    }
+
+    /// The lowest pinned journal index.
+    pub(super) fn pinned_journal_index(&mut self) -> Option<u64> {
+        self.journals.retain(|(pin, _)| pin.strong_count() > 0);
+        self.journals.iter().map(|(_, from)| *from).min()
+    }
+}
+
+/// Removes journal segments that a checkpoint covers, and decides how many of the files to keep for reuse.
+pub(crate) struct SegmentRecycler {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    progress: Progress,
+    free: FreeSegments,
+}
+
+impl SegmentRecycler {
+    pub(crate) fn new(disk: Arc<dyn Disk>, directory: PathBuf, journal: &Journal) -> Self {
+        Self { disk, directory, progress: journal.progress.clone(), free: journal.free.clone() }
+    }
+
+    /// Purges the journal up to index `applied`. A cluster node retains some segments for lagging followers.
+    pub(super) fn purge(&self, applied: u64, options: &StoreOptions) -> Result<(), CheckpointError> {
+        if self.progress.has_failed() {
+            return Err(CheckpointError::Journal);
+        }
+        let disk = &*self.disk;
+        let retained =
+            if self.progress.is_replicated() { options.retained_segments(disk, &self.directory) } else { 0 };
+        journal::purgeable(disk, &self.directory, (applied, retained), self.progress.newest())
+            .and_then(|segments| {
+                self.free.add(disk, &segments, options.segment_bytes, self.max_free_segments(options))
+            })
+            .map_err(|error| self.failed(&error))
+    }
+
+    pub(super) fn has_free_segments(&self) -> bool {
+        !self.free.is_empty()
+    }
+
+    pub(super) fn trim(&self, options: &StoreOptions) -> Result<(), CheckpointError> {
+        if self.has_free_segments() { self.trim_to(self.max_free_segments(options)) } else { Ok(()) }
+    }
+
+    pub(super) fn finish(&self) -> Result<(), CheckpointError> {
+        self.trim_to(0)
+    }
+
+    fn trim_to(&self, max_files: usize) -> Result<(), CheckpointError> {
+        if self.progress.has_failed() {
+            return Ok(());
+        }
+        self.free.trim(&*self.disk, max_files).map_err(|error| self.failed(&error))
+    }
+
+    /// Free segments may use at most a tenth of the free disk space.
+    fn max_free_segments(&self, options: &StoreOptions) -> usize {
+        let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
+        if compaction::is_disk_low(free, options) { 0 } else { to_usize(free / 10 / options.segment_bytes) }
+    }
+
+    fn failed(&self, error: &io::Error) -> CheckpointError {
+        CheckpointError::Failed(format!("removing from {}: {error}", self.directory.display()))
+    }
 }

@@ -1,72 +1,71 @@
-//! The host: what the store stands on. Files for the journal, rows for the state, threads for both.
+//! The store's interface to the outside world, like RocksDB's `Env`: files, a key-value store and threads.
 //!
-//! The real one is `OsEnv`: the operating system, sled and threads. A simulation brings its own, on which the power fails
-//! between any two steps and the order of events is drawn from a seed; everything above this line is the same code.
+//! Production uses the OS and sled. The deterministic simulation supplies its own implementations, which
+//! inject power losses and schedule tasks from a seed. The rest of the store is the same code in both.
 
-mod machine;
 #[cfg(any(test, feature = "test-util"))]
-mod watched;
+mod faulty;
+pub(crate) mod tree;
 
 use std::fmt::Debug;
+use std::fs::{self, File, OpenOptions};
 use std::future::poll_fn;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Bound;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 
-pub(super) use machine::OsEnv;
 #[cfg(any(test, feature = "test-util"))]
-pub use watched::{FaultyDisk, Operation};
+pub use faulty::{FaultyDisk, Operation};
+use rustix::fs::FallocateFlags;
 
-/// Something that runs beside the store's owner, to its end.
+/// A background task of the store.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Resolves when a blocking job is done, or with the reason why it failed.
 pub type JobFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// A host of somebody else's, to open a store on.
+/// A custom environment, for [`open_with_env`](crate::open_with_env).
 #[derive(Clone, Debug)]
 pub struct Env {
-    /// Where the journal's files go.
+    /// The file system for the journal and the blob files.
     pub disk: Arc<dyn Disk>,
-    /// The directory of the journal there.
+    /// The journal directory on `disk`.
     pub journal: PathBuf,
-    /// The directory of the body files there.
+    /// The blob file directory on `disk`.
     pub blobs: PathBuf,
-    /// Where the state's rows go.
+    /// Replaces sled.
     pub kv: Arc<dyn KvStore>,
     pub threads: Arc<dyn Threads>,
 }
 
-/// The file operations of the journal and the body files. What is not synced may be lost, in part and in any order.
+/// File system operations. On a power loss, unsynced changes may be lost partially and in any order.
 pub trait Disk: Debug + Send + Sync {
-    /// The files of a directory, in any order.
-    ///
-    /// # Errors
-    /// As of the operating system; so for all of them.
+    /// Lists the entries of a directory, in any order.
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
-    /// A whole file.
+    /// Reads a whole file.
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
-    /// A file from a place on, piece by piece.
+    /// Opens a file for reading at the offset `from`.
     fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>>;
-    /// Makes a file of these bytes, or replaces it. Not synced.
+    /// Creates or replaces a file with `bytes`. Does not fsync.
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()>;
-    /// Makes a file, or empties it, and opens it for writing.
+    /// Creates or truncates a file and opens it for writing.
     fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens a file for writing.
+    /// Opens an existing file for writing.
     fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Gives a file another name in its directory.
+    /// Renames a file within its directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, file: &Path) -> io::Result<()>;
-    /// Makes what is new in a directory last, and what is gone from it stay away.
+    /// Fsyncs a directory, which makes creations, renames and removals in it durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
-    /// How many bytes are free where a directory is.
+    /// The free bytes on the file system that holds `directory`.
     fn free_bytes(&self, directory: &Path) -> io::Result<u64>;
-    /// A number that nobody can guess.
+    /// An unpredictable salt for a new journal segment.
     fn salt(&self) -> u64 {
         rand::random()
     }
@@ -74,78 +73,172 @@ pub trait Disk: Debug + Send + Sync {
 
 /// A file that is open for writing.
 pub trait DiskFile: Debug + Send {
-    /// Writes all bytes at a place.
-    ///
-    /// # Errors
-    /// As of the operating system; so for all of them.
+    /// Writes all of `bytes` at the offset `at`.
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
-    /// Makes its bytes last.
+    /// Like `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
-    /// Makes its bytes and its length last.
+    /// Like `fsync`.
     fn sync_all(&self) -> io::Result<()>;
-    /// Cuts it off, or fills it up with zeros.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
-    /// Its length.
+    /// The file size in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Allocates so many bytes, where that can be done.
+    /// Preallocates the first `bytes` bytes, if the file system supports it.
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 }
 
-/// A change of one row.
+/// One write in a [`KvStore::write_batch`].
 #[derive(Clone, Debug)]
 pub struct RowChange {
     pub tree: &'static str,
     pub key: Vec<u8>,
-    /// Its new value; none removes it.
+    /// The new value, or `None` to delete the key.
     pub value: Option<Vec<u8>>,
 }
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// Bytes that are written, read once, and gone when they are dropped.
+/// A temporary file that is deleted on drop.
 pub trait Spool: Read + Write + Seek + Send {}
 
 impl<T: Read + Write + Seek + Send> Spool for T {}
 
-/// Sorted rows in named trees. A power cut leaves what was persisted, and some of the first changes after that.
+/// An ordered key-value store with named trees. After a power loss it holds everything up to the last
+/// `persist`, plus some prefix of the later batches.
 pub trait KvStore: Debug + Send + Sync {
-    /// A value.
+    /// The value of `key`, if there is one.
     fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>>;
     /// The first row within bounds.
     fn first(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row>;
     /// The last row within bounds.
     fn last(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Option<Row>;
-    /// Carries out all changes or none.
+    /// Applies all changes atomically.
     ///
     /// # Errors
-    /// As of the operating system; so for all of them. Then it is not known what is there, and nothing may be written any more.
+    /// After an I/O error the contents are unknown, and the caller must not write again.
     fn write_batch(&self, changes: Vec<RowChange>) -> io::Result<()>;
-    /// Lets what was written reach the operating system.
+    /// Hands buffered writes to the OS.
     fn flush(&self) -> io::Result<()>;
-    /// Makes everything so far last.
+    /// Makes all earlier writes durable.
     fn persist(&self) -> io::Result<()>;
-    /// Room for what is copied aside. A failure there is nobody's but the copy's.
+    /// Creates a temporary file for a backup. Errors on it fail only that backup.
     fn spool(&self) -> io::Result<Box<dyn Spool>>;
 }
 
 /// Runs the store's background tasks and blocking jobs.
 pub trait Threads: Debug + Send + Sync {
-    /// Runs a task. If it has a thread of its own, whoever drops the store waits for that.
+    /// Starts a task. Returns a handle if it runs on its own thread, which the store joins on drop.
     ///
     /// # Errors
-    /// There are no more threads.
+    /// Fails if the thread cannot be created.
     fn spawn(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>>;
-    /// Begins a job that may block; what it returns need not be waited for.
+    /// Starts a blocking job. The job runs even if the returned future is dropped.
     fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture;
-    /// Asked before each step of a task that others can see: pending lets others go first. A thread of its own never waits here.
+    /// Polled before each externally visible step of a task. A simulation returns `Pending` to interleave
+    /// tasks; real threads are always ready.
     fn poll_yield(&self, cx: &mut Context<'_>) -> Poll<()> {
         let _ = cx;
         Poll::Ready(())
     }
 }
 
-/// Waits for a task's turn, see `Threads::poll_yield`. Cancel safe.
-pub(super) async fn turn(threads: &Arc<dyn Threads>) {
+/// A point at which a simulation may switch tasks; see `Threads::poll_yield`. Cancel safe.
+pub(crate) async fn yield_point(threads: &Arc<dyn Threads>) {
     poll_fn(|cx| threads.poll_yield(cx)).await;
+}
+
+/// The production `Disk` and `Threads`: the OS file system, and one OS thread per task.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OsEnv;
+
+impl Disk for OsEnv {
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
+    }
+
+    fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
+        fs::read(file)
+    }
+
+    fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>> {
+        let mut file = File::open(file)?;
+        file.seek(SeekFrom::Start(from))?;
+        Ok(Box::new(file))
+    }
+
+    fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
+        fs::write(file, bytes)
+    }
+
+    fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        let file = OpenOptions::new().write(true).create(true).truncate(true).open(file)?;
+        Ok(Box::new(file))
+    }
+
+    fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(OpenOptions::new().write(true).open(file)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, file: &Path) -> io::Result<()> {
+        fs::remove_file(file)
+    }
+
+    fn sync_directory(&self, directory: &Path) -> io::Result<()> {
+        File::open(directory)?.sync_all()
+    }
+
+    fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
+        let disk = rustix::fs::statvfs(directory)?;
+        // Some file systems report a size of 0. Treat those as unlimited.
+        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+    }
+}
+
+impl DiskFile for File {
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        FileExt::write_all_at(self, bytes, at)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        File::sync_data(self)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        File::sync_all(self)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        File::set_len(self, bytes)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        match rustix::fs::fallocate(self, FallocateFlags::empty(), 0, bytes) {
+            Ok(()) => Ok(()),
+            // Without fallocate support, the file grows as it is written.
+            Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl Threads for OsEnv {
+    fn spawn(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let thread = std::thread::Builder::new().name(name.to_owned());
+        thread.spawn(move || runtime.block_on(task)).map(Some)
+    }
+
+    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
+        let handle = tokio::task::spawn_blocking(job);
+        Box::pin(async move { handle.await.map_err(|failed| format!("the blocking read failed: {failed}")) })
+    }
 }

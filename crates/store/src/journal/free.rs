@@ -1,9 +1,8 @@
-//! Free segments: files that a checkpoint made needless, kept for the next entries.
+//! Recycling of journal segment files. Overwriting a file is faster than filling a new one, and deleting a
+//! large file can stall all writes to the disk.
 //!
-//! Overwriting a file takes less time than filling a new one. Deleting one can stop all writes of a disk for a moment.
-//!
-//! A file is overwritten only after its old name is gone from the disk. A start removes all free files: after a power cut, a free name
-//! and a segment's name may mean the same file.
+//! Invariant: a file is overwritten only after the removal of its segment name is durable. Startup deletes
+//! all `.free` files, because after a power loss such a name and a segment name may refer to the same inode.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,10 +15,11 @@ use tokio::time::Instant;
 use crate::env::Disk;
 
 const EXTENSION: &str = "free";
-/// A journal that needs no new segment for this long gains nothing from a free one.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+/// Free files are deleted after this long: a journal that needs segments so rarely gains nothing from them.
+const FREE_FILE_TTL: Duration = Duration::from_secs(10);
 
-/// The oldest comes first. The checkpoint thread adds files, and the journal thread takes them.
+/// The files available for reuse, oldest first. The checkpoint thread adds them and the journal thread takes
+/// them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FreeSegments(Arc<Mutex<VecDeque<(PathBuf, Instant)>>>);
 
@@ -28,37 +28,38 @@ pub(crate) fn is_free_segment(path: &Path) -> bool {
 }
 
 impl FreeSegments {
-    /// Takes segments out of the journal. Keeps up to `most` files of exactly `segment_bytes`, and removes the others.
+    /// Removes `segments` from the journal. Keeps files of exactly `segment_bytes` for reuse, up to
+    /// `max_files` in total, and deletes the rest.
     pub(crate) fn add(
         &self,
         disk: &dyn Disk,
         segments: &[PathBuf],
         segment_bytes: u64,
-        most: usize,
+        max_files: usize,
     ) -> io::Result<()> {
         for segment in segments {
-            let is_wanted = self.files().len() < most;
+            let is_wanted = self.files().len() < max_files;
             let is_kept = is_wanted && disk.open(segment)?.length()? == segment_bytes;
             let free = segment.with_extension(EXTENSION);
             if is_kept { disk.rename(segment, &free) } else { disk.remove(segment) }?;
-            // After each one, or a power cut leaves a gap among the segments that other nodes read.
+            // Sync after each one, or a power loss could leave a gap in the segments that followers read.
             disk.sync_directory(segment.parent().unwrap_or(Path::new(".")))?;
             self.files().extend(is_kept.then(|| (free, Instant::now())));
         }
         Ok(())
     }
 
-    /// The newest, so that a surplus grows old.
+    /// Takes the newest file, so that surplus files age and expire.
     pub(super) fn take(&self) -> Option<PathBuf> {
         self.files().pop_back().map(|(free, _)| free)
     }
 
-    /// Removes the files that are old, or more than `most`.
-    pub(crate) fn trim(&self, disk: &dyn Disk, most: usize) -> io::Result<()> {
+    /// Deletes the files that have expired or exceed `max_files`.
+    pub(crate) fn trim(&self, disk: &dyn Disk, max_files: usize) -> io::Result<()> {
         let surplus = || {
             let mut files = self.files();
-            let are_too_many = files.len() > most;
-            files.pop_front_if(|(_, since)| are_too_many || since.elapsed() >= KEPT_FOR)
+            let are_too_many = files.len() > max_files;
+            files.pop_front_if(|(_, since)| are_too_many || since.elapsed() >= FREE_FILE_TTL)
         };
         std::iter::from_fn(surplus).try_for_each(|(free, _)| disk.remove(&free))
     }

@@ -1,22 +1,20 @@
-//! The journal: every entry, in order, on disk before anything that follows from it leaves.
+//! The journal: the write-ahead log, which is also the Raft log. It treats entries as opaque bytes.
 //!
-//! It never knows what an entry means, nor what became of it: that is the state's part.
+//! `Journal` is the owner's non-blocking handle. A background thread (`writer`) appends entries to segment
+//! files (`segment`) with group commit, and reports progress as `StoreEvent`s. `scan` decides what survives a
+//! crash.
 //!
-//! Files are segments of records. A thread writes and syncs them; segments that a checkpoint made needless are reused or
-//! removed. Opening works after any power cut: see `scan` for what counts then.
+//! Invariant: indexes are consecutive and terms never decrease.
 
-pub(super) mod charter;
 mod free;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
-mod looks;
-mod opening;
-mod progress;
-mod record;
+mod inspect;
+pub(super) mod raft_state;
+mod recovery;
 mod replay;
 mod scan;
 mod segment;
-mod votes;
 mod writer;
 
 use std::io;
@@ -26,48 +24,48 @@ use std::thread::JoinHandle;
 
 use bbq_types::LogId;
 use bytes::Bytes;
-pub use charter::ClusterConfigFile;
-pub(super) use free::{FreeSegments, is_free_segment};
-pub use looks::JournalSummary;
-pub(super) use looks::{Survey, summarize, survey};
-pub(super) use opening::{OpenedJournal, begin, found, open};
-pub(super) use progress::Progress;
+pub(crate) use free::{FreeSegments, is_free_segment};
+pub use inspect::JournalSummary;
+pub(crate) use inspect::{JournalScan, summarize, verify};
+pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
+pub(crate) use recovery::{OpenedJournal, create_after, init_raft_state, open};
 pub use replay::{Records, Replay, ReplayEntry};
-pub(super) use segment::purgeable;
+pub(crate) use segment::purgeable;
 use tokio::sync::mpsc::UnboundedSender;
-pub use votes::{Vote, VoteFile};
-pub(super) use writer::Alarm;
-use writer::JournalOrder;
+use writer::WriterCommand;
+pub(crate) use writer::{PanicGuard, Progress};
 
-use super::codec::length;
-use super::env::Disk;
-use super::{EntryBuilder, NotifyOn, StoreEvent};
+use crate::encoding::to_u64;
+use crate::env::Disk;
+use crate::{EntryBuilder, NotifyOn, StoreEvent};
 
-/// The files that a cluster node needs besides the segments.
-pub(super) const NODE_FILES: [&str; 3] = [votes::FILE, charter::FILES[0], charter::FILES[1]];
+/// The files in the journal directory that hold a node's Raft state.
+pub(crate) const RAFT_STATE_FILES: [&str; 3] =
+    [raft_state::VOTE_FILE, raft_state::CONFIG_FILES[0], raft_state::CONFIG_FILES[1]];
 
-/// The journal. It has one owner, who says which entry comes next and learns how far it is; its calls never block, but for reading.
+/// The handle through which the owner appends entries and tracks their durability. Only `read` and `replay`
+/// block.
 ///
-/// Dropping it waits until the entries that it took are on disk.
+/// Dropping it waits until all appended entries are durable.
 #[derive(Debug)]
 pub struct Journal {
-    orders: Option<UnboundedSender<JournalOrder>>,
+    commands: Option<UnboundedSender<WriterCommand>>,
     thread: Option<JoinHandle<()>>,
     reader: JournalReader,
     first: u64,
-    pub(super) progress: Progress,
-    pub(super) free: FreeSegments,
+    pub(crate) progress: Progress,
+    pub(crate) free: FreeSegments,
     last: LogId,
     written: u64,
     durable: u64,
-    /// Up to which entry nothing can be cut off any more, if somebody else says so.
+    /// The Raft commit index. `None` on a standalone node, where every durable entry is committed.
     committed: Option<u64>,
-    /// How many cuts are under way. What is reported until then is of the time before.
-    cutting: u32,
+    /// The number of pending truncations. While nonzero, progress events refer to removed entries.
+    pending_truncations: u32,
     torn: Option<TornTail>,
 }
 
-/// Reads what is in a journal, for those who do not own it.
+/// Read access to the journal directory that does not borrow the [`Journal`].
 #[derive(Clone, Debug)]
 pub struct JournalReader {
     disk: Arc<dyn Disk>,
@@ -75,139 +73,150 @@ pub struct JournalReader {
 }
 
 impl JournalReader {
-    /// Entries from `from` on, before `until`, as they were written. All of them must be on disk. Blocking.
+    /// Reads the encoded entries `from..until`, which must all be durable. Blocking.
     ///
     /// # Errors
-    /// If the first of them is not there any more, or the disk refuses.
+    /// `NotFound` if entry `from` has been purged, or an I/O error.
     pub fn read(&self, from: u64, until: u64) -> io::Result<Records> {
-        Records::of(Arc::clone(&self.disk), &self.directory, from, until)
+        Records::open(Arc::clone(&self.disk), &self.directory, from, until)
     }
 
-    /// The entry before the first that is still there. Blocking.
+    /// The id of the entry just before the oldest retained one. Blocking.
     ///
     /// # Errors
-    /// If the disk refuses.
+    /// `NotFound` if the oldest segment is being created or recycled, or an I/O error.
     pub fn id_before_first(&self) -> io::Result<LogId> {
         let mut segments = segment::list(&*self.disk, &self.directory)?;
-        segment::take_cut(&mut segments);
-        let gone = || io::Error::new(io::ErrorKind::NotFound, "the journal is being made");
-        let (name, path) = segments.first().ok_or_else(gone)?;
+        segment::take_superseded(&mut segments);
+        let missing =
+            || io::Error::new(io::ErrorKind::NotFound, "the first journal segment is being replaced");
+        let (name, path) = segments.first().ok_or_else(missing)?;
         let header = segment::SegmentHeader::read(&*self.disk, path)?;
-        // The file may have been reused meanwhile.
-        let header = header.filter(|header| header.name == *name).ok_or_else(gone)?;
-        Ok(LogId { term: header.before, index: header.name.first - 1 })
+        // The file may have been recycled since it was listed.
+        let header = header.filter(|header| header.name == *name).ok_or_else(missing)?;
+        Ok(LogId { term: header.prev_term, index: header.name.first - 1 })
     }
 
-    /// Where the charter of this node's cluster is kept, and what it says, if there is one. Blocking.
+    /// Opens the cluster configuration file and returns its contents, if any. Blocking.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// `InvalidData` if both copies are corrupt, or an I/O error.
     pub fn open_cluster_config(&self) -> io::Result<(ClusterConfigFile, Option<Bytes>)> {
         ClusterConfigFile::open(&self.disk, &self.directory)
     }
 
-    /// Whom this node voted for. Blocking.
+    /// Opens or creates the vote file. Blocking.
     ///
     /// # Errors
-    /// If that can't be read.
+    /// `InvalidData` if both copies are corrupt, or an I/O error.
     pub fn open_vote_file(&self) -> io::Result<VoteFile> {
         VoteFile::open(&*self.disk, &self.directory)
     }
 }
 
-/// Bytes after the last whole entry of a journal that form no whole entry.
-/// After a power cut, they hold no confirmed entry. If the disk corrupted them, the entries that they held are lost.
+/// An incomplete write after the last complete entry, removed when the journal was opened.
+///
+/// After a power loss it holds no confirmed entry. If disk corruption caused it, its entries are lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: PathBuf,
-    /// Where it began there.
+    /// Its offset in `file`.
     pub offset: u64,
-    /// How much it was.
+    /// Its length.
     pub bytes: u64,
-    /// The last whole entry.
+    /// The index of the last complete entry.
     pub last_index: u64,
-    /// The file that keeps it.
+    /// The file that holds a copy of it.
     pub saved_to: PathBuf,
 }
 
 impl Journal {
-    /// Hands over the next entry, and says how many bytes it takes. The events say when it is durable and, if that is awaited, when it is
-    /// written. After a failure it goes nowhere.
+    /// Queues the next entry for writing and returns its size in the journal. Progress is reported through
+    /// the events that `notify_on` selects. After a journal failure the entry is discarded.
     ///
     /// # Panics
-    /// If it is not the next one: that is a mistake of the caller.
-    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: NotifyOn) -> u64 {
+    /// If `id` does not directly follow the last entry.
+    pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> u64 {
         assert!(id.index == self.last.index + 1 && id.term >= self.last.term, "{id} after {}", self.last);
         self.last = id;
         let record = entry.into_record();
-        let bytes = length(record.len());
-        self.order(JournalOrder::Append(writer::Append { id, record, awaited }));
+        let bytes = to_u64(record.len());
+        self.command(WriterCommand::Append(writer::Append { id, record, notify_on }));
         bytes
     }
 
-    /// Cuts it off behind `last`: what came after that never happened. Whoever carried it out has to begin anew, from a checkpoint and what
-    /// is left here. [`StoreEvent::Truncated`] says when that lasts; other entries may be appended at once.
+    /// Removes all entries after `last`. If any were applied, the caller must [roll
+    /// back](crate::Store::roll_back) and replay. New entries may be appended immediately;
+    /// [`StoreEvent::Truncated`] reports when the truncation is durable.
     ///
     /// # Panics
-    /// If `last` is not there, or something behind it can't be cut off any more: both are mistakes of the caller.
+    /// If `last` is beyond the end of the journal or below the commit index.
     pub fn truncate(&mut self, last: LogId) {
-        assert!(last <= self.last, "{last} is not there, the last is {}", self.last);
-        assert!(self.committed.is_none_or(|committed| committed <= last.index), "{last} is followed by more");
+        assert!(last <= self.last, "cannot truncate to {last}: the journal ends at {}", self.last);
+        assert!(
+            self.committed.is_none_or(|committed| committed <= last.index),
+            "cannot truncate to {last}: later entries are committed"
+        );
         self.last = last;
         self.written = self.written.min(last.index);
         self.durable = self.durable.min(last.index);
-        self.cutting += 1;
-        self.progress.cut(last.index);
-        self.order(JournalOrder::Cut(last));
+        self.pending_truncations += 1;
+        self.progress.truncate(last.index);
+        self.command(WriterCommand::Truncate(last));
     }
 
-    fn order(&self, order: JournalOrder) {
-        if let Some(orders) = &self.orders {
-            // After a failure nobody is there, and the owner has been told.
-            let _ = orders.send(order);
+    fn command(&self, command: WriterCommand) {
+        if let Some(commands) = &self.commands {
+            // If the thread has exited, it has already sent `StoreEvent::Failed`.
+            let _ = commands.send(command);
         }
     }
 
-    /// Others agree to all entries up to this one: they can't be cut off any more. From the first call on, being durable is not enough.
+    /// Advances the Raft commit index. After the first call, checkpoints wait for entries to be committed as
+    /// well as durable.
     pub fn commit(&mut self, index: u64) {
         self.committed = self.committed.max(Some(index));
         self.progress.commit(index);
     }
 
-    /// Entries from `from` on that are durable by now, as they were written. Blocking.
+    /// Reads the encoded entries from `from` up to the durable index. Blocking.
     ///
     /// # Errors
-    /// If the first of them is not there any more, or the disk refuses.
+    /// `NotFound` if entry `from` has been purged, or an I/O error.
     pub fn read(&self, from: u64) -> io::Result<Records> {
         self.reader.read(from, self.durable + 1)
     }
 
-    /// The same, to be applied again. Blocking.
+    /// Like [`Journal::read`], but decodes the entries. Blocking.
     ///
     /// # Errors
     /// As [`Journal::read`].
     pub fn replay(&self, from: u64) -> io::Result<Replay> {
-        self.read(from).map(Replay::of)
+        self.read(from).map(Replay::from_records)
     }
 
-    /// Whether a cut is under way.
+    /// Whether a truncation is not yet durable.
     #[must_use]
     pub fn is_truncating(&self) -> bool {
-        self.cutting > 0
+        self.pending_truncations > 0
     }
 
-    /// Takes note of what its thread reported.
+    /// Updates the written and durable indexes from an event.
     pub fn handle(&mut self, event: &StoreEvent) {
         match event {
             StoreEvent::Truncated { last } => {
-                self.cutting = self.cutting.saturating_sub(1);
-                // While another cut is under way, this index may be that of a newer entry.
-                if self.cutting == 0 {
+                self.pending_truncations = self.pending_truncations.saturating_sub(1);
+                // If another truncation is pending, this index may now belong to a different entry.
+                if self.pending_truncations == 0 {
                     (self.durable, self.written) = (last.index, last.index);
                 }
             }
-            StoreEvent::Written { index } if self.cutting == 0 => self.written = self.written.max(*index),
-            StoreEvent::Durable { index, .. } if self.cutting == 0 => self.durable = self.durable.max(*index),
+            StoreEvent::Written { index } if self.pending_truncations == 0 => {
+                self.written = self.written.max(*index)
+            }
+            StoreEvent::Durable { index, .. } if self.pending_truncations == 0 => {
+                self.durable = self.durable.max(*index)
+            }
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
             | StoreEvent::Checkpointed { .. }
@@ -218,13 +227,13 @@ impl Journal {
         }
     }
 
-    /// Reads what is in it, without it.
     #[must_use]
     pub fn reader(&self) -> JournalReader {
         self.reader.clone()
     }
 
-    /// The first entry that was there when it was opened, or the next, if there was none.
+    /// The index of the oldest retained entry when the journal was opened, or of the next entry if it was
+    /// empty.
     #[must_use]
     pub fn first_index(&self) -> u64 {
         self.first
@@ -236,25 +245,26 @@ impl Journal {
         self.last
     }
 
-    /// The last entry that survives a kill.
+    /// The index of the last entry that survives a process crash.
     #[must_use]
     pub fn written_index(&self) -> u64 {
         self.written
     }
 
-    /// The last entry that survives a power cut.
+    /// The index of the last entry that survives a power loss.
     #[must_use]
     pub fn durable_index(&self) -> u64 {
         self.durable
     }
 
-    /// The last entry that can't be cut off any more. What follows from later ones must not leave.
+    /// The commit index, or the durable index on a standalone node. The effects of later entries must not
+    /// become visible to clients.
     #[must_use]
     pub fn commit_index(&self) -> u64 {
         self.committed.unwrap_or(self.durable)
     }
 
-    /// The torn tail that opening the journal cut off and kept aside.
+    /// The torn tail that was removed when the journal was opened, if any.
     #[must_use]
     pub fn torn_tail(&self) -> Option<&TornTail> {
         self.torn.as_ref()
@@ -263,11 +273,11 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        self.orders = None;
+        self.commands = None;
         if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }
-        self.progress.end();
+        self.progress.close();
     }
 }
 

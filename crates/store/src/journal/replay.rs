@@ -1,4 +1,7 @@
-//! Reading entries, one at a time: those after a checkpoint when the store opens, and any that are still there later.
+//! Iterators over journal entries, for recovery and for replication.
+//!
+//! They hold one entry in memory at a time and verify each checksum. The writer may append and the checkpoint
+//! thread may recycle segments concurrently; a recycled segment is reported as `NotFound`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,47 +13,46 @@ use bbq_types::{Command, LogId, Timestamp};
 use bytes::Bytes;
 
 use super::scan::Segment;
-use super::{record, segment};
-use crate::codec::length;
+use super::segment;
+use crate::OpenError;
+use crate::encoding::{entry, to_u64};
 use crate::env::Disk;
-use crate::{OpenError, entry};
 
-/// An entry of the journal.
+/// A decoded journal entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayEntry {
-    /// Its place in the journal.
     pub id: LogId,
-    /// When it happened.
+    /// The engine time at which the commands apply.
     pub now: Timestamp,
     pub commands: Vec<Command>,
 }
 
 impl ReplayEntry {
-    /// Reads what the journal, or another node, has of an entry.
+    /// Decodes an entry read from the journal or received from another node.
     ///
     /// # Errors
-    /// If this program does not know what is in it.
+    /// `InvalidData` if the entry is malformed or uses an unknown command.
     pub fn decode(id: LogId, payload: &Bytes) -> io::Result<Self> {
         let decoded = entry::decode(payload).map(|(now, commands)| Self { id, now, commands });
         decoded.map_err(|malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.to_string()))
     }
 }
 
-/// The entries after the checkpoint, oldest first. Holds one of them at a time.
+/// Iterates over decoded entries, oldest first. Ends after the first error.
 #[derive(Debug)]
 pub struct Replay(Records);
 
-/// Entries as they are written, oldest first. Holds one of them at a time.
+/// Iterates over encoded entries, oldest first. Ends after the first error.
 #[derive(Debug)]
 pub struct Records {
     disk: Arc<dyn Disk>,
     segments: VecDeque<Segment>,
-    open: Option<Open>,
-    /// The first that is wanted.
+    open: Option<SegmentReader>,
+    /// Entries before this index are skipped.
     from: u64,
 }
 
-struct Open {
+struct SegmentReader {
     reader: BufReader<Box<dyn Read + Send>>,
     segment: Segment,
     at: usize,
@@ -62,7 +64,7 @@ impl Replay {
         Self(Records::new(disk, segments, applied + 1))
     }
 
-    pub(super) fn of(records: Records) -> Self {
+    pub(super) fn from_records(records: Records) -> Self {
         Self(records)
     }
 
@@ -85,7 +87,7 @@ impl Iterator for Replay {
             Ok(record) => record,
             Err(error) => return Some(Err(error)),
         };
-        Some(ReplayEntry::decode(id, &payload).map_err(|error| self.0.give_up(&error.to_string())))
+        Some(ReplayEntry::decode(id, &payload).map_err(|error| self.0.corrupt_record(&error.to_string())))
     }
 }
 
@@ -94,10 +96,10 @@ impl Records {
         Self { disk, segments: segments.into(), open: None, from }
     }
 
-    /// Those from `from` on, before `until`, of a journal that goes on meanwhile. All of them must be on disk.
-    pub(super) fn of(disk: Arc<dyn Disk>, directory: &Path, from: u64, until: u64) -> io::Result<Self> {
+    /// Reads the entries `from..until` of a running journal. They must all be durable.
+    pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path, from: u64, until: u64) -> io::Result<Self> {
         let mut files = segment::list(&*disk, directory)?;
-        segment::take_cut(&mut files);
+        segment::take_superseded(&mut files);
         let mut segments = Vec::new();
         let mut next = until;
         for (name, path) in files.into_iter().rev().filter(|(name, _)| name.first < until) {
@@ -109,7 +111,10 @@ impl Records {
             }
         }
         if next > from {
-            return Err(io::Error::new(io::ErrorKind::NotFound, format!("entry {from} was removed")));
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("entry {from} was purged from the journal"),
+            ));
         }
         segments.reverse();
         Ok(Self::new(disk, segments, from))
@@ -119,7 +124,7 @@ impl Records {
         loop {
             let Some(open) = &mut self.open else {
                 let Some(segment) = self.segments.pop_front() else { return Ok(None) };
-                self.open = Some(Open::new(&*self.disk, segment)?);
+                self.open = Some(SegmentReader::new(&*self.disk, segment)?);
                 continue;
             };
             if open.next == open.segment.until {
@@ -127,7 +132,7 @@ impl Records {
                 continue;
             }
             let (id, payload) = open.record().or_else(|error| {
-                // A segment that was purged and reused meanwhile is missing, not damaged.
+                // If the segment was recycled during the read, report it as missing rather than corrupt.
                 self.disk.reader(&open.segment.path, 0).map_err(|source| failed(&open.segment, source))?;
                 Err(error)
             })?;
@@ -138,9 +143,9 @@ impl Records {
     }
 
     /// Stops reading and reports the last record read as corrupt.
-    fn give_up(&mut self, reason: &str) -> OpenError {
+    fn corrupt_record(&mut self, reason: &str) -> OpenError {
         self.segments.clear();
-        let open = self.open.take().expect("something was read from it");
+        let open = self.open.take().expect("a record was just read");
         open.corrupt(reason)
     }
 }
@@ -158,7 +163,7 @@ impl Iterator for Records {
     }
 }
 
-impl Open {
+impl SegmentReader {
     fn new(disk: &dyn Disk, segment: Segment) -> Result<Self, OpenError> {
         let reader = disk.reader(&segment.path, segment::position(segment::HEADER_BYTES));
         let reader = reader.map_err(|source| failed(&segment, source))?;
@@ -168,21 +173,22 @@ impl Open {
 
     fn record(&mut self) -> Result<(LogId, Bytes), OpenError> {
         const CHANGED: &str = "a record changed while the journal was read";
-        let mut bytes = vec![0; record::HEADER_BYTES];
+        let mut bytes = vec![0; segment::RECORD_HEADER_BYTES];
         self.reader.read_exact(&mut bytes).map_err(|source| failed(&self.segment, source))?;
-        let Some(header) = record::header(&bytes).filter(|header| header.id.index == self.next) else {
+        let Some(header) = segment::parse_record_header(&bytes).filter(|header| header.id.index == self.next)
+        else {
             return Err(self.corrupt(CHANGED));
         };
-        // The length in the header is not verified yet, so don't trust it.
-        let payload = self.reader.by_ref().take(length(header.payload));
+        // The length is not verified yet, so cap the allocation.
+        let payload = self.reader.by_ref().take(to_u64(header.payload));
         bytes.reserve(header.payload.min(1 << 20));
         std::io::copy(&mut { payload }, &mut bytes).map_err(|source| failed(&self.segment, source))?;
-        if record::checksum(&bytes, self.segment.header.salt) != header.crc {
+        if segment::record_checksum(&bytes, self.segment.header.salt) != header.crc {
             return Err(self.corrupt(CHANGED));
         }
         self.at += bytes.len();
         self.next += 1;
-        Ok((header.id, Bytes::from(bytes).slice(record::HEADER_BYTES..)))
+        Ok((header.id, Bytes::from(bytes).slice(segment::RECORD_HEADER_BYTES..)))
     }
 
     fn corrupt(&self, reason: &str) -> OpenError {
@@ -191,7 +197,7 @@ impl Open {
     }
 }
 
-impl fmt::Debug for Open {
+impl fmt::Debug for SegmentReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Open").field("segment", &self.segment).field("at", &self.at).finish_non_exhaustive()
     }

@@ -1,51 +1,50 @@
-//! Reading the journal after a stop of any kind: what of it counts, and what is a torn tail.
+//! Scans the journal after a shutdown or crash to find where its valid entries end. Changes nothing.
 //!
-//! The longest prefix of whole records counts. What follows is a torn tail, unless something later proves that the broken
-//! place had once been synced: a whole record that says so, or a segment with a whole header. Then entries that were
-//! confirmed are gone, and opening is refused. Scanning changes nothing.
+//! The longest prefix of valid records is kept. What follows is a torn tail, unless a later valid record
+//! (through its `durable` field) or a later segment header proves that the broken entry had been fsynced. In
+//! that case confirmed entries are lost and the scan fails with `OpenError::Corrupt`.
 
 use std::path::{Path, PathBuf};
 
 use bbq_types::LogId;
 
-use super::segment::SegmentKind;
-use super::{record, segment};
+use super::segment::{self, SegmentKind};
 use crate::OpenError;
-use crate::codec::length;
+use crate::encoding::to_u64;
 use crate::env::Disk;
 use crate::error::Context;
 
-/// A segment that counts.
+/// A segment that holds part of the valid journal.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,
     pub(super) header: segment::SegmentHeader,
-    /// The first entry that is not in it, or was cut off.
+    /// The index after its last valid entry.
     pub(super) until: u64,
-    /// Where its records end.
+    /// The offset after its last valid record.
     pub(super) end: usize,
 }
 
-/// A torn tail.
+/// The byte range of a torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Torn {
     pub(super) path: PathBuf,
     pub(super) from: usize,
-    /// Where the last byte that is not zero ends.
+    /// The offset after the last nonzero byte.
     pub(super) until: usize,
 }
 
 /// The result of scanning a journal.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// In order, each going on where the one before ends.
+    /// The segments to replay, in order and without gaps.
     pub(super) segments: Vec<Segment>,
-    /// Segments with nothing after the checkpoint, and those that were cut off.
+    /// Segments that the checkpoint covers or a truncation superseded.
     pub(super) unused: Vec<PathBuf>,
-    /// The last file that was made, if a power cut left it without a header: it never held a record.
-    pub(super) unborn: Option<(segment::SegmentName, PathBuf)>,
+    /// The newest file, if a crash left it without a valid header. It never held a record.
+    pub(super) headerless: Option<(segment::SegmentName, PathBuf)>,
     pub(super) torn: Option<Torn>,
-    /// The first entry that is still there, or would be.
+    /// The index of the oldest retained entry, or of the next entry if there is none.
     pub(super) first: u64,
     /// The last entry; zero if there is none.
     pub(super) last: LogId,
@@ -54,23 +53,26 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// The first file that counts proves the entries before it, even if there is nothing in it.
-    fn begin(&mut self, path: &Path, before: LogId, applied: u64) -> Result<(), OpenError> {
-        if before.index > applied {
-            let first = before.index + 1;
-            let reason = format!("it begins with entry {first}, the checkpoint ends with {applied}");
+    /// Starts at the first segment, which follows the entry `prev`. Fails if that leaves a gap after the
+    /// checkpoint.
+    fn begin(&mut self, path: &Path, prev: LogId, applied: u64) -> Result<(), OpenError> {
+        if prev.index > applied {
+            let first = prev.index + 1;
+            let reason =
+                format!("the journal starts at entry {first}, but the checkpoint ends at entry {applied}");
             return Err(corrupt(path, 0, reason));
         }
-        self.last = before;
+        self.last = prev;
         Ok(())
     }
 }
 
-/// Reads a journal whose entries up to `applied` are in a checkpoint. So many segments before these are kept, and not looked at.
+/// Scans the journal after the checkpoint at `applied`. The last `retained` segments that the checkpoint
+/// covers are neither read nor reported as obsolete.
 pub(super) fn scan(
     disk: &dyn Disk,
     directory: &Path,
-    (applied, kept): (u64, usize),
+    (applied, retained): (u64, usize),
 ) -> Result<Scan, OpenError> {
     let mut files = segment::list(disk, directory).context("list", directory)?;
     let mut scan = Scan::default();
@@ -81,133 +83,139 @@ pub(super) fn scan(
         if files.len() == 1 {
             scan.begin(path, LogId { term: 0, index: name.first.saturating_sub(1) }, applied)?;
         }
-        scan.unborn = files.pop();
+        scan.headerless = files.pop();
     }
-    scan.unused = segment::take_cut(&mut files);
-    let needless = segment::needless(&files, (applied, kept));
-    scan.unused.extend(files.drain(..needless).map(|(_, path)| path));
+    scan.unused = segment::take_superseded(&mut files);
+    let obsolete = segment::obsolete_count(&files, (applied, retained));
+    scan.unused.extend(files.drain(..obsolete).map(|(_, path)| path));
     scan.first = files.first().map_or(applied + 1, |(name, _)| name.first);
-    files.drain(..segment::needless(&files, (applied, 0)));
+    files.drain(..segment::obsolete_count(&files, (applied, 0)));
     let mut files = files.into_iter().peekable();
     while let Some((name, path)) = files.next() {
         let Some(header) = segment::SegmentHeader::read(disk, &path).context("read", &path)? else {
-            return Err(corrupt(&path, 0, "its header is not whole, but records follow".to_owned()));
+            return Err(corrupt(&path, 0, "the segment header is invalid, but records follow it".to_owned()));
         };
         if header.name != name {
-            let reason = format!("its header says that it begins with entry {}", header.name.first);
+            let reason =
+                format!("the file name does not match the header's first entry, {}", header.name.first);
             return Err(corrupt(&path, 12, reason));
         }
         let expected = scan.last.index + 1;
         match scan.segments.last() {
             None => {
-                let before = LogId { term: header.before, index: name.first.saturating_sub(1) };
-                scan.begin(&path, before, applied)?;
+                let prev = LogId { term: header.prev_term, index: name.first.saturating_sub(1) };
+                scan.begin(&path, prev, applied)?;
             }
-            Some(before) if name.first != expected => {
+            Some(prev) if name.first != expected => {
                 let reason = format!(
                     "entry {expected} is broken or missing, but {} proves it was on disk",
                     path.display()
                 );
-                return Err(corrupt(&before.path, before.end, reason));
+                return Err(corrupt(&prev.path, prev.end, reason));
             }
             Some(_) => {}
         }
         let until = files.peek().map(|(next, _)| next.first);
-        let found = Segment { path, header, until: until.unwrap_or(u64::MAX), end: segment::HEADER_BYTES };
-        read_segment(disk, &mut scan, found, applied)?;
+        let current = Segment { path, header, until: until.unwrap_or(u64::MAX), end: segment::HEADER_BYTES };
+        read_segment(disk, &mut scan, current, applied)?;
     }
     Ok(scan)
 }
 
-/// Whether nothing stands behind the place of the header.
+/// Whether the file holds only zeros after the header area.
 fn is_empty(disk: &dyn Disk, path: &Path) -> Result<bool, OpenError> {
     let bytes = disk.read(path).context("read", path)?;
     Ok(bytes.iter().skip(segment::HEADER_BYTES).all(|&byte| byte == 0))
 }
 
-/// Reads the records of a segment, up to where the next one begins.
-fn read_segment(disk: &dyn Disk, scan: &mut Scan, mut found: Segment, applied: u64) -> Result<(), OpenError> {
-    let bytes = disk.read(&found.path).context("read", &found.path)?;
-    let salt = found.header.salt;
+/// Reads a segment's records, up to the first index of the next segment.
+fn read_segment(
+    disk: &dyn Disk,
+    scan: &mut Scan,
+    mut current: Segment,
+    applied: u64,
+) -> Result<(), OpenError> {
+    let bytes = disk.read(&current.path).context("read", &current.path)?;
+    let salt = current.header.salt;
     let mut last = scan.last;
-    while last.index + 1 < found.until
-        && let Some(header) = record::whole(&bytes[found.end..], salt)
+    while last.index + 1 < current.until
+        && let Some(header) = segment::valid_record(&bytes[current.end..], salt)
     {
         if header.id.index != last.index + 1 || header.id.term < last.term {
             let reason = format!("entry {} follows entry {last}", header.id);
-            return Err(corrupt(&found.path, found.end, reason));
+            return Err(corrupt(&current.path, current.end, reason));
         }
-        let taken = record::HEADER_BYTES + header.payload;
+        let taken = segment::RECORD_HEADER_BYTES + header.payload;
         if header.id.index > applied {
-            scan.bytes += length(taken);
+            scan.bytes += to_u64(taken);
         }
-        found.end += taken;
+        current.end += taken;
         last = header.id;
     }
     scan.last = last;
-    // Any bytes after the last entry that counts were cut off.
-    if last.index + 1 < found.until {
-        look_behind(scan, &found, &bytes)?;
+    // If the segment reaches the next one's first index, any further bytes belong to truncated entries.
+    if last.index + 1 < current.until {
+        classify_tail(scan, &current, &bytes)?;
     }
-    found.until = last.index + 1;
-    scan.segments.push(found);
+    current.until = last.index + 1;
+    scan.segments.push(current);
     Ok(())
 }
 
-/// Treats the bytes after the last whole record as a torn tail, unless they prove that more had been synced.
-fn look_behind(scan: &mut Scan, found: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
-    let (tail, broken) = (&bytes[found.end..], scan.last.index + 1);
-    let written = match found.header.kind {
+/// Treats the bytes after the last valid record as a torn tail, unless they prove that more had been fsynced.
+fn classify_tail(scan: &mut Scan, current: &Segment, bytes: &[u8]) -> Result<(), OpenError> {
+    let (tail, broken) = (&bytes[current.end..], scan.last.index + 1);
+    let written = match current.header.kind {
         SegmentKind::New => Some(tail),
-        SegmentKind::Reused => memchr::memmem::rfind(tail, &found.header.end_mark()).map(|at| &tail[..at]),
+        SegmentKind::Reused => memchr::memmem::rfind(tail, &current.header.end_mark()).map(|at| &tail[..at]),
     };
-    if let Some(at) = proof(written.unwrap_or(tail), found.header.salt, broken) {
+    if let Some(at) = find_sync_proof(written.unwrap_or(tail), current.header.salt, broken) {
         let reason = format!(
             "entry {broken} is broken, but a record at byte {} proves it was on disk",
-            found.end + at
+            current.end + at
         );
-        return Err(corrupt(&found.path, found.end, reason));
+        return Err(corrupt(&current.path, current.end, reason));
     }
-    // Without an end mark, only the broken record can be told from old bytes.
+    // Without an end mark, only the broken record itself can be distinguished from stale bytes.
     let torn = written.unwrap_or_else(|| {
-        let header = record::header(tail).filter(|header| header.id.index == broken);
-        &tail[..tail.len().min(record::HEADER_BYTES + header.map_or(0, |header| header.payload))]
+        let header = segment::parse_record_header(tail).filter(|header| header.id.index == broken);
+        &tail[..tail.len().min(segment::RECORD_HEADER_BYTES + header.map_or(0, |header| header.payload))]
     });
     if let Some(last) = torn.iter().rposition(|&byte| byte != 0) {
-        let (from, until) = (found.end, found.end + last + 1);
-        scan.torn = Some(Torn { path: found.path.clone(), from, until });
+        let (from, until) = (current.end, current.end + last + 1);
+        scan.torn = Some(Torn { path: current.path.clone(), from, until });
     }
     Ok(())
 }
 
-/// Where in a tail a whole record says that entry `broken` had been synced.
+/// The offset of a valid record in `tail` whose `durable` field proves that entry `broken` had been fsynced.
 ///
-/// Messages may hold what looks like headers, as many as fit. So a header counts only if the records between it and the
-/// broken one would fit, and a checksum costs a few kilobytes, however long the record claims to be.
-fn proof(tail: &[u8], salt: u64, broken: u64) -> Option<usize> {
-    let mut sums = PrefixSums::default();
-    search(tail, salt, broken, &mut sums)
+/// Message contents can be packed with forged headers, so the search must stay linear: a candidate is skipped
+/// if the entries before it could not fit, and `PrefixCrcs` makes each checksum cost a few kilobytes.
+fn find_sync_proof(tail: &[u8], salt: u64, broken: u64) -> Option<usize> {
+    let mut crcs = PrefixCrcs::default();
+    search(tail, salt, broken, &mut crcs)
 }
 
-fn search<'a>(tail: &'a [u8], salt: u64, broken: u64, sums: &mut PrefixSums<'a>) -> Option<usize> {
+fn search<'a>(tail: &'a [u8], salt: u64, broken: u64, crcs: &mut PrefixCrcs<'a>) -> Option<usize> {
     let mut at = 0;
-    while at + record::HEADER_BYTES <= tail.len() {
+    while at + segment::RECORD_HEADER_BYTES <= tail.len() {
         let zeros = tail[at..].iter().position(|&byte| byte != 0)?;
         if zeros > 3 {
             // A record begins with at most three zeros, those of its length.
             at += zeros - 3;
             continue;
         }
-        let before = length(at / record::HEADER_BYTES);
-        let proves = |header: &record::RecordHeader| {
-            header.durable >= broken && header.id.index <= broken.saturating_add(before)
+        let max_records = to_u64(at / segment::RECORD_HEADER_BYTES);
+        let proves = |header: &segment::RecordHeader| {
+            header.durable >= broken && header.id.index <= broken.saturating_add(max_records)
         };
-        if let Some(header) = record::header(&tail[at..]).filter(proves) {
-            let end = at.saturating_add(record::HEADER_BYTES).saturating_add(header.payload);
-            if sums.bytes.is_empty() {
-                *sums = PrefixSums::of(tail);
+        if let Some(header) = segment::parse_record_header(&tail[at..]).filter(proves) {
+            let end = at.saturating_add(segment::RECORD_HEADER_BYTES).saturating_add(header.payload);
+            if crcs.bytes.is_empty() {
+                *crcs = PrefixCrcs::new(tail);
             }
-            if end <= tail.len() && sums.record(at, end, salt) == header.crc {
+            if end <= tail.len() && crcs.record(at, end, salt) == header.crc {
                 return Some(at);
             }
         }
@@ -216,51 +224,52 @@ fn search<'a>(tail: &'a [u8], salt: u64, broken: u64, sums: &mut PrefixSums<'a>)
     None
 }
 
-/// CRC-32 of what a tail begins with, at every few kilobytes: that of any part of it follows from two of them.
+/// The CRC-32 of every `STEP`-aligned prefix of `bytes`. The CRC of any range follows from two prefix CRCs.
 #[derive(Default)]
-struct PrefixSums<'a> {
+struct PrefixCrcs<'a> {
     bytes: &'a [u8],
-    sums: Vec<u32>,
-    /// How many bytes went through a checksum.
+    crcs: Vec<u32>,
+    /// The number of bytes hashed so far, for the test of the cost bound.
     hashed: u64,
 }
 
-impl<'a> PrefixSums<'a> {
+impl<'a> PrefixCrcs<'a> {
     const STEP: usize = 4096;
 
-    fn of(bytes: &'a [u8]) -> Self {
-        let mut sum = crc32fast::Hasher::new();
-        let mut sums = vec![0];
+    fn new(bytes: &'a [u8]) -> Self {
+        let mut crc = crc32fast::Hasher::new();
+        let mut crcs = vec![0];
         for step in bytes.chunks_exact(Self::STEP) {
-            sum.update(step);
-            sums.push(sum.clone().finalize());
+            crc.update(step);
+            crcs.push(crc.clone().finalize());
         }
-        Self { bytes, sums, hashed: length(bytes.len()) }
+        Self { bytes, crcs, hashed: to_u64(bytes.len()) }
     }
 
-    /// Of all before a place.
-    fn before(&mut self, at: usize) -> u32 {
+    /// The CRC-32 of `bytes[..at]`.
+    fn prefix(&mut self, at: usize) -> u32 {
         let (step, rest) = (at / Self::STEP, at % Self::STEP);
-        let known = length(at - rest);
-        let mut sum = crc32fast::Hasher::new_with_initial_len(self.sums[step], known);
-        sum.update(&self.bytes[at - rest..at]);
-        self.hashed += length(rest);
-        sum.finalize()
+        let known = to_u64(at - rest);
+        let mut crc = crc32fast::Hasher::new_with_initial_len(self.crcs[step], known);
+        crc.update(&self.bytes[at - rest..at]);
+        self.hashed += to_u64(rest);
+        crc.finalize()
     }
 
-    /// Computes `record::checksum` for the record between `from` and `to`.
+    /// Computes `segment::record_checksum` for the record between `from` and `to`.
     fn record(&mut self, from: usize, to: usize, salt: u64) -> u32 {
-        let (before, counted) = (from + record::HEADER_BYTES - record::COUNTED, to - from);
-        let counted = length(counted + record::COUNTED - record::HEADER_BYTES);
+        let (prev, counted) =
+            (from + segment::RECORD_HEADER_BYTES - segment::RECORD_HEADER_IN_LENGTH, to - from);
+        let counted = to_u64(counted + segment::RECORD_HEADER_IN_LENGTH - segment::RECORD_HEADER_BYTES);
         let mut head = crc32fast::Hasher::new();
         head.update(&salt.to_be_bytes());
         head.update(&self.bytes[from..from + 4]);
-        // CRC(a b) = shift(CRC(a)) ^ CRC(b), where the shift depends on the length of b alone: so the sum of what comes before can
-        // be taken out of that of both, and the head's put in its place.
-        let shifted = head.finalize() ^ self.before(before);
-        let mut sum = crc32fast::Hasher::new_with_initial_len(shifted, 0);
-        sum.combine(&crc32fast::Hasher::new_with_initial_len(0, counted));
-        sum.finalize() ^ self.before(to)
+        // crc(a ++ b) = shift(crc(a), len(b)) ^ crc(b), and shift is linear. So XOR can replace the CRC of
+        // the preceding bytes with that of the salt and length.
+        let shifted = head.finalize() ^ self.prefix(prev);
+        let mut crc = crc32fast::Hasher::new_with_initial_len(shifted, 0);
+        crc.combine(&crc32fast::Hasher::new_with_initial_len(0, counted));
+        crc.finalize() ^ self.prefix(to)
     }
 }
 
@@ -275,17 +284,17 @@ mod tests {
     const SALT: u64 = 7;
 
     fn record(index: u64, durable: u64, payload: usize) -> Vec<u8> {
-        let mut record = vec![0; record::HEADER_BYTES + payload];
-        record::seal(&mut record, SALT, LogId { term: 1, index }, durable);
+        let mut record = vec![0; segment::RECORD_HEADER_BYTES + payload];
+        segment::seal_record(&mut record, SALT, LogId { term: 1, index }, durable);
         record
     }
 
-    /// Headers one after the other, each of a record that would go on to the end of the tail.
+    /// `count` consecutive forged headers, each claiming a record that extends to the end of the tail.
     fn forged(count: usize) -> Vec<u8> {
         let mut tail = Vec::new();
-        for place in 0..count {
-            let bytes = u32::try_from((count - place) * record::HEADER_BYTES - 8).unwrap();
-            let index = 2 + length(place) / 2;
+        for number in 0..count {
+            let bytes = u32::try_from((count - number) * segment::RECORD_HEADER_BYTES - 8).unwrap();
+            let index = 2 + to_u64(number) / 2;
             let numbers = [1, index, index - 1].map(u64::to_be_bytes).concat();
             tail.extend([&bytes.to_be_bytes()[..], &[9; 4], &numbers].concat());
         }
@@ -293,38 +302,38 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_full_of_forged_headers_costs_a_few_kilobytes_each() {
+    fn forged_headers_cost_a_few_kilobytes_each() {
         let tail = forged(20_000);
-        let mut sums = PrefixSums::default();
-        assert_eq!(search(&tail, SALT, 1, &mut sums), None);
-        let tried = u64::from(sums.hashed > 0) * 20_000;
-        let most = length(tail.len()) + tried * 2 * length(PrefixSums::STEP);
-        assert!((1..=most).contains(&sums.hashed), "{} bytes were hashed, of {most}", sums.hashed);
+        let mut crcs = PrefixCrcs::default();
+        assert_eq!(search(&tail, SALT, 1, &mut crcs), None);
+        let tried = u64::from(crcs.hashed > 0) * 20_000;
+        let bound = to_u64(tail.len()) + tried * 2 * to_u64(PrefixCrcs::STEP);
+        assert!((1..=bound).contains(&crcs.hashed), "{} bytes were hashed, of {bound}", crcs.hashed);
     }
 
     #[test]
-    fn a_record_is_found_behind_and_between_forged_headers() {
+    fn record_is_found_between_forged_headers() {
         for (count, payload) in [(0, 0), (3, 50), (129, 4000), (500, 10_000)] {
             let mut tail = forged(count);
             tail.push(0xff);
             let at = tail.len();
             tail.extend(record(2, 1, payload));
             tail.extend(forged(40));
-            let expected = (at / record::HEADER_BYTES > 0).then_some(at);
-            assert_eq!(proof(&tail, SALT, 1), expected, "behind {count}");
-            assert_eq!(proof(&tail, SALT ^ 1, 1), None, "another segment's salt");
-            assert_eq!(proof(&tail, SALT, 2), None, "it says nothing of entry 2");
+            let expected = (at / segment::RECORD_HEADER_BYTES > 0).then_some(at);
+            assert_eq!(find_sync_proof(&tail, SALT, 1), expected, "behind {count}");
+            assert_eq!(find_sync_proof(&tail, SALT ^ 1, 1), None, "another segment's salt");
+            assert_eq!(find_sync_proof(&tail, SALT, 2), None, "it says nothing of entry 2");
         }
     }
 
-    /// The broken entry and those behind it take room, too.
+    /// The entries from the broken one up to the record must fit before it.
     #[test]
-    fn a_record_that_comes_too_early_proves_nothing() {
+    fn record_at_an_impossibly_small_offset_proves_nothing() {
         let mut tail = vec![0xff; 100];
         tail.extend(record(5, 4, 10));
-        assert_eq!(proof(&tail, SALT, 1), None);
+        assert_eq!(find_sync_proof(&tail, SALT, 1), None);
         let mut tail = vec![0xff; 128];
         tail.extend(record(5, 4, 10));
-        assert_eq!(proof(&tail, SALT, 1), Some(128));
+        assert_eq!(find_sync_proof(&tail, SALT, 1), Some(128));
     }
 }

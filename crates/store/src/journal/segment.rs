@@ -1,50 +1,52 @@
-//! Segments: the files of the journal.
+//! The format of journal segments, and the file operations on them.
 //!
-//! `journal/<first index, 20 digits>-<generation>.seg`, allocated in full when made, so that an fsync has no new size to store:
+//! A segment is named `<first index, 20 digits>-<generation>.seg`. It is preallocated, so that fdatasync has
+//! no size change to write. It holds a `SegmentHeader`, then records (see `RecordHeader`), then zeros.
 //!
-//! | magic: 8 bytes `BBQJRNL` 0 | kind: u32 | generation: u32 | first index: u64 | term before it: u64 | salt: u64 | crc: u32 |
-//!
-//! 44 bytes, big-endian; then records, then zeros. A segment is made, with its header and its name on disk, before the first record goes
-//! in, and only once all records before it are on disk. So a whole header proves all that came before.
-//!
-//! Kind 2 is a new file, kind 3 a reused one. There, each write ends with an end mark, and old bytes follow it:
-//!
-//! | 0: u32 | `END.` | salt: u64 |
-//!
-//! The first generation is 0. Whoever cuts the journal off behind an entry makes a segment of the next one, which begins there: what
-//! earlier generations have from there on never happened. No entry that counts is overwritten.
+//! Invariants:
+//! - A segment is created only after all earlier records are durable, so its header proves that they were.
+//! - Its header and its name are durable before its first record is written.
+//! - No valid record is overwritten. A truncation starts a segment of the next generation, which supersedes
+//!   everything that earlier generations hold from its first index onwards.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::codec::{Input, size};
+use bbq_types::LogId;
+
+pub(super) use crate::encoding::entry::RECORD_HEADER_BYTES;
+use crate::encoding::{Input, to_usize};
 use crate::env::{Disk, DiskFile};
 
 /// Bytes before the first record.
 pub(super) const HEADER_BYTES: usize = 44;
 const MAGIC: &[u8; 8] = b"BBQJRNL\0";
 pub(super) const END_MARK_BYTES: usize = 16;
-/// The kernel has to read a page from the disk before it writes a part of it.
+/// Writes to a reused file are padded to whole pages, or the kernel would read the page from disk first.
 const PAGE_BYTES: usize = 4096;
 
 /// Identifies a segment. Names sort in the order in which segments are created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(super) generation: u32,
-    /// The first entry in it.
+    /// The index of its first entry.
     pub(super) first: u64,
 }
 
+/// ```text
+/// | magic "BBQJRNL\0" | kind u32 | generation u32 | first index u64 | prev term u64 | salt u64 | crc u32 |
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) name: SegmentName,
     /// The term of the entry before its first.
-    pub(super) before: u64,
+    pub(super) prev_term: u64,
     pub(super) salt: u64,
     pub(super) kind: SegmentKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether the unwritten part of the file holds zeros (`New`) or stale data (`Reused`).
 pub(super) enum SegmentKind {
     New = 2,
     Reused = 3,
@@ -55,7 +57,7 @@ impl SegmentName {
         directory.join(format!("{:020}-{}.seg", self.first, self.generation))
     }
 
-    /// The opposite of `path`; none if it is no segment.
+    /// The inverse of `path`. Returns `None` for any other file name.
     pub(super) fn of(path: &Path) -> Option<Self> {
         let (first, generation) = path.file_name()?.to_str()?.strip_suffix(".seg")?.split_once('-')?;
         let name = Self { first: first.parse().ok()?, generation: generation.parse().ok()? };
@@ -64,11 +66,12 @@ impl SegmentName {
 }
 
 impl SegmentHeader {
-    pub(super) fn new(name: SegmentName, before: u64, salt: u64) -> Self {
-        Self { name, before, salt, kind: SegmentKind::New }
+    pub(super) fn new(name: SegmentName, prev_term: u64, salt: u64) -> Self {
+        Self { name, prev_term, salt, kind: SegmentKind::New }
     }
 
-    /// No message can contain it, because nobody outside knows the salt.
+    /// The marker that ends each write to a reused file and separates it from stale bytes: four zeros, `END.`
+    /// and the salt. Message content cannot forge it, because the salt is secret.
     pub(super) fn end_mark(self) -> [u8; END_MARK_BYTES] {
         let mut mark = [0; END_MARK_BYTES];
         mark[4..8].copy_from_slice(b"END.");
@@ -76,11 +79,12 @@ impl SegmentHeader {
         mark
     }
 
-    /// Completes bytes that will be written at `at` of a file with `room`. A reused file needs the end mark behind them.
-    pub(super) fn mark_end(self, bytes: &mut Vec<u8>, at: usize, room: u64) {
+    /// For a reused file, appends the end mark and page padding to `bytes`, which will be written at offset
+    /// `at`.
+    pub(super) fn mark_end(self, bytes: &mut Vec<u8>, at: usize, capacity: u64) {
         if self.kind == SegmentKind::Reused {
             let marked = at + bytes.len() + END_MARK_BYTES;
-            let padded = marked.next_multiple_of(PAGE_BYTES).min(size(room)).max(marked) - at;
+            let padded = marked.next_multiple_of(PAGE_BYTES).min(to_usize(capacity)).max(marked) - at;
             bytes.reserve_exact(padded - bytes.len());
             bytes.extend_from_slice(&self.end_mark());
             bytes.resize(padded, 0);
@@ -88,18 +92,18 @@ impl SegmentHeader {
     }
 
     pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
-        let Self { name: SegmentName { generation, first }, before, salt, kind } = self;
+        let Self { name: SegmentName { generation, first }, prev_term, salt, kind } = self;
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&(kind as u32).to_be_bytes());
         bytes[12..16].copy_from_slice(&generation.to_be_bytes());
-        bytes[16..40].copy_from_slice(&[first, before, salt].map(u64::to_be_bytes).concat());
+        bytes[16..40].copy_from_slice(&[first, prev_term, salt].map(u64::to_be_bytes).concat());
         let crc = crc32fast::hash(&bytes[..40]);
         bytes[40..].copy_from_slice(&crc.to_be_bytes());
         bytes
     }
 
-    /// Reads the header; `None` if it is not whole.
+    /// Returns `None` if the header is incomplete or corrupt.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         let mut input = Input::new(&bytes[12..]);
@@ -108,7 +112,7 @@ impl SegmentHeader {
         [new, Self { kind: SegmentKind::Reused, ..new }].into_iter().find(|header| header.encode() == *bytes)
     }
 
-    /// Reads the header of a file; `None` if it is not whole.
+    /// Reads and decodes the header of a file.
     pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = Vec::new();
         disk.reader(path, 0)?.take(position(HEADER_BYTES)).read_to_end(&mut bytes)?;
@@ -116,7 +120,7 @@ impl SegmentHeader {
     }
 }
 
-/// The segments of a directory, in the order in which they were made, as their names say.
+/// The segments in a directory, in creation order.
 pub(super) fn list(disk: &dyn Disk, directory: &Path) -> io::Result<Vec<(SegmentName, PathBuf)>> {
     let files = disk.list(directory)?.into_iter();
     let mut segments: Vec<_> = files.filter_map(|path| Some((SegmentName::of(&path)?, path))).collect();
@@ -124,21 +128,21 @@ pub(super) fn list(disk: &dyn Disk, directory: &Path) -> io::Result<Vec<(Segment
     Ok(segments)
 }
 
-/// Takes away those that were cut off. The others are in the order of their entries.
-pub(super) fn take_cut(segments: &mut Vec<(SegmentName, PathBuf)>) -> Vec<PathBuf> {
-    let mut cut = Vec::new();
-    let mut standing: Vec<(SegmentName, PathBuf)> = Vec::with_capacity(segments.len());
+/// Removes and returns the segments that a later generation supersedes. The rest are in index order.
+pub(super) fn take_superseded(segments: &mut Vec<(SegmentName, PathBuf)>) -> Vec<PathBuf> {
+    let mut superseded = Vec::new();
+    let mut remaining: Vec<(SegmentName, PathBuf)> = Vec::with_capacity(segments.len());
     for (name, path) in segments.drain(..) {
-        while let Some((_, path)) = standing.pop_if(|(before, _)| before.first >= name.first) {
-            cut.push(path);
+        while let Some((_, path)) = remaining.pop_if(|(earlier, _)| earlier.first >= name.first) {
+            superseded.push(path);
         }
-        standing.push((name, path));
+        remaining.push((name, path));
     }
-    *segments = standing;
-    cut
+    *segments = remaining;
+    superseded
 }
 
-/// Makes a segment. When this returns, it is on disk; its name is there for good once the directory is synced.
+/// Creates and fsyncs a segment. The caller must fsync the directory.
 pub(super) fn create(
     disk: &dyn Disk,
     directory: &Path,
@@ -152,7 +156,7 @@ pub(super) fn create(
     Ok(file)
 }
 
-/// The same from a free file. The header is on disk before the file has a segment's name.
+/// Like `create`, but reuses a free file. The header is durable before the file gets its segment name.
 pub(super) fn reuse(
     disk: &dyn Disk,
     (free, directory): (&Path, &Path),
@@ -168,9 +172,11 @@ pub(super) fn reuse(
     Ok(file)
 }
 
-/// Opens a segment to go on at `end`. What is behind it was copied aside, and goes: a later record must never be followed
-/// by one from before. What is before it is written once more: if the last server ended because an fsync failed, the kernel
-/// may still show what the disk never got, and would not store it with the next fsync either. Says how large it may become, too.
+/// Opens a segment for appending at `end`, and returns it with its capacity.
+///
+/// Unless `clean`, the bytes after `end` are erased, so that a stale record can never follow a new one. The
+/// bytes before `end` are rewritten: after a failed fsync, the page cache may hold data that is marked clean
+/// but is not on disk.
 pub(super) fn reopen(
     disk: &dyn Disk,
     path: &Path,
@@ -192,36 +198,98 @@ pub(super) fn reopen(
     Ok((file, length.max(bytes)))
 }
 
-/// How many of the segments, which are in order, hold nothing after entry `applied`, but for the last `kept` of these.
-pub(super) fn needless(segments: &[(SegmentName, PathBuf)], (applied, kept): (u64, usize)) -> usize {
+/// How many leading segments hold no entry after `applied`, not counting the last `retained` of those.
+pub(super) fn obsolete_count(
+    segments: &[(SegmentName, PathBuf)],
+    (applied, retained): (u64, usize),
+) -> usize {
     let old = segments.windows(2).take_while(|pair| pair[1].0.first <= applied.saturating_add(1)).count();
-    old.saturating_sub(kept)
+    old.saturating_sub(retained)
 }
 
-/// The segments that may leave the journal. The last one always stays, and so does whatever comes before a segment that was made after
-/// `newest`, the last whose name is known to be on disk: a power cut could take both.
+/// The segments that may be purged. Segments after `newest`, the last with a durable name, are ignored and
+/// the last remaining one always stays. Otherwise a power loss could leave no segment at all.
 pub(crate) fn purgeable(
     disk: &dyn Disk,
     directory: &Path,
-    applied_and_kept: (u64, usize),
+    applied_and_retained: (u64, usize),
     newest: SegmentName,
 ) -> io::Result<Vec<PathBuf>> {
     let mut segments = list(disk, directory)?;
     segments.retain(|(name, _)| *name <= newest);
-    // The cut that made them useless removes them.
-    take_cut(&mut segments);
-    segments.truncate(needless(&segments, applied_and_kept));
+    // The writer deletes superseded segments itself.
+    take_superseded(&mut segments);
+    segments.truncate(obsolete_count(&segments, applied_and_retained));
     Ok(segments.into_iter().map(|(_, path)| path).collect())
 }
 
-/// A position in a file, for `write_all_at`.
 pub(super) fn position(at: usize) -> u64 {
-    crate::codec::length(at)
+    crate::encoding::to_u64(at)
 }
 
-/// Whether a record of `record` bytes at `end` still belongs into a segment of `bytes`. A segment takes at least one.
+/// Whether a record of `record` bytes fits at offset `end` of a segment of `bytes`. The first always fits.
 pub(super) fn fits(end: usize, record: usize, bytes: u64) -> bool {
-    end == HEADER_BYTES || end.saturating_add(record + END_MARK_BYTES) <= size(bytes)
+    end == HEADER_BYTES || end.saturating_add(record + END_MARK_BYTES) <= to_usize(bytes)
+}
+
+/// The part of the record header that `length` includes.
+pub(super) const RECORD_HEADER_IN_LENGTH: usize = RECORD_HEADER_BYTES - 8;
+
+/// The header of a record, which frames one entry.
+///
+/// ```text
+/// | length u32 | crc u32 | term u64 | index u64 | durable u64 | payload |
+/// ```
+///
+/// `length` counts the bytes after `crc`. The CRC-32 covers the segment's secret salt, `length` and
+/// everything after `crc`, so message content cannot forge a record. `durable` is the durable index when the
+/// record was written: a corrupt record at or below it is data loss, not a torn write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RecordHeader {
+    /// The length of the payload.
+    pub(super) payload: usize,
+    pub(super) crc: u32,
+    pub(super) id: LogId,
+    pub(super) durable: u64,
+}
+
+/// Fills in the header of a record whose payload starts at `RECORD_HEADER_BYTES`.
+pub(super) fn seal_record(record: &mut [u8], salt: u64, id: LogId, durable: u64) {
+    let length = u32::try_from(record.len() - 8).expect("entries are limited far below 4 GiB");
+    record[..4].copy_from_slice(&length.to_be_bytes());
+    record[8..16].copy_from_slice(&id.term.to_be_bytes());
+    record[16..24].copy_from_slice(&id.index.to_be_bytes());
+    record[24..32].copy_from_slice(&durable.to_be_bytes());
+    let crc = record_checksum(record, salt);
+    record[4..8].copy_from_slice(&crc.to_be_bytes());
+}
+
+/// The expected CRC-32 of a complete record.
+pub(super) fn record_checksum(record: &[u8], salt: u64) -> u32 {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&salt.to_be_bytes());
+    crc.update(&record[..4]);
+    crc.update(&record[8..]);
+    crc.finalize()
+}
+
+/// Parses a record header without verifying the checksum. Returns `None` if it is implausible, as zeros are.
+pub(super) fn parse_record_header(bytes: &[u8]) -> Option<RecordHeader> {
+    let bytes: &[u8; RECORD_HEADER_BYTES] = bytes.first_chunk()?;
+    let u64_at = |at: usize| bytes[at..at + 8].iter().fold(0_u64, |n, &byte| n << 8 | u64::from(byte));
+    let u32_at = |at: usize| bytes[at..at + 4].iter().fold(0_u32, |n, &byte| n << 8 | u32::from(byte));
+    let payload = usize::try_from(u32_at(0)).ok()?.checked_sub(RECORD_HEADER_IN_LENGTH)?;
+    let id = LogId { term: u64_at(8), index: u64_at(16) };
+    let durable = u64_at(24);
+    let is_plausible = id.term > 0 && durable < id.index;
+    is_plausible.then_some(RecordHeader { payload, crc: u32_at(4), id, durable })
+}
+
+/// The header of the record at the start of `bytes`, if the record is complete and its checksum matches.
+pub(super) fn valid_record(bytes: &[u8], salt: u64) -> Option<RecordHeader> {
+    let found = parse_record_header(bytes)?;
+    let record = bytes.get(..RECORD_HEADER_BYTES.checked_add(found.payload)?)?;
+    (record_checksum(record, salt) == found.crc).then_some(found)
 }
 
 #[cfg(test)]
@@ -229,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_has_known_bytes_and_reads_back() {
+    fn header_matches_golden_bytes_and_round_trips() {
         let name = SegmentName { generation: 3, first: 0x0102 };
         let header = SegmentHeader::new(name, 4, 0x1122_3344_5566_7788);
         let golden = [
@@ -251,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_reads_back_and_nothing_else_is_one() {
+    fn only_canonical_segment_names_parse() {
         let name = SegmentName { generation: 12, first: 345 };
         assert_eq!(name.path(Path::new("j")), Path::new("j/00000000000000000345-12.seg"));
         assert_eq!(SegmentName::of(&name.path(Path::new("j"))), Some(name));
@@ -263,11 +331,42 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_takes_what_earlier_generations_have_from_there_on() {
+    fn later_generation_supersedes_overlapping_segments() {
         let of = |(generation, first)| (SegmentName { generation, first }, PathBuf::new());
         let mut segments =
             [(0, 1), (0, 100), (0, 200), (1, 151), (1, 250), (2, 151), (2, 300)].map(of).to_vec();
-        assert_eq!(take_cut(&mut segments).len(), 3);
+        assert_eq!(take_superseded(&mut segments).len(), 3);
         assert_eq!(segments, [(0, 1), (0, 100), (2, 151), (2, 300)].map(of));
+    }
+
+    #[test]
+    fn record_matches_golden_bytes_and_round_trips() {
+        let mut record = [vec![0; RECORD_HEADER_BYTES], b"payload".to_vec()].concat();
+        let id = LogId { term: 1, index: 0x0203 };
+        seal_record(&mut record, 0x1122_3344_5566_7788, id, 0x0201);
+        let golden = [
+            &[0, 0, 0, 31, 0x00, 0xe8, 0x84, 0x9c][..],
+            &[0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0, 0, 0, 0, 2, 1],
+            b"payload",
+        ];
+        assert_eq!(record, golden.concat());
+        let header = valid_record(&record, 0x1122_3344_5566_7788).unwrap();
+        assert_eq!((header.payload, header.id, header.durable), (7, id, 0x0201));
+        assert_eq!(valid_record(&record, 0), None, "another segment's salt");
+    }
+
+    #[test]
+    fn truncated_or_modified_record_is_rejected() {
+        let mut record = [vec![0; RECORD_HEADER_BYTES], b"payload".to_vec()].concat();
+        seal_record(&mut record, 7, LogId { term: 1, index: 2 }, 1);
+        for cut in 0..record.len() {
+            assert_eq!(valid_record(&record[..cut], 7), None);
+        }
+        for bit in 0..record.len() * 8 {
+            record[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(valid_record(&record, 7), None, "bit {bit}");
+            record[bit / 8] ^= 1 << (bit % 8);
+        }
+        assert!(valid_record(&record, 7).is_some());
     }
 }

@@ -1,8 +1,9 @@
-//! The journal thread: writes entries, syncs them, says so.
+//! The journal thread: writes and fsyncs entries, and publishes its `Progress`.
 //!
-//! While one fdatasync runs, the next entries gather in the channel; they become the next batch. So the load makes the
-//! batches, and nobody waits for a timer. The first error is the last thing that happens: a failed fsync may have thrown
-//! away what it should have stored, and a second one would succeed without it.
+//! Group commit needs no timer: the entries that arrive during one fdatasync form the next batch.
+//!
+//! Invariant: the first error stops the thread. A failed fsync may have discarded dirty pages, so a retry
+//! could succeed without the data being on disk.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,33 +11,31 @@ use std::sync::Arc;
 
 use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::segment::{SegmentHeader, SegmentKind, SegmentName};
-use super::{FreeSegments, Progress, record, segment};
-use crate::codec::length;
-use crate::env::{Disk, DiskFile, Threads, turn};
+use super::FreeSegments;
+use super::segment::{self, SegmentHeader, SegmentKind, SegmentName};
+use crate::encoding::to_u64;
+use crate::env::{Disk, DiskFile, Threads, yield_point};
 use crate::error::with_advice;
-use crate::space::affordable;
+use crate::space::segment_size;
 use crate::{NotifyOn, StoreEvent};
 
-/// A batch stops growing at this size, so that the first of it need not wait for the sync of too much.
+/// Limits a batch, which bounds the latency of its first entry.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// An order for the journal thread.
-pub(super) enum JournalOrder {
+pub(super) enum WriterCommand {
     Append(Append),
-    /// Entries behind this one never happened.
-    Cut(LogId),
+    /// Remove all entries after this one.
+    Truncate(LogId),
 }
 
-/// An entry on its way.
 pub(super) struct Append {
     pub(super) id: LogId,
-    /// Room for the header, then the payload.
+    /// Space for the record header, followed by the payload.
     pub(super) record: Vec<u8>,
-    /// When somebody waits for it first.
-    pub(super) awaited: NotifyOn,
+    pub(super) notify_on: NotifyOn,
 }
 
 /// Owned by the journal thread.
@@ -48,76 +47,78 @@ pub(super) struct Writer {
     pub(super) free: FreeSegments,
     pub(super) file: Box<dyn DiskFile>,
     pub(super) header: SegmentHeader,
+    /// The offset in `file` at which the next record goes.
     pub(super) end: usize,
-    /// How large the open file may become: what it was given, which is less on a disk that is nearly full.
-    pub(super) room: u64,
+    /// The size of `file`. Less than `segment_bytes` if the disk was nearly full.
+    pub(super) capacity: u64,
     pub(super) written: LogId,
     pub(super) durable: u64,
-    /// How often it was cut off.
-    pub(super) cuts: u64,
+    /// The number of truncations completed.
+    pub(super) truncations: u64,
     pub(super) progress: Progress,
     pub(super) events: UnboundedSender<StoreEvent>,
 }
 
 impl Writer {
-    /// Runs until the channel closes, which it does after the last entry is on disk, or until something fails.
-    pub(super) async fn run(mut self, mut orders: UnboundedReceiver<JournalOrder>) {
-        let _alarm = Alarm { progress: self.progress.clone(), events: self.events.clone() };
+    /// Runs until the channel is closed and drained, or until the first error.
+    pub(super) async fn run(mut self, mut commands: UnboundedReceiver<WriterCommand>) {
+        let _guard = PanicGuard { progress: self.progress.clone(), events: self.events.clone() };
         let mut next = None;
-        while let Some(order) = match next.take() {
-            Some(order) => Some(order),
-            None => orders.recv().await,
+        while let Some(command) = match next.take() {
+            Some(command) => Some(command),
+            None => commands.recv().await,
         } {
-            let done = match order {
-                JournalOrder::Append(first) => self.commit(first, &mut orders).await,
-                JournalOrder::Cut(last) => self.cut(last).await.map(|()| None),
+            let done = match command {
+                WriterCommand::Append(first) => self.write_batch(first, &mut commands).await,
+                WriterCommand::Truncate(last) => self.truncate(last).await.map(|()| None),
             };
             match done {
-                Ok(order) => next = order,
+                Ok(command) => next = command,
                 Err(error) => {
                     self.progress.fail();
                     let path = self.header.name.path(&self.directory);
-                    let what = with_advice(format!("journal: could not write {}: {error}", path.display()));
-                    _ = self.events.send(StoreEvent::Failed { error: what });
+                    let error = with_advice(format!("journal: could not write {}: {error}", path.display()));
+                    _ = self.events.send(StoreEvent::Failed { error });
                     return;
                 }
             }
         }
     }
 
-    /// Writes and syncs what has come; says what came behind it that is no entry.
-    async fn commit(
+    /// Writes `first` and any appends queued behind it, then fsyncs once. Returns the truncation that ended
+    /// the batch, if any.
+    async fn write_batch(
         &mut self,
         first: Append,
-        orders: &mut UnboundedReceiver<JournalOrder>,
-    ) -> io::Result<Option<JournalOrder>> {
+        commands: &mut UnboundedReceiver<WriterCommand>,
+    ) -> io::Result<Option<WriterCommand>> {
         let started = Instant::now();
         let mut bytes = 0;
-        let mut awaited = NotifyOn::Durable;
-        let mut next = Some(JournalOrder::Append(first));
-        while let Some(JournalOrder::Append(append)) = next {
+        let mut notify_on = NotifyOn::Durable;
+        let mut next = Some(WriterCommand::Append(first));
+        while let Some(WriterCommand::Append(append)) = next {
             bytes += append.record.len();
-            awaited = awaited.min(append.awaited);
-            turn(&self.threads).await;
+            notify_on = notify_on.min(append.notify_on);
+            yield_point(&self.threads).await;
             self.write(append).await?;
-            next = if bytes < BATCH_BYTES_MAX { orders.try_recv().ok() } else { None };
+            next = if bytes < BATCH_BYTES_MAX { commands.try_recv().ok() } else { None };
         }
-        if awaited == NotifyOn::Written {
+        if notify_on == NotifyOn::Written {
             _ = self.events.send(StoreEvent::Written { index: self.written.index });
         }
-        turn(&self.threads).await;
+        yield_point(&self.threads).await;
         self.sync().await?;
         let event =
-            StoreEvent::Durable { index: self.durable, bytes: length(bytes), took: started.elapsed() };
+            StoreEvent::Durable { index: self.durable, bytes: to_u64(bytes), took: started.elapsed() };
         _ = self.events.send(event);
         Ok(next)
     }
 
     async fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
-        turn(&self.threads).await;
+        yield_point(&self.threads).await;
         self.durable = self.written.index;
-        self.progress.reach(self.durable, self.cuts);
+        self.progress.set_durable(self.durable, self.truncations);
         Ok(())
     }
 
@@ -125,49 +126,49 @@ impl Writer {
         if id.index != self.written.index + 1 || id.term < self.written.term {
             return Err(io::Error::other(format!("entry {id} came after entry {}", self.written)));
         }
-        if !segment::fits(self.end, record.len(), self.room) {
-            // The new segment's header says that all before it is on disk.
+        if !segment::fits(self.end, record.len(), self.capacity) {
+            // The new segment's header implies that all earlier entries are durable.
             self.sync().await?;
-            self.begin(self.header.name.generation, record.len()).await?;
+            self.start_segment(self.header.name.generation, record.len()).await?;
         }
-        record::seal(&mut record, self.header.salt, id, self.durable);
+        segment::seal_record(&mut record, self.header.salt, id, self.durable);
         let end = self.end + record.len();
-        self.header.mark_end(&mut record, self.end, self.room);
+        self.header.mark_end(&mut record, self.end, self.capacity);
         self.file.write_all_at(&record, segment::position(self.end))?;
         self.end = end;
         self.written = id;
         Ok(())
     }
 
-    /// Goes on in a new segment behind the last entry, with room for a record of that size.
-    async fn begin(&mut self, generation: u32, record: usize) -> io::Result<()> {
+    /// Starts a new segment after the last written entry, large enough for a record of `record` bytes.
+    async fn start_segment(&mut self, generation: u32, record: usize) -> io::Result<()> {
         let name = SegmentName { generation, first: self.written.index + 1 };
         self.header = SegmentHeader::new(name, self.written.term, self.disk.salt());
-        let least = record + segment::HEADER_BYTES;
-        let is_usual = length(least + segment::END_MARK_BYTES) <= self.segment_bytes;
-        self.file = if is_usual && let Some(free) = self.free.take() {
-            (self.header.kind, self.room) = (SegmentKind::Reused, self.segment_bytes);
-            segment::reuse(&*self.disk, (&free, &self.directory), self.header, self.room)?
+        let min_bytes = record + segment::HEADER_BYTES;
+        let fits_regular_segment = to_u64(min_bytes + segment::END_MARK_BYTES) <= self.segment_bytes;
+        self.file = if fits_regular_segment && let Some(free) = self.free.take() {
+            (self.header.kind, self.capacity) = (SegmentKind::Reused, self.segment_bytes);
+            segment::reuse(&*self.disk, (&free, &self.directory), self.header, self.capacity)?
         } else {
-            self.room = affordable(&*self.disk, &self.directory, self.segment_bytes, least);
-            segment::create(&*self.disk, &self.directory, self.header, self.room)?
+            self.capacity = segment_size(&*self.disk, &self.directory, self.segment_bytes, min_bytes);
+            segment::create(&*self.disk, &self.directory, self.header, self.capacity)?
         };
-        turn(&self.threads).await;
+        yield_point(&self.threads).await;
         self.disk.sync_directory(&self.directory)?;
         if self.progress.has_failed() {
-            // That may have been an fsync of this directory, so ours proves nothing.
+            // That failure may have been an fsync of this directory, in which case ours proves nothing.
             return Err(io::Error::other("a checkpoint has failed"));
         }
-        self.progress.began(name);
+        self.progress.set_newest(name);
         self.end = segment::HEADER_BYTES;
         Ok(())
     }
 
-    /// Goes on behind `last`. Until the new segment is on disk by name, nothing has changed.
-    async fn cut(&mut self, last: LogId) -> io::Result<()> {
+    /// Removes the entries after `last`. Takes effect atomically when the new segment's name becomes durable.
+    async fn truncate(&mut self, last: LogId) -> io::Result<()> {
         if last > self.written {
             return Err(io::Error::other(format!(
-                "it is to end with {last}, but does with {}",
+                "cannot truncate to {last}: the journal ends at {}",
                 self.written
             )));
         }
@@ -175,35 +176,130 @@ impl Writer {
             self.sync().await?;
         }
         self.written = last;
-        self.begin(self.header.name.generation + 1, 0).await?;
-        turn(&self.threads).await;
+        self.start_segment(self.header.name.generation + 1, 0).await?;
+        yield_point(&self.threads).await;
         let mut segments = segment::list(&*self.disk, &self.directory)?;
-        for path in segment::take_cut(&mut segments) {
+        for path in segment::take_superseded(&mut segments) {
             self.disk.remove(&path)?;
-            turn(&self.threads).await;
+            yield_point(&self.threads).await;
         }
         self.durable = last.index;
-        self.cuts += 1;
-        self.progress.reach(self.durable, self.cuts);
+        self.truncations += 1;
+        self.progress.set_durable(self.durable, self.truncations);
         _ = self.events.send(StoreEvent::Truncated { last });
         Ok(())
     }
 }
 
-/// Reports a thread that panics: whoever waits for it would wait for ever.
-pub(crate) struct Alarm {
+/// Reports a panic of a background thread as a failure, so that nothing waits for the thread forever.
+pub(crate) struct PanicGuard {
     pub(crate) progress: Progress,
     pub(crate) events: UnboundedSender<StoreEvent>,
 }
 
-impl Drop for Alarm {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.progress.fail();
             let name = std::thread::current().name().unwrap_or("store").to_owned();
             _ = self
                 .events
-                .send(StoreEvent::Failed { error: format!("{name}: it panicked, see standard error") });
+                .send(StoreEvent::Failed { error: format!("thread {name} panicked; see standard error") });
         }
+    }
+}
+
+#[derive(Debug, Default)]
+struct ProgressState {
+    durable: u64,
+    /// The Raft commit index. `None` on a standalone node, where every durable entry is committed.
+    committed: Option<u64>,
+    /// The number of truncations requested so far.
+    truncations: u64,
+    /// The newest segment whose directory entry is durable.
+    newest: SegmentName,
+    /// The `Journal` was dropped.
+    closed: bool,
+    /// Never reset.
+    failed: bool,
+}
+
+/// The journal's progress. The owner and the journal thread update it, and the checkpoint thread waits on it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress(Arc<watch::Sender<ProgressState>>);
+
+impl Progress {
+    pub(super) fn starting_at(durable: u64, newest: SegmentName) -> Self {
+        let progress = Self::default();
+        progress.0.send_modify(|state| {
+            state.durable = durable;
+            state.newest = newest;
+        });
+        progress
+    }
+
+    /// Records that a new segment and its directory entry are durable.
+    pub(super) fn set_newest(&self, newest: SegmentName) {
+        self.0.send_modify(|state| state.newest = newest);
+    }
+
+    pub(crate) fn newest(&self) -> SegmentName {
+        self.0.borrow().newest
+    }
+
+    /// Sets the durable index, unless a truncation that the writer has not yet processed makes it stale.
+    pub(super) fn set_durable(&self, durable: u64, truncations: u64) {
+        self.0.send_modify(|state| {
+            if truncations == state.truncations {
+                state.durable = durable;
+            }
+        });
+    }
+
+    pub(super) fn commit(&self, committed: u64) {
+        self.0.send_modify(|state| state.committed = state.committed.max(Some(committed)));
+    }
+
+    /// Whether a commit index has ever been set, which means that the journal is a Raft log.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.0.borrow().committed.is_some()
+    }
+
+    /// Records that the entries after `last` are being removed.
+    pub(super) fn truncate(&self, last: u64) {
+        self.0.send_modify(|state| {
+            state.truncations += 1;
+            state.durable = state.durable.min(last);
+        });
+    }
+
+    pub(crate) fn truncations(&self) -> u64 {
+        self.0.borrow().truncations
+    }
+
+    pub(super) fn close(&self) {
+        self.0.send_modify(|state| state.closed = true);
+    }
+
+    pub(crate) fn fail(&self) {
+        self.0.send_modify(|state| state.failed = true);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.0.borrow().failed
+    }
+
+    /// Waits until entry `index` is durable and committed. Returns false if the journal fails or closes, or
+    /// if its truncation count differs from `truncations`, since `index` may then be a different entry.
+    /// Cancel safe.
+    pub(crate) async fn wait(&self, index: u64, truncations: u64) -> bool {
+        let mut states = self.0.subscribe();
+        let is_reached = |state: &ProgressState| {
+            state.durable >= index && state.committed.is_none_or(|committed| committed >= index)
+        };
+        let is_cancelled =
+            |state: &ProgressState| state.truncations != truncations || state.failed || state.closed;
+        let reached = states.wait_for(|state| is_reached(state) || is_cancelled(state)).await;
+        reached.is_ok_and(|state| !state.failed && state.truncations == truncations && is_reached(&state))
     }
 }

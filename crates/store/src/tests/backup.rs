@@ -1,4 +1,4 @@
-//! Backups while everything goes on, and what is made of them.
+//! Backups taken under load, and restoring them.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bbq_types::{LogId, WallTime};
 use tokio::sync::oneshot;
 
-use super::model::{Harness, choice, expected, options};
-use crate::backup::fuzzing::{Right, restore as restore_in_memory, righted};
+use super::model::{Harness, expected, options, random_below};
+use crate::backup::fuzzing::{RepairLevel, repair_checksums, restore as restore_in_memory};
 use crate::{Backup, BackupRequest, ReadError, RestoreError, StoreOptions, restore, stage_snapshot, verify};
 
-fn order(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupRequest {
+fn request(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupRequest {
     BackupRequest {
         data_pin: Arc::new(()),
         journal_pin: None,
@@ -24,13 +24,13 @@ fn order(reply: oneshot::Sender<Result<Backup, ReadError>>) -> BackupRequest {
 /// Takes a checkpoint and begins a backup of it.
 pub(super) fn begin(harness: &mut Harness) -> Backup {
     let (reply, mut begun) = oneshot::channel();
-    harness.store.request_backup(order(reply));
+    harness.store.request_backup(request(reply));
     assert!(harness.store.checkpoint_due(), "a backup does not wait for changes");
     harness.checkpoint();
     begun.try_recv().unwrap().unwrap()
 }
 
-/// Reads a backup into a file; `between` happens between its pieces.
+/// Writes a backup to `file`, calling `between` after each read.
 fn read(mut backup: Backup, file: &Path, mut between: impl FnMut()) {
     let mut bytes = Vec::new();
     while let Some(piece) = backup.next_bytes().unwrap() {
@@ -40,8 +40,8 @@ fn read(mut backup: Backup, file: &Path, mut between: impl FnMut()) {
     fs::write(file, bytes).unwrap();
 }
 
-/// The restored directory holds the state after `last`, and can go on from there.
-fn is_the_state_after(directory: &Path, seed: u64, last: LogId) {
+/// Asserts that the restored directory holds the state after `last` and accepts further entries.
+fn assert_state_after(directory: &Path, seed: u64, last: LogId) {
     let mut harness = Harness::open(directory, seed);
     let mut model = expected(seed, last.index);
     model.engine.epoch.0 += 1 << 16;
@@ -54,15 +54,15 @@ fn is_the_state_after(directory: &Path, seed: u64, last: LogId) {
     harness.check();
 }
 
-/// Whatever is published, settled, purged and deleted while a backup is read, it is the state at its entry.
+/// Messages are published, settled, purged and deleted while the backup is read.
 #[test]
-fn a_backup_is_the_state_at_one_entry_while_everything_goes_on() {
+fn backup_under_load_holds_the_state_at_one_entry() {
     for seed in 0..6 {
         let directory = tempfile::tempdir().unwrap();
         let mut harness = Harness::open(&directory.path().join("data"), seed);
         for index in 0..600 {
             harness.step();
-            if choice(seed, index, 90, 40) == 0 {
+            if random_below(seed, index, 90, 40) == 0 {
                 harness.checkpoint();
             }
         }
@@ -77,15 +77,15 @@ fn a_backup_is_the_state_at_one_entry_while_everything_goes_on() {
             }
             harness.checkpoint();
         });
-        assert!(pieces >= 4, "seed {seed}: {pieces} pieces are too few to have something in between");
+        assert!(pieces >= 4, "seed {seed}: {pieces} reads are too few to interleave with writes");
         harness.check();
-        let held = verify(&file, |_, _| {}).unwrap();
-        assert_eq!((held.applied, held.created_at), (last, WallTime(7)));
-        assert_eq!(held.bytes, fs::metadata(&file).unwrap().len());
+        let info = verify(&file, |_, _| {}).unwrap();
+        assert_eq!((info.applied, info.created_at), (last, WallTime(7)));
+        assert_eq!(info.bytes, fs::metadata(&file).unwrap().len());
         let restored = directory.path().join("restored");
-        assert_eq!(restore(&file, &restored, &options(), |_, _| {}).unwrap(), held);
-        is_the_state_after(&restored, seed, last);
-        // The postponed removals happen in the end, and they remove no live data.
+        assert_eq!(restore(&file, &restored, &options(), |_, _| {}).unwrap(), info);
+        assert_state_after(&restored, seed, last);
+        // The removals that the backup delayed must not remove live data.
         for _ in 0..200 {
             harness.step();
         }
@@ -94,9 +94,10 @@ fn a_backup_is_the_state_at_one_entry_while_everything_goes_on() {
     }
 }
 
-/// Another node may need a copy before the next checkpoint can be made. What that one removes, the copy still has.
+/// A follower may need a snapshot before the next checkpoint can commit. The snapshot must keep what that
+/// checkpoint removes.
 #[test]
-fn a_backup_of_the_latest_checkpoint_is_whole_while_the_next_one_waits_for_other_nodes() {
+fn backup_of_the_last_checkpoint_works_while_the_next_waits_for_a_commit() {
     for seed in 0..4 {
         let directory = tempfile::tempdir().unwrap();
         let mut harness = Harness::open(&directory.path().join("data"), seed);
@@ -107,7 +108,7 @@ fn a_backup_of_the_latest_checkpoint_is_whole_while_the_next_one_waits_for_other
         (0..600).for_each(|_| harness.step());
         harness.begin_checkpoint();
         let (reply, begun) = oneshot::channel();
-        harness.store.back_up_last_checkpoint(order(reply));
+        harness.store.back_up_last_checkpoint(request(reply));
         let backup = begun.blocking_recv().unwrap().unwrap();
         harness.journal.commit(harness.last.index);
         harness.until(|store| !store.checkpoint_running());
@@ -115,13 +116,12 @@ fn a_backup_of_the_latest_checkpoint_is_whole_while_the_next_one_waits_for_other
         read(backup, &file, || {});
         let restored = directory.path().join("restored");
         restore(&file, &restored, &options(), |_, _| {}).unwrap();
-        is_the_state_after(&restored, seed, last);
+        assert_state_after(&restored, seed, last);
     }
 }
 
-/// The first backup of a server that has done nothing yet.
 #[test]
-fn a_backup_of_nothing_can_be_restored() {
+fn backup_of_an_empty_store_can_be_restored() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 1);
     harness.step();
@@ -131,12 +131,11 @@ fn a_backup_of_nothing_can_be_restored() {
     let restored = directory.path().join("restored");
     fs::create_dir(&restored).unwrap();
     restore(&file, &restored, &options(), |_, _| {}).unwrap();
-    is_the_state_after(&restored, 1, harness.last);
+    assert_state_after(&restored, 1, harness.last);
 }
 
-/// A damaged file is refused wherever the damage is, and what was asked for is not there, not even a part of it.
 #[test]
-fn a_backup_that_is_not_whole_makes_no_directory() {
+fn damaged_backup_is_rejected_and_leaves_no_directory() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 2);
     for _ in 0..300 {
@@ -152,34 +151,34 @@ fn a_backup_that_is_not_whole_makes_no_directory() {
         ends.push(bytes.len());
     }
     ends.pop();
-    let refuses = |damaged: &[u8], what: &str| {
+    let assert_rejected = |damaged: &[u8], what: &str| {
         fs::write(&file, damaged).unwrap();
         let error = restore(&file, &restored, &options(), |_, _| {}).unwrap_err();
         let known = matches!(error, RestoreError::Damaged { .. } | RestoreError::NotABackup { .. });
         assert!(known, "{what}: {error}");
         let left: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-        assert_eq!(left.len(), 2, "{what}: only the first directory and the file: {left:?}");
+        assert_eq!(left.len(), 2, "{what}: expected only the original directory and the file: {left:?}");
     };
     for end in ends {
-        refuses(&bytes[..end], "cut at a border");
+        assert_rejected(&bytes[..end], "truncated at a block boundary");
     }
-    refuses(&bytes[..bytes.len() - 1], "cut by a byte");
+    assert_rejected(&bytes[..bytes.len() - 1], "truncated by one byte");
     for n in 0..12 {
-        let place = usize::try_from(choice(3, n, 0, u64::try_from(bytes.len()).unwrap())).unwrap();
-        bytes[place] ^= 0x10;
-        refuses(&bytes, &format!("byte {place}"));
-        bytes[place] ^= 0x10;
+        let offset = usize::try_from(random_below(3, n, 0, u64::try_from(bytes.len()).unwrap())).unwrap();
+        bytes[offset] ^= 0x10;
+        assert_rejected(&bytes, &format!("byte {offset}"));
+        bytes[offset] ^= 0x10;
     }
-    for place in (0..bytes.len()).step_by(bytes.len() / 300) {
-        bytes[place] ^= 1;
+    for offset in (0..bytes.len()).step_by(bytes.len() / 300) {
+        bytes[offset] ^= 1;
         fs::write(&file, &bytes).unwrap();
-        assert!(verify(&file, |_, _| {}).is_err(), "byte {place}");
-        bytes[place] ^= 1;
+        assert!(verify(&file, |_, _| {}).is_err(), "byte {offset}");
+        bytes[offset] ^= 1;
     }
 }
 
 #[test]
-fn a_directory_with_something_in_it_is_left_alone() {
+fn restore_rejects_a_non_empty_directory() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 1);
     harness.step();
@@ -195,9 +194,9 @@ fn a_directory_with_something_in_it_is_left_alone() {
     assert!(!directory.path().join(".new.restoring").exists());
 }
 
-/// Fuzzed input reaches recovery and the reading of messages, whatever changed in the file.
+/// Tests the fuzz target itself: with repaired checksums, a mutated file must reach recovery and the reader.
 #[test]
-fn a_fuzzed_backup_is_restored() {
+fn repaired_checksums_let_fuzzed_backups_reach_the_reader() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(&directory.path().join("data"), 2);
     for _ in 0..300 {
@@ -206,32 +205,33 @@ fn a_fuzzed_backup_is_restored() {
     let file = directory.path().join("backup");
     read(begin(&mut harness), &file, || {});
     let mut bytes = fs::read(&file).unwrap();
-    let whole = restore_in_memory(&bytes).expect("it is whole");
+    let whole = restore_in_memory(&bytes).expect("the unmodified backup restores");
     assert!(whole > 10, "{whole} messages are too few");
-    for right in [Right::File, Right::Rows] {
-        assert_eq!(restore_in_memory(&righted(&bytes, right)), Some(whole), "{right:?}");
+    for level in [RepairLevel::File, RepairLevel::Rows] {
+        assert_eq!(restore_in_memory(&repair_checksums(&bytes, level)), Some(whole), "{level:?}");
     }
-    // Bytes of a chunk: the checksums of the file and of the chunk say so, and where both are right, nothing does.
+    // A flipped bit in a chunk is caught by the file's or the chunk's checksum, unless both are repaired.
     let chunk = bytes.windows(7).position(|window| window == b"\x06chunks").unwrap() + 40;
     let mut unnoticed = 0;
-    for place in chunk..chunk + 100 {
-        bytes[place] ^= 1;
-        assert_eq!(restore_in_memory(&bytes), None, "byte {place}");
-        assert_eq!(restore_in_memory(&righted(&bytes, Right::File)), None, "byte {place}");
-        unnoticed += u32::from(restore_in_memory(&righted(&bytes, Right::Rows)) == Some(whole));
-        bytes[place] ^= 1;
+    for offset in chunk..chunk + 100 {
+        bytes[offset] ^= 1;
+        assert_eq!(restore_in_memory(&bytes), None, "byte {offset}");
+        assert_eq!(restore_in_memory(&repair_checksums(&bytes, RepairLevel::File)), None, "byte {offset}");
+        unnoticed +=
+            u32::from(restore_in_memory(&repair_checksums(&bytes, RepairLevel::Rows)) == Some(whole));
+        bytes[offset] ^= 1;
     }
-    assert!(unnoticed > 10, "{unnoticed}: the fuzzer does not come to what is behind the checksums");
+    assert!(unnoticed > 10, "only {unnoticed} mutations got past the checksums");
 }
 
-/// sled keeps the room that it had when the disk became full, until the process ends.
+/// After a write fails with ENOSPC, sled would hold on to its disk space until the process exits.
 #[test]
-fn a_copy_that_has_no_room_is_not_begun() {
+fn snapshot_is_not_staged_without_enough_disk_space() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("copy");
-    // No disk has half of that; only the length is written.
+    // A sparse file that is larger than any test disk.
     std::fs::File::create(&file).unwrap().set_len(8 << 40).unwrap();
     let refused = stage_snapshot(root.path(), &file, &StoreOptions::default()).unwrap_err();
     assert!(matches!(refused, RestoreError::NoSpace { .. }), "{refused}");
-    assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1, "nothing is left of it");
+    assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1, "no staging directory is left");
 }

@@ -1,5 +1,7 @@
-//! Bits that change while the server is stopped: it does not open, or it drops what is torn at the journal's end and says so, or
-//! nothing is missing. What it gives is what was stored.
+//! Bit flips and stale rows in a stopped server's files.
+//!
+//! The store may refuse to open, fail a read, or drop and report a torn journal tail. It must never return
+//! wrong content, and `check` must report whatever damage is visible.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,12 +12,12 @@ use std::sync::Arc;
 use bbq_types::{Change, DeduplicationId, QueueId, Sequence, Timestamp};
 
 use super::crash::copy;
-use super::model::{Harness, Model, Queue, choice, content, cursor, expected, options};
+use super::model::{Harness, Model, Queue, content, cursor, expected, options, random_below};
 use crate::check::{Report, check};
 use crate::directory::Directory;
 use crate::env::OsEnv;
-use crate::rows::Tree;
-use crate::state::State;
+use crate::env::tree::Tree;
+use crate::state::StateDb;
 use crate::{Lookup, OpenError, open};
 
 const SEED: u64 = 7;
@@ -23,19 +25,19 @@ const SEED: u64 = 7;
 /// The result of opening and reading a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// It does not open, or reading a message fails, with these words.
-    Refused(String),
-    /// A message that should be there is not found; the broker stops at that.
+    /// Opening or a read failed with this error.
+    Rejected(String),
+    /// A live message was not found, which stops the broker.
     Missing,
-    /// A message has another body.
+    /// A message has the wrong content.
     Wrong,
-    /// Entries at the journal's end are gone, and opening says so.
+    /// Entries at the end of the journal were dropped and reported as a torn tail.
     Torn,
-    /// All is there.
-    Whole,
+    /// Everything is intact.
+    Intact,
 }
 
-/// A directory after so many entries, with checkpoints in between and entries behind the last one.
+/// Creates a directory with `entries` entries and periodic checkpoints, optionally restarting halfway.
 fn directory(path: &Path, entries: u64, reopened: bool) {
     let mut harness = Harness::open(path, SEED);
     for entry in 1..=entries {
@@ -51,26 +53,26 @@ fn directory(path: &Path, entries: u64, reopened: bool) {
     harness.synced();
 }
 
-/// Opens it and reads everything.
+/// Opens the directory and reads all messages.
 fn outcome(path: &Path, entries: u64) -> Outcome {
     let opened = match open(path, &options()) {
         Ok(opened) => opened,
-        Err(error) => return Outcome::Refused(error.to_string()),
+        Err(error) => return Outcome::Rejected(error.to_string()),
     };
-    let harness = Harness::of(opened, SEED);
+    let harness = Harness::new(opened, SEED);
     let last = harness.last.index;
     assert_eq!(harness.model, expected(SEED, last), "the state is not that of entry {last}");
     let read = read(&harness, &harness.model);
     if last < entries {
-        let torn = harness.journal.torn_tail().expect("what was cut off is told");
+        let torn = harness.journal.torn_tail().expect("dropped entries must be reported as a torn tail");
         assert_eq!(torn.last_index, last);
         assert!(torn.saved_to.is_file() && torn.bytes > 0);
         return read.err().unwrap_or(Outcome::Torn);
     }
-    read.err().unwrap_or(Outcome::Whole)
+    read.err().unwrap_or(Outcome::Intact)
 }
 
-/// Every message that should be there.
+/// Reads every message that is live in the model.
 fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
     for (&id, Queue { record, tracked }) in &model.queues {
         let untracked = (cursor(record).0..record.next_sequence.0).map(Sequence);
@@ -80,7 +82,7 @@ fn read(harness: &Harness, model: &Model) -> Result<(), Outcome> {
                 Lookup::Gone => None,
                 Lookup::Cold => {
                     let read = harness.store.reader().get_many(id, &[sequence]);
-                    read.map_err(|error| Outcome::Refused(error.to_string()))?.remove(0)
+                    read.map_err(|error| Outcome::Rejected(error.to_string()))?.remove(0)
                 }
             };
             let message = message.ok_or(Outcome::Missing)?;
@@ -102,19 +104,19 @@ fn files(path: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Where to flip: everywhere in what is short; as often as `many` says in what is long, mostly where something is.
-fn places(bytes: &[u8], many: u64) -> Vec<usize> {
+/// The offsets to corrupt: all of a short file, or `count` samples of the written part of a long one.
+fn offsets(bytes: &[u8], count: u64) -> Vec<usize> {
     if bytes.len() < 100 {
         return (0..bytes.len()).collect();
     }
     let end = bytes.iter().rposition(|&byte| byte != 0).unwrap_or(0) + 1;
-    let place = |n| usize::try_from(choice(SEED, n, 20, u64::try_from(end).unwrap())).unwrap();
+    let offset = |n| usize::try_from(random_below(SEED, n, 20, u64::try_from(end).unwrap())).unwrap();
     let behind = (end + 40).min(bytes.len() - 1);
-    (0..many).map(place).chain([0, end - 1, behind]).collect()
+    (0..count).map(offset).chain([0, end - 1, behind]).collect()
 }
 
-/// Runs the check. A directory that it takes for another format gives an empty report.
-fn checked(path: &Path) -> Report {
+/// Runs `check`. Returns an empty report if the flip changed the format version.
+fn run_check(path: &Path) -> Report {
     match check(path, |_, _| {}) {
         Ok(report) => report,
         Err(OpenError::UnsupportedFormat { .. }) => Report::default(),
@@ -122,24 +124,24 @@ fn checked(path: &Path) -> Report {
     }
 }
 
-/// Flips one bit. Returns the kind of outcome and the rules that it breaks.
-fn judged(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'static str, Vec<String>) {
+/// Flips one bit. Returns the kind of outcome and the expectations that it violates.
+fn try_flip(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'static str, Vec<String>) {
     flip();
     let Ok(outcome) = catch_unwind(AssertUnwindSafe(|| outcome(damaged, entries))) else {
         return ("wrong", vec![format!("{what}: see above")]);
     };
     flip();
-    let Ok(report) = catch_unwind(|| checked(damaged)) else {
+    let Ok(report) = catch_unwind(|| run_check(damaged)) else {
         return ("wrong", vec![format!("{what}: the check, see above")]);
     };
     let mut wrong = Vec::new();
-    let mut demand = |holds: bool, rule: &str| {
-        if !holds {
+    let mut expect = |condition: bool, rule: &str| {
+        if !condition {
             wrong.push(format!("{what}: {outcome:?}: {rule}: {report:?}"));
         }
     };
     let kind = match &outcome {
-        Outcome::Refused(words) => {
+        Outcome::Rejected(message) => {
             let named = [
                 "FORMAT",
                 "journal",
@@ -152,69 +154,70 @@ fn judged(what: &str, damaged: &Path, entries: u64, flip: impl Fn()) -> (&'stati
                 "db is damaged",
                 "has format",
             ];
-            demand(named.iter().any(|name| words.contains(name)), "the words name the place");
-            let way_out = ["estore a backup", "it must be the line", "use the version of bbq that wrote it"];
-            demand(way_out.iter().any(|way| words.contains(way)), "the words name the way out");
-            demand(report.damage.count > 0 || words.contains("has format"), "the check finds damage");
+            expect(named.iter().any(|name| message.contains(name)), "the error names the location");
+            let remedies = ["estore a backup", "it must be the line", "use the version of bbq that wrote it"];
+            expect(remedies.iter().any(|remedy| message.contains(remedy)), "the error names a remedy");
+            expect(report.damage.count > 0 || message.contains("has format"), "the check finds damage");
             "refused"
         }
         Outcome::Missing => {
-            demand(report.damage.count > 0, "the check finds damage");
+            expect(report.damage.count > 0, "the check finds damage");
             "missing"
         }
         Outcome::Torn => {
-            demand(report.leftovers.count > 0, "the check tells of it");
+            expect(report.leftovers.count > 0, "the check reports the torn tail");
             "torn"
         }
         Outcome::Wrong => {
-            demand(false, "no wrong body is ever given");
+            expect(false, "wrong content is never returned");
             "wrong"
         }
-        Outcome::Whole => "whole",
+        Outcome::Intact => "whole",
     };
     (kind, wrong)
 }
 
-/// Flips bits in every file of a directory, one at a time, and looks what comes of it.
+/// Flips bits one at a time in each file whose name contains `only`, and counts the outcomes per file.
 fn flips(
     entries: u64,
     reopened: bool,
-    many: u64,
+    count: u64,
     only: &str,
 ) -> BTreeMap<String, BTreeMap<&'static str, u64>> {
     let home = tempfile::tempdir().unwrap();
-    let (whole, damaged) = (home.path().join("whole"), home.path().join("damaged"));
-    directory(&whole, entries, reopened);
-    let report = checked(&whole);
-    assert_eq!(report.damage.items, [], "of what is whole");
+    let (intact, damaged) = (home.path().join("whole"), home.path().join("damaged"));
+    directory(&intact, entries, reopened);
+    let report = run_check(&intact);
+    assert_eq!(report.damage.items, [], "the intact directory");
     assert_eq!((report.last.index, report.applied.index), (entries, entries / 97 * 97));
     let mut tallies: BTreeMap<String, BTreeMap<&'static str, u64>> = BTreeMap::new();
     let mut wrong = Vec::new();
-    for file in files(&whole) {
-        let name = file.strip_prefix(&whole).unwrap().to_str().unwrap().to_owned();
+    for file in files(&intact) {
+        let name = file.strip_prefix(&intact).unwrap().to_str().unwrap().to_owned();
         if !name.contains(only) {
             continue;
         }
         let bytes = fs::read(&file).unwrap();
-        for (n, place) in places(&bytes, many).into_iter().enumerate() {
-            let bit = choice(SEED, u64::try_from(n).unwrap(), 21, 8);
+        for (n, offset) in offsets(&bytes, count).into_iter().enumerate() {
+            let bit = random_below(SEED, u64::try_from(n).unwrap(), 21, 8);
             let flip = || {
                 let _ = fs::remove_dir_all(&damaged);
-                copy(&whole, &damaged);
+                copy(&intact, &damaged);
                 let mut bytes = bytes.clone();
-                bytes[place] ^= 1 << bit;
+                bytes[offset] ^= 1 << bit;
                 fs::write(damaged.join(&name), bytes).unwrap();
             };
-            let (kind, more) = judged(&format!("{name}, byte {place}, bit {bit}"), &damaged, entries, flip);
+            let (kind, more) =
+                try_flip(&format!("{name}, byte {offset}, bit {bit}"), &damaged, entries, flip);
             wrong.extend(more);
             *tallies.entry(name.clone()).or_default().entry(kind).or_default() += 1;
         }
     }
     println!("{tallies:#?}");
     for (name, kinds) in &tallies {
-        // They are verified whole.
-        let whole = ["state/conf", "state/snap."].iter().any(|begin| name.starts_with(begin));
-        assert!(!whole || kinds.keys().all(|kind| *kind == "refused"), "{name}: {kinds:?}");
+        // These files are fully checksummed, so every flip must be rejected.
+        let intact = ["state/conf", "state/snap."].iter().any(|begin| name.starts_with(begin));
+        assert!(!intact || kinds.keys().all(|kind| *kind == "refused"), "{name}: {kinds:?}");
     }
     assert!(wrong.is_empty(), "{}:\n{}", wrong.len(), wrong.join("\n"));
     tallies
@@ -230,8 +233,8 @@ fn a_flipped_bit_is_never_served_after_a_restart() {
     flips(400, true, 40, "");
 }
 
-/// Where sled's log has several segments, it takes what follows a damaged place in an earlier one for what is left of a segment
-/// that it was about to use again, and goes on behind it.
+/// With several segments in its log, sled takes the data after a corrupt spot for the remains of a reused
+/// segment and silently skips it.
 #[test]
 fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
     let tallies = flips(1600, false, 60, "state/db");
@@ -240,19 +243,19 @@ fn a_flipped_bit_in_the_middle_of_the_state_is_never_served() {
 
 /// Page checksums can't detect an intact row from an earlier checkpoint.
 #[test]
-fn rows_of_an_earlier_checkpoint_are_noticed() {
+fn rows_of_an_earlier_checkpoint_are_detected() {
     let home = tempfile::tempdir().unwrap();
     let (early, late) = (home.path().join("early"), home.path().join("late"));
     directory(&early, 194, false);
     directory(&late, 400, false);
     let state = |path: &Path| {
-        State::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
+        StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
     };
     let rows = |tree: &Tree| tree.iter().map(Result::unwrap).collect::<Vec<_>>();
     let early = state(&early);
     for name in ["queues", "records"] {
         let pick =
-            |state: &State| if name == "queues" { state.queues.clone() } else { state.records.clone() };
+            |state: &StateDb| if name == "queues" { state.queues.clone() } else { state.records.clone() };
         let path = home.path().join(name);
         copy(&late, &path);
         let damaged = state(&path);
@@ -262,20 +265,20 @@ fn rows_of_an_earlier_checkpoint_are_noticed() {
         pick(&damaged).insert(key, old).unwrap();
         damaged.persist().unwrap();
         drop(damaged);
-        let why = open(&path, &options()).unwrap_err().to_string();
-        assert!(why.contains(name) && why.contains("older"), "{why}");
-        assert_eq!(outcome(&late, 400), Outcome::Whole);
+        let error = open(&path, &options()).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains("older"), "{error}");
+        assert_eq!(outcome(&late, 400), Outcome::Intact);
     }
 }
 
-/// A queue that remembers ids, in three checkpoints; the last one forgets some.
+/// Writes deduplication ids over three checkpoints. The last one expires some of them.
 fn with_ids(path: &Path) -> QueueId {
     let mut harness = Harness::open(path, SEED);
     let queue = QueueId(0);
-    harness.push(&[super::lifecycle::create()]);
+    harness.push(&[crate::tests::lifecycle::create()]);
     for round in 0..3 {
         let first = harness.model.queues[&queue].record.next_sequence.0;
-        harness.push(&[super::lifecycle::publish(first, 10)]);
+        harness.push(&[crate::tests::lifecycle::publish(first, 10)]);
         harness.store.apply((first..first + 10).map(|n| Change::DeduplicationIdAdded {
             queue,
             sequence: Sequence(n),
@@ -292,15 +295,15 @@ fn with_ids(path: &Path) -> QueueId {
 
 /// Otherwise a message that is published twice would be stored twice.
 #[test]
-fn ids_that_are_missing_or_changed_are_noticed() {
+fn missing_or_modified_deduplication_ids_are_detected() {
     let home = tempfile::tempdir().unwrap();
-    let whole = home.path().join("whole");
-    let queue = with_ids(&whole);
-    let opened = open(&whole, &options()).unwrap();
+    let intact = home.path().join("whole");
+    let queue = with_ids(&intact);
+    let opened = open(&intact, &options()).unwrap();
     assert_eq!(opened.snapshot.deduplication_ids.len(), 18, "13 to 30");
     drop(opened.store);
     let state = |path: &Path| {
-        State::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
+        StateDb::open(Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap(), &options()).unwrap()
     };
     let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
     type Damage<'a> = &'a dyn Fn(&Tree);
@@ -312,13 +315,13 @@ fn ids_that_are_missing_or_changed_are_noticed() {
     ];
     for (name, damage) in damages {
         let path = home.path().join(name);
-        copy(&whole, &path);
+        copy(&intact, &path);
         let damaged = state(&path);
         damage(&damaged.ids);
         damaged.persist().unwrap();
         drop(damaged);
-        let why = open(&path, &options()).unwrap_err().to_string();
-        assert!(why.contains("ids of queue 0") && why.contains("older"), "{name}: {why}");
+        let error = open(&path, &options()).unwrap_err().to_string();
+        assert!(error.contains("ids of queue 0") && error.contains("older"), "{name}: {error}");
         let report = check(&path, &mut |_, _| ()).unwrap();
         assert!(
             report.damage.items.iter().any(|finding| finding.problem.contains("ids of queue 0")),
@@ -327,14 +330,14 @@ fn ids_that_are_missing_or_changed_are_noticed() {
     }
 }
 
-/// A directory still opens with forgotten ids, ids that no checkpoint named, or rows from a version without sums.
+/// A directory still opens with expired ids, orphaned ids, or without its checksum rows.
 #[test]
-fn ids_that_do_not_count_are_in_no_sum() {
+fn expired_and_orphaned_ids_are_not_checksummed() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("data");
     let queue = with_ids(&path);
     let key = |sequence: u64| [&queue.0.to_be_bytes()[..], &sequence.to_be_bytes()].concat();
-    let state = State::open(Directory::open(Arc::new(OsEnv), &path, 4 << 20).unwrap(), &options()).unwrap();
+    let state = StateDb::open(Directory::open(Arc::new(OsEnv), &path, 4 << 20).unwrap(), &options()).unwrap();
     for dead in [key(5), key(31), key(99)] {
         state.ids.insert(dead, &[7; 24]).unwrap();
     }
@@ -342,7 +345,7 @@ fn ids_that_do_not_count_are_in_no_sum() {
         assert!(state.meta.contains_key(&known).unwrap());
         state.meta.remove(&known).unwrap();
     }
-    // Sums that do not count, of a queue that is none: they must not begin to when the others are given.
+    // Stale checksums of a nonexistent queue must not become valid when the checksums are rebuilt.
     state.meta.remove("sum").unwrap();
     for kind in [b"sum", b"ids"] {
         state.meta.insert([kind, &[0, 0, 0, 9][..]].concat(), &[7; 8]).unwrap();

@@ -1,11 +1,12 @@
-//! Stops of every kind: what was durable is there again, and nothing else than a prefix of what was appended.
+//! Crashes and kills: after a restart the store holds a prefix of the appended entries that includes all
+//! durable ones.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::model::{Harness, choice, expected};
+use super::model::{Harness, expected, random_below};
 
 pub(super) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -20,8 +21,8 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Checkpoints at random places, copies of the directory as a crash leaves them, and stops: each opens with the state of the
-/// last entry.
+/// Takes checkpoints at random, and copies the live directory to simulate crashes. Each copy must open with
+/// the state of the last entry.
 #[test]
 fn a_random_history_survives_crashes() {
     for seed in 1..=4 {
@@ -30,7 +31,7 @@ fn a_random_history_survives_crashes() {
         let mut harness = Harness::open(&directory.path().join("0"), seed);
         for round in 1..=700 {
             harness.step();
-            let event = choice(seed, round, 7, 60);
+            let event = random_below(seed, round, 7, 60);
             if event < 4 && !harness.store.checkpoint_running() {
                 harness.begin_checkpoint();
             }
@@ -44,7 +45,8 @@ fn a_random_history_survives_crashes() {
                 let from = directory.path().join(generation.to_string());
                 generation += 1;
                 let to = directory.path().join(generation.to_string());
-                // Body files are being cleaned. The rows point into those from before, or from after.
+                // Garbage collection may be running, so copy the blob files both before and after the
+                // database.
                 for part in ["bodies", "", "bodies"] {
                     copy(&from.join(part), &to.join(part));
                 }
@@ -63,16 +65,16 @@ fn a_random_history_survives_crashes() {
 
 const CHILD: &str = "BBQ_STORE_TEST_CHILD";
 
-/// Not a test by itself: the process that the next test kills. It reports what is durable and goes on until then.
+/// The child process of the next test, and a no-op otherwise. Prints its durable index until it is killed.
 #[test]
 fn child_that_appends_until_it_is_killed() {
     let Ok(path) = std::env::var(CHILD) else { return };
     let mut harness = Harness::open(Path::new(&path), 99);
     loop {
-        for _ in 0..choice(99, harness.last.index, 8, 10) {
+        for _ in 0..random_below(99, harness.last.index, 8, 10) {
             harness.step();
         }
-        if choice(99, harness.last.index, 9, 10) == 0 && !harness.store.checkpoint_running() {
+        if random_below(99, harness.last.index, 9, 10) == 0 && !harness.store.checkpoint_running() {
             harness.begin_checkpoint();
         }
         harness.synced();
@@ -81,7 +83,6 @@ fn child_that_appends_until_it_is_killed() {
     }
 }
 
-/// A killed process leaves the state of an entry that is not before the last one it reported.
 #[test]
 fn a_killed_process_loses_nothing_that_was_durable() {
     let directory = tempfile::tempdir().unwrap();
@@ -89,7 +90,7 @@ fn a_killed_process_loses_nothing_that_was_durable() {
     let mut before = 0;
     for round in 1..=12 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "--nocapture", "store::tests::crash::child_that_appends_until_it_is_killed"])
+            .args(["--exact", "--nocapture", "tests::crash::child_that_appends_until_it_is_killed"])
             .env(CHILD, &path)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -97,7 +98,7 @@ fn a_killed_process_loses_nothing_that_was_durable() {
             .unwrap();
         let reports = BufReader::new(child.stderr.take().unwrap()).lines();
         let mut durable = 0;
-        let mut left = 5 + choice(1, round, 1, 60);
+        let mut left = 5 + random_below(1, round, 1, 60);
         for line in reports {
             let line = line.unwrap();
             durable = line.strip_prefix("durable ").unwrap_or_else(|| panic!("{line}")).parse().unwrap();
@@ -117,11 +118,11 @@ fn a_killed_process_loses_nothing_that_was_durable() {
 }
 
 #[test]
-fn a_kill_while_the_state_files_are_made_does_no_harm() {
+fn kill_while_sled_is_being_created_is_harmless() {
     let directory = tempfile::tempdir().unwrap();
-    let whole = directory.path().join("whole");
-    drop(Harness::open(&whole, 5));
-    let conf = fs::read(whole.join("state/conf")).unwrap();
+    let complete = directory.path().join("whole");
+    drop(Harness::open(&complete, 5));
+    let conf = fs::read(complete.join("state/conf")).unwrap();
     for length in 0..=conf.len() {
         let path = directory.path().join(length.to_string());
         drop(Harness::open(&path, 5));
@@ -134,9 +135,9 @@ fn a_kill_while_the_state_files_are_made_does_no_harm() {
     }
 }
 
-/// `db` may reach the disk before `conf` does. The journal is made after both were synced.
+/// `db` may reach the disk before `conf` does. The journal is created only after both are durable.
 #[test]
-fn a_power_cut_while_the_state_files_are_made_does_no_harm() {
+fn power_loss_while_sled_is_being_created_is_harmless() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
     drop(Harness::open(&path, 5));
@@ -150,9 +151,9 @@ fn a_power_cut_while_the_state_files_are_made_does_no_harm() {
     harness.synced();
 }
 
-/// sled writes a snapshot each time it opens; a kill may leave part of one.
+/// sled writes a snapshot each time it opens, and a kill may leave a partial one.
 #[test]
-fn a_kill_while_the_state_files_open_does_no_harm() {
+fn kill_while_sled_is_opening_is_harmless() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
     let state = path.join("state");
@@ -165,11 +166,11 @@ fn a_kill_while_the_state_files_open_does_no_harm() {
     harness.begin_checkpoint();
     harness.until(|store| !store.checkpoint_running());
     drop(harness);
-    // Opening what was written makes a snapshot of it.
+    // Reopening makes sled write a snapshot.
     drop(Harness::open(&path, 5));
-    let whole = fs::read(&snapshots()[0]).unwrap();
-    for length in [0, 5, 20, whole.len() - 1] {
-        fs::write(state.join("snap.7FFFFFFFFFFFFFFF.generating"), &whole[..length]).unwrap();
+    let complete = fs::read(&snapshots()[0]).unwrap();
+    for length in [0, 5, 20, complete.len() - 1] {
+        fs::write(state.join("snap.7FFFFFFFFFFFFFFF.generating"), &complete[..length]).unwrap();
         let harness = Harness::open(&path, 5);
         assert_eq!(harness.model, expected(5, 100));
         harness.check();

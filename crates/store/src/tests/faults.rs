@@ -1,74 +1,76 @@
-//! A disk that refuses: the store says where and why, never goes on, and loses nothing that it had confirmed.
+//! Injected I/O errors: the store reports the file and the cause, stops, and loses nothing that was durable.
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 use std::sync::Arc;
 
 use super::model::{Harness, expected, options};
-use crate::current::Current;
+use crate::directory::Directory;
 use crate::env::{FaultyDisk, Operation, OsEnv};
-use crate::state::State;
-use crate::{OpenError, StoreEvent, directory::Directory, opening::open_with_disk};
+use crate::state::{SharedStateDb, StateDb};
+use crate::store::open_with_disk;
+use crate::{OpenError, StoreEvent};
 
 const SEED: u64 = 5;
 
 /// The result of a run: the last confirmed entry, and the error text if something failed.
 struct Outcome {
     durable: u64,
-    said: Option<String>,
+    error: Option<String>,
 }
 
-/// Handles events until all is durable and no checkpoint runs; or says what failed.
-pub(super) fn settle(harness: &mut Harness) -> Option<String> {
+/// Handles events until all entries are durable and no checkpoint is running. Returns the error if the store
+/// fails.
+pub(super) fn wait_until_idle(harness: &mut Harness) -> Option<String> {
     let last = harness.last.index;
     while harness.journal.durable_index() < last || harness.store.checkpoint_running() {
         let event = harness.events.blocking_recv()?;
-        if let StoreEvent::Failed { error: what } = event {
-            return Some(what);
+        if let StoreEvent::Failed { error: message } = event {
+            return Some(message);
         }
         harness.handle(&event);
     }
     None
 }
 
-/// Starts, stops, entries over several segments, checkpoints with a purge, and a torn tail, as far as it goes.
+/// Exercises restarts, segment rollover, checkpoints, purges and a torn tail, until the first failure.
 fn run(disk: &FaultyDisk, path: &Path) -> Outcome {
     let mut durable = 0;
-    for life in 1..=3_u64 {
-        if life == 2 {
+    for start in 1..=3_u64 {
+        if start == 2 {
             tear(path);
         }
         let opened = match open_with_disk(Arc::new(disk.clone()), path, &options()) {
             Ok(opened) => opened,
-            Err(error) => return Outcome { durable, said: Some(error.to_string()) },
+            Err(error) => return Outcome { durable, error: Some(error.to_string()) },
         };
-        // Entries are read when they are replayed.
-        let mut harness = match Harness::try_of(opened, SEED) {
+        // Replay reads the journal, so it can fail too.
+        let mut harness = match Harness::try_new(opened, SEED) {
             Ok(harness) => harness,
-            Err(error) => return Outcome { durable, said: Some(error.to_string()) },
+            Err(error) => return Outcome { durable, error: Some(error.to_string()) },
         };
         for _ in 0..2 {
             (0..20).for_each(|_| harness.step());
             harness.begin_checkpoint();
-            let said = settle(&mut harness);
+            let error = wait_until_idle(&mut harness);
             durable = durable.max(harness.journal.durable_index());
-            if said.is_some() {
-                return Outcome { durable, said };
+            if error.is_some() {
+                return Outcome { durable, error };
             }
         }
-        // Body files are cleaned after a checkpoint has ended.
+        // Blob garbage collection runs after a checkpoint, and may fail late.
         let Harness { journal, store, mut events, .. } = harness;
         drop((journal, store));
         while let Ok(event) = events.try_recv() {
-            if let StoreEvent::Failed { error: what } = event {
-                return Outcome { durable, said: Some(what) };
+            if let StoreEvent::Failed { error: message } = event {
+                return Outcome { durable, error: Some(message) };
             }
         }
     }
-    Outcome { durable, said: None }
+    Outcome { durable, error: None }
 }
 
-/// Half a record behind the last one.
+/// Writes garbage after the last record, like a torn write.
 fn tear(path: &Path) {
     let mut segments: Vec<_> =
         fs::read_dir(path.join("journal")).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -80,14 +82,14 @@ fn tear(path: &Path) {
     std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 99], end.try_into().unwrap()).unwrap();
 }
 
-/// Each operation fails once, those of the start included.
+/// Fails disk operations one at a time, including those at startup.
 #[test]
-fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
+fn any_failed_operation_is_reported_and_loses_nothing() {
     let whole = tempfile::tempdir().unwrap();
-    let watched = FaultyDisk::default();
-    let outcome = run(&watched, &whole.path().join("data"));
-    assert_eq!((outcome.durable, outcome.said), (120, None));
-    let done = watched.operations();
+    let faulty = FaultyDisk::default();
+    let outcome = run(&faulty, &whole.path().join("data"));
+    assert_eq!((outcome.durable, outcome.error), (120, None));
+    let done = faulty.operations();
     for kind in [
         Operation::Remove,
         Operation::Create,
@@ -100,22 +102,28 @@ fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
     ] {
         assert!(done.iter().any(|(operation, _)| *operation == kind), "{kind:?} is never tried");
     }
-    // One in nine by number, in turn, and the first of each kind on each file.
+    // Sample every ninth operation, plus the first of each kind on each file.
     let seen = |at: usize| done[..at].contains(&done[at]);
-    let mut struck = 0;
+    let mut injected = 0;
     for at in (0..done.len()).filter(|&at| !seen(at) || at % 9 == 0) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data");
-        let watched = FaultyDisk::failing_after(at);
-        let Outcome { durable, said } = run(&watched, &path);
-        let Some((operation, file)) = watched.failed_operation() else { continue };
-        struck += 1;
-        let said =
-            said.unwrap_or_else(|| panic!("operation {at}, {operation:?} of {}: it went on", file.display()));
-        assert!(said.contains("Input/output error"), "{operation:?}: {said}");
-        let place = if operation == Operation::SyncDirectory { &file } else { file.parent().unwrap() };
-        assert!(said.contains(place.to_str().unwrap()), "{operation:?} of {}: {said}", file.display());
-        assert!(!said.contains("panicked"), "{operation:?}: {said}");
+        let faulty = FaultyDisk::failing_after(at);
+        let Outcome { durable, error } = run(&faulty, &path);
+        let Some((operation, file)) = faulty.failed_operation() else { continue };
+        injected += 1;
+        let error = error.unwrap_or_else(|| {
+            panic!("operation {at}, {operation:?} of {}: no failure was reported", file.display())
+        });
+        assert!(error.contains("Input/output error"), "{operation:?}: {error}");
+        let path_in_error =
+            if operation == Operation::SyncDirectory { &file } else { file.parent().unwrap() };
+        assert!(
+            error.contains(path_in_error.to_str().unwrap()),
+            "{operation:?} of {}: {error}",
+            file.display()
+        );
+        assert!(!error.contains("panicked"), "{operation:?}: {error}");
         let mut harness = Harness::open(&path, SEED);
         assert!(harness.last.index >= durable, "{operation:?} of {} lost entries", file.display());
         assert_eq!(harness.model, expected(SEED, harness.last.index));
@@ -123,82 +131,82 @@ fn whatever_operation_fails_the_store_says_so_and_loses_nothing() {
         harness.step();
         harness.synced();
     }
-    assert!(struck > 40, "only {struck} operations failed");
+    assert!(injected > 40, "only {injected} operations failed");
 }
 
 /// Confirmed data is intact, so the error must not send anybody looking for a backup.
 #[test]
-fn a_full_disk_is_called_full_at_a_start_and_while_it_runs() {
+fn full_disk_is_reported_as_such_at_startup_and_at_runtime() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
     let disk = FaultyDisk::default();
     disk.fail_with_enospc();
     let mut harness =
-        Harness::try_of(open_with_disk(Arc::new(disk.clone()), &path, &options()).unwrap(), SEED)
+        Harness::try_new(open_with_disk(Arc::new(disk.clone()), &path, &options()).unwrap(), SEED)
             .unwrap_or_else(|error| panic!("{error}"));
     disk.fail_next(Operation::SyncData);
     harness.step();
-    let running = settle(&mut harness).expect("it fails");
+    let running = wait_until_idle(&mut harness).expect("it fails");
     drop(harness);
     disk.fail_next(Operation::SyncAll);
     let starting = open_with_disk(Arc::new(disk), &path, &options()).unwrap_err().to_string();
-    for said in [running, starting] {
+    for error in [running, starting] {
         assert!(
-            said.contains("No space left") && said.contains("The disk is full; nothing is damaged"),
-            "{said}"
+            error.contains("No space left") && error.contains("The disk is full; nothing is damaged"),
+            "{error}"
         );
-        assert_eq!(said.matches("The disk is full").count(), 1, "{said}");
+        assert_eq!(error.matches("The disk is full").count(), 1, "{error}");
     }
 }
 
-/// A process may have been killed after it made a directory and before the name was on disk.
+/// An earlier process may have been killed between creating a directory and fsyncing its parent.
 #[test]
-fn directories_that_were_found_are_synced_as_if_they_were_new() {
+fn existing_directories_are_synced_on_open() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
     drop(open_with_disk(Arc::new(OsEnv), &path, &options()).unwrap());
-    let watched = FaultyDisk::default();
-    drop(open_with_disk(Arc::new(watched.clone()), &path, &options()).unwrap());
-    let done = watched.operations();
+    let faulty = FaultyDisk::default();
+    drop(open_with_disk(Arc::new(faulty.clone()), &path, &options()).unwrap());
+    let done = faulty.operations();
     for synced in [directory.path(), &path, &path.join("journal"), &path.join("state")] {
         let synced = (Operation::SyncDirectory, synced.to_owned());
         assert!(done.contains(&synced), "{synced:?} is not among {done:?}");
     }
 }
 
-/// sled syncs its file when the last one closes it, and panics where that fails.
+/// sled fsyncs on close, which would retry the failed fsync.
 #[test]
 fn sled_stays_open_after_a_failure() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let opened = Directory::open(Arc::new(OsEnv), path, 4 << 20).unwrap();
-    let state = State::open(opened, &options()).unwrap();
+    let state = StateDb::open(opened, &options()).unwrap();
     let blobs = path.join("state/blobs");
     fs::remove_dir(&blobs).unwrap();
     let error = state.persist().unwrap_err().to_string();
     assert!(error.contains("fsync blobs"), "{error}");
     fs::create_dir(&blobs).unwrap();
     let again = state.persist().unwrap_err().to_string();
-    assert!(again.contains("an earlier write or fsync"), "what failed must not be tried again: {again}");
+    assert!(again.contains("an earlier write or fsync"), "a failed fsync must not be retried: {again}");
     drop(state);
     let error =
         sled::Config::new().path(path.join("state")).segment_size(4 << 20).open().unwrap_err().to_string();
     assert!(error.contains("lock"), "it was closed: {error}");
 }
 
-/// A reader may notice before the exchange was announced.
+/// A reader may hit the failure before the owner has seen `StoreEvent::Failed`.
 #[test]
-fn state_files_that_cannot_be_opened_again_say_why_to_whoever_reads() {
+fn readers_get_the_cause_of_a_failed_database_swap() {
     let directory = tempfile::tempdir().unwrap();
     let opened = Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap();
-    let state = Arc::new(State::open(opened, &options()).unwrap());
-    let current = Current::new(Arc::clone(&state));
-    drop(current.get().unwrap());
-    let refused = current.exchange(state, |state| {
+    let state = Arc::new(StateDb::open(opened, &options()).unwrap());
+    let shared = SharedStateDb::new(Arc::clone(&state));
+    drop(shared.get().unwrap());
+    let refused = shared.replace(state, |state| {
         let error = std::io::Error::other("the disk is on fire");
         Err(OpenError::Io { action: "open", path: state.path().to_owned(), error })
     });
     assert!(refused.is_err());
-    let error = current.get().unwrap_err().to_string();
+    let error = shared.get().unwrap_err().to_string();
     assert!(error.contains("the disk is on fire"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Opening, stopping, refusing; layers of reads; checkpoints.
+//! Opening and validating a directory, lookups across the layers, checkpoints and backpressure.
 
 use std::fs;
 
@@ -39,9 +39,9 @@ fn an_empty_directory_becomes_a_store() {
     }
 }
 
-/// A kill while the store opens may leave a part of a snapshot, under a name that sled takes for a whole one.
+/// A kill during startup may leave a partial sled snapshot, which sled would mistake for a complete one.
 #[test]
-fn a_snapshot_that_a_kill_cut_short_does_not_keep_the_store_from_opening() {
+fn partial_sled_snapshot_does_not_prevent_opening() {
     let directory = tempfile::tempdir().unwrap();
     drop(open(directory.path(), &options()).unwrap());
     for part in [&b""[..], b"half of a snapshot, and more of it than a checksum"] {
@@ -53,7 +53,7 @@ fn a_snapshot_that_a_kill_cut_short_does_not_keep_the_store_from_opening() {
 }
 
 #[test]
-fn a_second_opener_is_told_who_was_first() {
+fn second_open_reports_the_pid_of_the_lock_holder() {
     let directory = tempfile::tempdir().unwrap();
     let first = open(directory.path(), &options()).unwrap();
     let Err(error) = open(directory.path(), &options()) else { panic!("opened twice") };
@@ -65,13 +65,13 @@ fn a_second_opener_is_told_who_was_first() {
 }
 
 #[test]
-fn a_directory_of_another_format_or_program_is_refused() {
+fn foreign_directory_or_unsupported_format_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     fs::write(path.join("holiday.jpg"), b"x").unwrap();
     let Err(OpenError::ForeignDirectory { found, .. }) = open(path, &options()) else { panic!("opened") };
     assert_eq!(found, "holiday.jpg");
-    for other in [1, 4] {
+    for other in [1, 2, 4] {
         fs::write(path.join("FORMAT"), format!("bbq format {other} shards 3\n")).unwrap();
         let Err(OpenError::UnsupportedFormat { found, .. }) = open(path, &options()) else {
             panic!("opened")
@@ -80,11 +80,11 @@ fn a_directory_of_another_format_or_program_is_refused() {
     }
     fs::write(path.join("FORMAT"), "something\n").unwrap();
     let Err(OpenError::Corrupt { .. }) = open(path, &options()) else { panic!("opened") };
-    assert!(!path.join("state").exists(), "nothing was made");
+    assert!(!path.join("state").exists(), "nothing was created");
 }
 
 #[test]
-fn an_interrupted_first_start_is_started_again() {
+fn interrupted_first_start_is_retried() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("LOCK"), "12\n").unwrap();
     fs::write(directory.path().join("FORMAT.new"), "bbq for").unwrap();
@@ -92,7 +92,7 @@ fn an_interrupted_first_start_is_started_again() {
 }
 
 #[test]
-fn options_out_of_bounds_are_refused_by_name() {
+fn out_of_range_option_is_rejected_by_name() {
     let directory = tempfile::tempdir().unwrap();
     let tiny = StoreOptions { segment_bytes: 1, ..options() };
     let Err(error) = open(directory.path(), &tiny) else { panic!("opened") };
@@ -105,7 +105,7 @@ fn options_out_of_bounds_are_refused_by_name() {
 }
 
 #[test]
-fn the_segment_size_of_the_state_files_stays_as_it_was_made() {
+fn sled_segment_size_is_fixed_at_creation() {
     let directory = tempfile::tempdir().unwrap();
     drop(open(directory.path(), &options()).unwrap());
     let other = StoreOptions { sled_segment_bytes: 16 << 20, ..options() };
@@ -118,9 +118,9 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     harness.push(&[publish(1, 4)]);
-    assert!(hot(&harness, 1), "in the active overlay");
+    assert!(hot(&harness, 1), "in the active memtable");
     harness.begin_checkpoint();
-    assert!(hot(&harness, 1), "in the frozen overlay");
+    assert!(hot(&harness, 1), "in the frozen memtable");
     harness.store.apply([Change::Settled {
         queue: QUEUE,
         sub_queue: SubQueue::default(),
@@ -129,11 +129,11 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     assert_eq!(
         harness.store.lookup(QUEUE, Sequence(2)),
         Lookup::Gone,
-        "the active overlay hides the frozen one"
+        "the active memtable shadows the frozen one"
     );
     harness.until(|store| !store.checkpoint_running());
     assert_eq!(harness.store.lookup(QUEUE, Sequence(1)), Lookup::Cold);
-    assert_eq!(harness.store.lookup(QUEUE, Sequence(2)), Lookup::Gone, "and the state files");
+    assert_eq!(harness.store.lookup(QUEUE, Sequence(2)), Lookup::Gone, "and the state database");
     assert_eq!(
         harness.store.reader().scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 99, 9_999_999).unwrap().len(),
         4
@@ -143,7 +143,7 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
     assert_eq!(
         harness.store.lookup(QUEUE, Sequence(3)),
         Lookup::Cold,
-        "a track does not bring the content back"
+        "a delivery state does not make a message hot"
     );
     harness.store.apply([Change::Purged {
         queue: QUEUE,
@@ -157,7 +157,7 @@ fn reads_go_through_active_frozen_and_state_in_this_order() {
 }
 
 #[test]
-fn a_checkpoint_reads_back_as_it_was() {
+fn checkpoint_round_trips() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 5);
     for _ in 0..400 {
@@ -180,9 +180,8 @@ fn a_checkpoint_reads_back_as_it_was() {
     harness.check();
 }
 
-/// A message that is published and acked between two checkpoints leaves nothing in the state files.
 #[test]
-fn short_lived_messages_never_reach_the_state_files() {
+fn short_lived_messages_never_reach_the_state_database() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
@@ -247,7 +246,7 @@ fn a_message_of_4_mib_reads_back() {
     let mut harness = Harness::open(directory.path(), 0);
     assert_eq!(harness.read(QUEUE, Sequence(2)).unwrap().content.0, body, "from the journal");
     harness.checkpoint();
-    assert_eq!(harness.read(QUEUE, Sequence(2)).unwrap().content.0, body, "from the state files");
+    assert_eq!(harness.read(QUEUE, Sequence(2)).unwrap().content.0, body, "from the state database");
     let reader = harness.store.reader();
     assert_eq!(
         reader.scan(QUEUE, (Sequence(1), Sequence(u64::MAX)), 9, 100).unwrap().len(),
@@ -271,7 +270,7 @@ fn a_message_of_4_mib_reads_back() {
 }
 
 #[test]
-fn publishers_wait_before_grants_do() {
+fn backpressure_stops_publishes_before_leases() {
     let directory = tempfile::tempdir().unwrap();
     let small = StoreOptions {
         memtable_publish_bytes_max: 1 << 20,
@@ -305,15 +304,15 @@ fn publishers_wait_before_grants_do() {
     assert!(opened.store.checkpoint_due(), "many settlements make a checkpoint due");
     assert!(!opened.store.is_checkpoint_lagging());
     opened.store.apply((103..105).map(settle));
-    assert!(opened.store.is_checkpoint_lagging(), "long work leaves room for others");
+    assert!(opened.store.is_checkpoint_lagging(), "background work pauses first");
     assert_eq!(opened.store.pressure(), Pressure::None);
     opened.store.apply((105..107).map(settle));
     assert_eq!(opened.store.pressure(), Pressure::Leases);
 }
 
-/// Its consumer took more than half of what may be tracked between two checkpoints.
+/// One queue has used more than half of the tracked-message budget.
 #[test]
-fn a_queue_with_many_leases_leaves_room_for_others() {
+fn queue_with_many_leases_leaves_budget_for_others() {
     let directory = tempfile::tempdir().unwrap();
     let small = StoreOptions { memtable_tracked_max: 4, ..options() };
     let store = &mut open(directory.path(), &small).unwrap().store;
@@ -328,10 +327,10 @@ fn a_queue_with_many_leases_leaves_room_for_others() {
         EngineRecord::default(),
         bbq_types::DirtyRecords::default(),
     );
-    assert!(!store.may_lease(QUEUE), "it has only begun");
+    assert!(!store.may_lease(QUEUE), "the checkpoint has not finished");
 }
 
-/// A mistake of the engine fails the checkpoint instead of losing messages.
+/// An engine bug must fail the checkpoint instead of losing messages.
 #[test]
 fn a_checkpoint_without_its_queue_record_fails() {
     let directory = tempfile::tempdir().unwrap();
@@ -342,7 +341,7 @@ fn a_checkpoint_without_its_queue_record_fails() {
     let failed = loop {
         match harness.events.blocking_recv().unwrap() {
             StoreEvent::Failed { error: what } => break what,
-            StoreEvent::Checkpointed { .. } => panic!("it was made"),
+            StoreEvent::Checkpointed { .. } => panic!("the checkpoint succeeded"),
             StoreEvent::Written { .. }
             | StoreEvent::Durable { .. }
             | StoreEvent::Truncated { .. }

@@ -1,7 +1,7 @@
-//! Scenarios over real directories.
+//! Tests of the whole store on real directories, checked against the model in `model`.
 
 mod backup;
-mod bodies;
+mod blobs;
 mod compaction;
 mod corruption;
 mod crash;

@@ -1,6 +1,7 @@
-//! A small model of the engine, a workload made of seeds, and a harness that keeps both beside a store.
+//! A small model of the engine, a seeded workload, and a harness that runs both against a store.
 //!
-//! Entry `n` depends only on the seed, on `n` and on the state before it. So the seed determines the state after any entry.
+//! Entry `n` depends only on the seed, `n` and the preceding state, so the expected state after any entry can
+//! be recomputed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +20,7 @@ use crate::{
     EntryBuilder, Journal, Lookup, NotifyOn, OpenError, Opened, Store, StoreEvent, StoreOptions, open,
 };
 
-/// Small files, so that tests meet their ends.
+/// Small files, so that tests cross segment boundaries.
 pub(super) fn options() -> StoreOptions {
     StoreOptions {
         segment_bytes: 64 << 10,
@@ -29,18 +30,18 @@ pub(super) fn options() -> StoreOptions {
     }
 }
 
-/// A choice below `bound` that depends on its arguments alone.
-pub(super) fn choice(seed: u64, index: u64, what: u64, bound: u64) -> u64 {
+/// A pseudo-random number below `bound` that depends only on the arguments.
+pub(super) fn random_below(seed: u64, index: u64, what: u64, bound: u64) -> u64 {
     xxh3_64_with_seed(&[index.to_be_bytes(), what.to_be_bytes()].concat(), seed) % bound
 }
 
 /// The content of message `sequence` of a queue: mostly small, sometimes empty, sometimes several parts.
 pub(super) fn content(queue: QueueId, sequence: Sequence) -> Content {
-    let kind = choice(u64::from(queue.0), sequence.0, 0, 40);
+    let kind = random_below(u64::from(queue.0), sequence.0, 0, 40);
     let size = match kind {
         0 => 0,
-        1 => 30_000 + choice(u64::from(queue.0), sequence.0, 1, 60_000),
-        _ => choice(u64::from(queue.0), sequence.0, 1, 300),
+        1 => 30_000 + random_below(u64::from(queue.0), sequence.0, 1, 60_000),
+        _ => random_below(u64::from(queue.0), sequence.0, 1, 300),
     };
     let byte = sequence.0.to_le_bytes()[0];
     Content(Bytes::from(vec![byte; usize::try_from(size).unwrap()]))
@@ -52,7 +53,7 @@ pub(super) struct Queue {
     pub(super) tracked: BTreeMap<Sequence, DeliveryState>,
 }
 
-/// The state that the entries so far lead to.
+/// The engine state after the entries applied so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Model {
     pub(super) engine: EngineRecord,
@@ -100,21 +101,21 @@ impl Model {
                     sub_queues: Vec::new(),
                 }];
             }
-            Command::Lease { queue, terms: offers, candidates } => {
-                let lease = |offer: &LeaseTerms| Lease {
-                    lease_owner: offer.lease_owner,
+            Command::Lease { queue, terms, candidates } => {
+                let lease = |terms: &LeaseTerms| Lease {
+                    lease_owner: terms.lease_owner,
                     epoch: self.engine.epoch,
                     granted_at: now,
-                    deadline: now.after(offer.duration),
-                    duration: offer.duration,
-                    consumer: offer.consumer.clone(),
+                    deadline: now.after(terms.duration),
+                    duration: terms.duration,
+                    consumer: terms.consumer.clone(),
                 };
-                let leases: Vec<Lease> = offers.iter().map(lease).collect();
-                let grant = |pick: &LeaseCandidate| {
-                    let place = usize::try_from(pick.terms_index.unwrap()).unwrap();
-                    self.grant(*queue, *pick, &leases[place])
+                let leases: Vec<Lease> = terms.iter().map(lease).collect();
+                let lease_message = |pick: &LeaseCandidate| {
+                    let index = usize::try_from(pick.terms_index.unwrap()).unwrap();
+                    self.lease_message(*queue, *pick, &leases[index])
                 };
-                return candidates.iter().map(grant).collect();
+                return candidates.iter().map(lease_message).collect();
             }
             Command::Ack { queue, lease_refs } => return self.ack(*queue, lease_refs),
             Command::Nack { queue, lease_refs, .. } => return self.nack(*queue, lease_refs),
@@ -153,7 +154,7 @@ impl Model {
         changes
     }
 
-    fn grant(
+    fn lease_message(
         &mut self,
         id: QueueId,
         LeaseCandidate { sequence, .. }: LeaseCandidate,
@@ -206,7 +207,7 @@ impl Model {
 
     /// The commands of entry `index`.
     pub(super) fn commands(&self, seed: u64, index: u64) -> Vec<Command> {
-        let pick = |what, bound| choice(seed, index, what, bound);
+        let pick = |what, bound| random_below(seed, index, what, bound);
         let name = || format!("q{index}").parse().unwrap();
         let create = || Command::CreateQueue { name: name(), settings: QueueSettings::default() };
         let Some((&queue, state)) = self.queues.iter().nth(usize::try_from(pick(0, 3)).unwrap()) else {
@@ -228,7 +229,7 @@ impl Model {
                 let messages = (0..count).map(|n| content(queue, first.plus(n))).collect();
                 Command::Publish(Publication::to(queue, messages))
             }
-            70..130 => self.grant_command(queue, pick(2, 60), index),
+            70..130 => self.lease_command(queue, pick(2, 60), index),
             130..180 => Command::Ack { queue, lease_refs: some(pick(2, 50)) },
             180..194 => Command::Nack {
                 queue,
@@ -242,7 +243,7 @@ impl Model {
         }]
     }
 
-    fn grant_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
+    fn lease_command(&self, queue: QueueId, count: u64, index: u64) -> Command {
         let state = &self.queues[&queue];
         let free = state
             .tracked
@@ -251,17 +252,17 @@ impl Model {
             .map(|(sequence, _)| *sequence);
         let untracked = (cursor(&state.record).0..state.record.next_sequence.0).map(Sequence);
         let pick = |sequence: Sequence| {
-            let (offer, size) = (u32::try_from(sequence.0 % 2).ok(), content(queue, sequence).size());
-            LeaseCandidate { sequence, size, terms_index: offer, priority: Priority::default(), key: None }
+            let (terms_index, size) = (u32::try_from(sequence.0 % 2).ok(), content(queue, sequence).size());
+            LeaseCandidate { sequence, size, terms_index, priority: Priority::default(), key: None }
         };
-        let offer = |n| LeaseTerms {
+        let terms_of = |n| LeaseTerms {
             lease_owner: LeaseOwner::Receive(LeaseOwnerId(index + n)),
             duration: Duration::seconds(30),
             consumer: Arc::new(Consumer { name: format!("c{}", index % 3), ..Consumer::default() }),
         };
         Command::Lease {
             queue,
-            terms: vec![offer(0), offer(1)],
+            terms: vec![terms_of(0), terms_of(1)],
             candidates: free.chain(untracked).take(usize::try_from(count).unwrap()).map(pick).collect(),
         }
     }
@@ -278,7 +279,7 @@ pub(super) fn expected(seed: u64, last: u64) -> Model {
     model
 }
 
-/// A store, and the model that should be in it.
+/// An open store, and the model that it should match.
 pub(super) struct Harness {
     pub(super) journal: Journal,
     pub(super) store: Store,
@@ -286,26 +287,26 @@ pub(super) struct Harness {
     pub(super) model: Model,
     pub(super) seed: u64,
     dirty: BTreeMap<QueueId, ()>,
-    /// How often the state files were compacted, as far as that was reported.
+    /// The number of `StoreEvent::Compacted` events seen.
     pub(super) compacted: usize,
     pub(super) last: LogId,
     published: BTreeMap<(QueueId, Sequence), Timestamp>,
 }
 
 impl Harness {
-    /// Opens a directory: the model is what the snapshot and the journal lead to.
+    /// Opens a directory and rebuilds the model from its checkpoint and journal.
     pub(super) fn open(path: &Path, seed: u64) -> Self {
-        Self::of(open(path, &options()).unwrap(), seed)
+        Self::new(open(path, &options()).unwrap(), seed)
     }
 
-    /// The same of a directory that is open.
-    pub(super) fn of(opened: Opened, seed: u64) -> Self {
-        Self::try_of(opened, seed).unwrap()
+    /// Like `open`, for a store that is already open.
+    pub(super) fn new(opened: Opened, seed: u64) -> Self {
+        Self::try_new(opened, seed).unwrap()
     }
 
-    /// The same, if the journal can be read.
+    /// Like `new`, but returns replay errors.
     #[expect(clippy::panic_in_result_fn, reason = "test code")]
-    pub(super) fn try_of(opened: Opened, seed: u64) -> Result<Self, OpenError> {
+    pub(super) fn try_new(opened: Opened, seed: u64) -> Result<Self, OpenError> {
         let Opened { journal, store, snapshot, replay, events } = opened;
         let mut model = Model { engine: snapshot.engine, queues: BTreeMap::new() };
         for record in snapshot.queues {
@@ -344,7 +345,7 @@ impl Harness {
                 | Change::Deleted { .. } => {}
             }
         }
-        // Queues that were merely tracked have no changed record, and must not need one.
+        // Acks and nacks do not change a queue's record, and a checkpoint must not depend on one for them.
         for (id, queue) in &self.model.queues {
             if queue.record.created_at == now
                 || !matches!(command, Command::Ack { .. } | Command::Nack { .. })
@@ -379,12 +380,12 @@ impl Harness {
         self.store.begin_checkpoint(self.last, self.model.engine, dirty);
     }
 
-    /// Says that every queue's record changed.
+    /// Marks every queue's record as changed.
     pub(super) fn dirty_all(&mut self) {
         self.dirty = self.model.queues.keys().map(|id| (*id, ())).collect();
     }
 
-    /// Handles events until `done` says so.
+    /// Handles events until `done` returns true.
     pub(super) fn until(&mut self, done: impl Fn(&Store) -> bool) {
         while !done(&self.store) {
             self.wait();
@@ -416,7 +417,7 @@ impl Harness {
         }
     }
 
-    /// The message as the store has it, wherever it is.
+    /// Reads a message from whichever layer holds it.
     pub(super) fn read(&self, queue: QueueId, sequence: Sequence) -> Option<StoredMessage> {
         match self.store.lookup(queue, sequence) {
             Lookup::Hot(message) => Some(message),
@@ -425,7 +426,8 @@ impl Harness {
         }
     }
 
-    /// Every message that is alive in the model is in the store, with its content; what is settled is not found in an overlay.
+    /// Asserts that every live message is readable with the right content, and that no settled one is in a
+    /// memtable.
     pub(super) fn check(&self) {
         for (&id, queue) in &self.model.queues {
             let Queue { record, tracked } = queue;
@@ -468,7 +470,7 @@ impl Harness {
     }
 }
 
-/// A track without a lease.
+/// A delivery state without a lease.
 pub(super) fn delivery_state(attempt: u32) -> DeliveryState {
     DeliveryState {
         attempt: Attempt(attempt),

@@ -1,4 +1,4 @@
-//! The store removes dead data, at once or in the background. It removes nothing else.
+//! Dead chunks are removed, by the checkpoint or by a sweep, and live ones never are.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use bytes::Bytes;
 use super::lifecycle::{create, publish};
 use super::model::{Harness, content, delivery_state, options, set_frontier};
 use crate::directory::Directory;
-use crate::env::OsEnv;
+use crate::encoding::chunk;
+use crate::encoding::rows::{self, ChunkKey};
+use crate::env::{OsEnv, tree};
 use crate::inspect::inspect;
-use crate::keys::ChunkKey;
-use crate::state::State;
-use crate::sums::Sums;
-use crate::{chunk, keys, meta, rows};
+use crate::state::StateDb;
+use crate::state::checksums::Checksums;
 
 const QUEUE: QueueId = QueueId(0);
 
@@ -49,7 +49,7 @@ pub(super) fn cursor(harness: &mut Harness, cursor: u64) {
 }
 
 #[test]
-fn a_chunk_goes_when_its_last_message_is_settled() {
+fn chunk_is_removed_when_its_last_message_is_settled() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
@@ -63,7 +63,7 @@ fn a_chunk_goes_when_its_last_message_is_settled() {
     harness.checkpoint();
     let has = |harness: &Harness, n| harness.read(QUEUE, Sequence(n)).is_some();
     assert!(has(&harness, 1) && has(&harness, 4) && has(&harness, 6));
-    assert!(!has(&harness, 5), "a chunk of its own is gone with its message");
+    assert!(!has(&harness, 5), "a single-message chunk is removed with its message");
     harness.store.apply([settled(1)]);
     harness.push(&[]);
     harness.checkpoint();
@@ -84,7 +84,7 @@ fn chunks(harness: &Harness) -> usize {
 }
 
 #[test]
-fn a_chunk_stays_while_the_frontier_is_in_it() {
+fn chunk_is_kept_while_the_cursor_is_in_it() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
@@ -105,12 +105,12 @@ fn a_chunk_stays_while_the_frontier_is_in_it() {
     }]);
     cursor(&mut harness, 4);
     harness.checkpoint();
-    assert_eq!(chunks(&harness), 0, "the chunk that the frontier had moved into before is gone");
+    assert_eq!(chunks(&harness), 0, "the chunk is removed once the cursor has passed it");
 }
 
-/// Messages may be dropped from the old end only.
+/// A purge can end in the middle of a chunk.
 #[test]
-fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
+fn sweep_keeps_a_chunk_that_extends_past_its_range() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
@@ -124,7 +124,7 @@ fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
     cursor(&mut harness, 19_990);
     harness.checkpoint();
     drop(harness);
-    swept(directory.path());
+    finish_sweeps(directory.path());
     let mut harness = Harness::open(directory.path(), 0);
     assert_eq!(
         harness
@@ -147,17 +147,18 @@ fn a_sweep_keeps_the_chunk_that_goes_on_behind_it() {
     assert_eq!(inspect(directory.path()).unwrap().queues, []);
 }
 
-/// A kill between the chunks that went ahead and their transaction.
+/// Simulates a kill after a checkpoint wrote its chunks, but before its transaction.
 #[test]
-fn chunks_that_no_transaction_named_are_removed() {
+fn orphaned_chunks_are_removed_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     harness.push(&[publish(1, 5)]);
     harness.checkpoint();
     drop(harness);
-    let state = State::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
-        .unwrap();
+    let state =
+        StateDb::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
+            .unwrap();
     let stray = |queue: u32, first: u64| {
         let content = Content(Bytes::from(vec![9; 70_000]));
         let message = StoredMessage { sequence: Sequence(first), published_at: Timestamp(1), content };
@@ -169,7 +170,7 @@ fn chunks_that_no_transaction_named_are_removed() {
     stray(0, 6);
     stray(0, 200);
     stray(3, 1);
-    // Parts alone, as their chunk comes after them.
+    // Parts are written before their chunk, so they can be orphaned on their own.
     state.parts.insert(ChunkKey::new(QueueId(7), Sequence(1)).part(0), vec![1]).unwrap();
     state.persist().unwrap();
     drop(state);
@@ -185,17 +186,17 @@ fn chunks_that_no_transaction_named_are_removed() {
 }
 
 /// Interrupts the sweeps with a few restarts, then waits for them. Returns whether there were any.
-fn swept(path: &std::path::Path) -> bool {
+fn finish_sweeps(path: &std::path::Path) -> bool {
     let were_any = inspect(path).unwrap().sweeps > 0;
     (0..3).for_each(|_| drop(Harness::open(path, 0)));
     let harness = Harness::open(path, 0);
     for _ in 0..12_000 {
-        if harness.store.current.get().unwrap().sweeps.is_empty() {
+        if harness.store.shared.get().unwrap().sweeps.is_empty() {
             return were_any;
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    panic!("sweeps don't end");
+    panic!("the sweeps did not finish");
 }
 
 #[test]
@@ -207,7 +208,7 @@ fn a_large_purge_is_swept_through_restarts_and_leaves_the_rest() {
     let tracked =
         |n| Change::Tracked { queue: QUEUE, sequence: Sequence(n), delivery_state: delivery_state(1) };
     harness.store.apply([tracked(1), tracked(40)]);
-    // A message deleted before the purge has a record, and is removed all the same.
+    // A message deleted before the purge has a record, but must still be removed.
     let deleted = DeliveryState { status: DeliveryStatus::Deleted, ..delivery_state(0) };
     harness.store.apply([Change::Tracked {
         queue: QUEUE,
@@ -225,7 +226,7 @@ fn a_large_purge_is_swept_through_restarts_and_leaves_the_rest() {
     cursor(&mut harness, 20_001);
     store(&mut harness, 10, 1000);
     drop(harness);
-    swept(directory.path());
+    finish_sweeps(directory.path());
     let inspection = inspect(directory.path()).unwrap();
     assert!(inspection.queues[0].chunks <= 3, "{:?}", inspection.queues);
     assert_eq!(inspection.snapshot.tracked.len(), 2);
@@ -252,14 +253,14 @@ fn many_dead_chunks_are_swept() {
     cursor(&mut harness, 1199);
     harness.checkpoint();
     drop(harness);
-    swept(directory.path());
+    finish_sweeps(directory.path());
     let inspection = inspect(directory.path()).unwrap();
     assert_eq!((inspection.queues[0].chunks, inspection.parts), (3, 12));
     assert_eq!(inspection.snapshot.tracked.len(), 1);
 }
 
 #[test]
-fn a_deleted_queue_goes_and_its_neighbours_stay() {
+fn deleting_a_queue_removes_only_its_own_data() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
@@ -280,7 +281,7 @@ fn a_deleted_queue_goes_and_its_neighbours_stay() {
     harness.checkpoint();
     harness.check();
     drop(harness);
-    swept(directory.path());
+    finish_sweeps(directory.path());
     let inspection = inspect(directory.path()).unwrap();
     assert_eq!(inspection.queues.iter().map(|queue| queue.queue).collect::<Vec<_>>(), [queue]);
     assert_eq!(
@@ -289,26 +290,29 @@ fn a_deleted_queue_goes_and_its_neighbours_stay() {
     );
 }
 
-/// A kill after the transaction that ordered a sweep, before its first step.
+/// Simulates a kill after the transaction that scheduled a sweep, before its first step.
 #[test]
-fn a_sweep_that_never_began_is_done_after_the_restart() {
+fn pending_sweep_runs_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(directory.path(), 0);
     harness.push(&[create()]);
     store(&mut harness, 3000, 1000);
     drop(harness);
     let state = Arc::new(
-        State::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
+        StateDb::open(Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap(), &options())
             .unwrap(),
     );
-    let row = state.queues.get(keys::queue(QUEUE)).unwrap();
-    state.queues.remove(keys::queue(QUEUE)).unwrap();
-    state.sweeps.insert(keys::sweep(QUEUE, Sequence(0)), &meta::encode_until(Sequence(u64::MAX))).unwrap();
-    let mut sums = Sums::default();
-    sums.change("queues", &keys::queue(QUEUE), row.as_deref(), None);
-    rows::transaction([&state.meta], |[meta]| sums.write(&meta)).unwrap();
+    let row = state.queues.get(rows::queue_key(QUEUE)).unwrap();
+    state.queues.remove(rows::queue_key(QUEUE)).unwrap();
+    state
+        .sweeps
+        .insert(rows::sweep_key(QUEUE, Sequence(0)), &rows::encode_until(Sequence(u64::MAX)))
+        .unwrap();
+    let mut checksums = Checksums::default();
+    checksums.change("queues", &rows::queue_key(QUEUE), row.as_deref(), None);
+    tree::transaction([&state.meta], |[meta]| checksums.write(&meta)).unwrap();
     state.persist().unwrap();
     drop(state);
-    assert!(swept(directory.path()));
+    assert!(finish_sweeps(directory.path()));
     assert_eq!(inspect(directory.path()).unwrap().queues, []);
 }

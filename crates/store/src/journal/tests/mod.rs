@@ -1,4 +1,6 @@
-//! Journals as a kill, a power cut or a bad disk leave them.
+//! Journal tests on real files: recovery from crashes, torn writes and corruption; purging; truncation.
+
+mod reuse;
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -8,13 +10,11 @@ use bbq_types::{Command, Timestamp};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::opening::TORN_MAX;
+use super::recovery::TORN_MAX;
 use super::segment::SegmentName;
 use super::*;
 use crate::env::{FaultyDisk, Operation, OsEnv, Threads};
 use crate::{EntryBuilder, NotifyOn, OpenError, StoreOptions};
-
-mod reuse;
 
 const SEGMENT: u64 = 64 << 10;
 
@@ -22,10 +22,10 @@ fn options() -> StoreOptions {
     StoreOptions { segment_bytes: SEGMENT, ..StoreOptions::default() }
 }
 
-/// Made after all others.
+/// Sorts after every real segment name.
 const LAST: SegmentName = SegmentName { generation: u32::MAX, first: 0 };
 
-/// A segment that begins with this entry.
+/// The name of the generation 0 segment that starts at `first`.
 fn named(first: u64) -> SegmentName {
     SegmentName { generation: 0, first }
 }
@@ -62,8 +62,8 @@ impl Fixture {
     fn open(&self, applied: u64) -> Result<Running, OpenError> {
         let (sender, events) = unbounded_channel();
         let applied = LogId { term: u64::from(applied > 0), index: applied };
-        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(OsEnv), Arc::new(OsEnv));
-        let found = open((&machine.0, &machine.1), self.path(), &options(), applied, sender)?;
+        let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(OsEnv), Arc::new(OsEnv));
+        let found = open((&env.0, &env.1), self.path(), &options(), applied, sender)?;
         let next = found.journal.last_id().index + 1;
         Ok(Running { found, events, next })
     }
@@ -100,7 +100,7 @@ impl Fixture {
         torn
     }
 
-    /// How many entries opening finds; entries are what was written, and the journal goes on behind them.
+    /// Opens the journal and returns its entry count, after verifying the entries and that appending works.
     fn entries(&self) -> Result<u64, OpenError> {
         self.open(0).map(|running| self.check_all(running))
     }
@@ -110,13 +110,13 @@ impl Fixture {
         assert_eq!(running.found.journal.last_id().index, count);
         running.append(1);
         let again = self.open(0).unwrap().check(1);
-        assert_eq!(again, count + 1, "what was appended behind the salvaged part reads back");
+        assert_eq!(again, count + 1, "the entry appended after recovery is missing");
         count
     }
 }
 
 impl Running {
-    /// Appends entries, waiting for each; then stops.
+    /// Appends entries, waiting until each is durable, then closes the journal.
     fn append(mut self, count: u64) {
         for _ in 0..count {
             let mut entry = EntryBuilder::new(Timestamp(self.next));
@@ -125,7 +125,7 @@ impl Running {
             loop {
                 match self.events.blocking_recv().unwrap() {
                     StoreEvent::Durable { index, .. } if index == self.next => break,
-                    StoreEvent::Failed { error: what } => panic!("{what}"),
+                    StoreEvent::Failed { error } => panic!("{error}"),
                     _ => {}
                 }
             }
@@ -133,7 +133,7 @@ impl Running {
         }
     }
 
-    /// Reads the entries, which must begin with `first`; how many there are.
+    /// Verifies the entries, which must start at `first`, and returns their count.
     fn check(&self, first: u64) -> u64 {
         let replay = Replay::new(Arc::new(OsEnv), self.found.replay.remaining(), self.found.replay.applied());
         let mut count = 0;
@@ -147,13 +147,13 @@ impl Running {
     }
 }
 
-/// Where the records of a segment begin, and where the last ends.
+/// The start offset of each record in a segment, followed by the end of the last.
 fn bounds(path: &Path) -> Vec<usize> {
     let bytes = fs::read(path).unwrap();
     let salt = segment::SegmentHeader::decode(&bytes).unwrap().salt;
     let mut bounds = vec![segment::HEADER_BYTES];
-    while let Some(header) = record::whole(&bytes[bounds[bounds.len() - 1]..], salt) {
-        bounds.push(bounds[bounds.len() - 1] + record::HEADER_BYTES + header.payload);
+    while let Some(header) = segment::valid_record(&bytes[bounds[bounds.len() - 1]..], salt) {
+        bounds.push(bounds[bounds.len() - 1] + segment::RECORD_HEADER_BYTES + header.payload);
     }
     bounds
 }
@@ -161,22 +161,22 @@ fn bounds(path: &Path) -> Vec<usize> {
 fn assert_corrupt(outcome: Result<u64, OpenError>, at: usize) {
     match outcome {
         Err(OpenError::Corrupt { offset, .. }) => assert_eq!(offset, u64::try_from(at).unwrap()),
-        other => panic!("opened, or failed otherwise: {other:?}"),
+        other => panic!("expected a corruption error, got {other:?}"),
     }
 }
 
 #[test]
-fn entries_read_back_after_a_stop() {
+fn entries_survive_a_restart() {
     let fixture = Fixture::with(3);
     fixture.open(0).unwrap().append(2);
     assert_eq!(fixture.entries().unwrap(), 5);
-    assert_eq!(fixture.open(4).unwrap().check(5), 2, "entries of the checkpoint are passed over");
+    assert_eq!(fixture.open(4).unwrap().check(5), 2, "checkpointed entries are skipped");
     assert!(fixture.torn_files().is_empty());
 }
 
-/// A power cut may leave any part of the last, unsynced write.
+/// A power loss may leave any prefix of the last, unsynced write.
 #[test]
-fn a_record_cut_anywhere_leaves_those_before_it() {
+fn torn_record_leaves_the_preceding_entries() {
     let fixture = Fixture::with(4);
     let bounds = bounds(&fixture.segments()[0]);
     for cut in bounds[3]..bounds[4] {
@@ -200,7 +200,7 @@ fn a_record_cut_anywhere_leaves_those_before_it() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_record_takes_that_record_only() {
+fn flipped_bit_in_the_last_record_drops_only_that_record() {
     let fixture = Fixture::with(3);
     let bounds = bounds(&fixture.segments()[0]);
     let bytes = fs::read(&fixture.segments()[0]).unwrap();
@@ -211,12 +211,12 @@ fn a_flipped_bit_in_the_last_record_takes_that_record_only() {
     }
 }
 
-/// The last sector of a write may arrive without those before it.
+/// The sectors of one write may reach the disk out of order.
 #[test]
-fn a_torn_write_of_several_records_keeps_the_whole_ones_before_the_hole() {
+fn torn_batch_keeps_the_records_before_the_hole() {
     let fixture = Fixture::with(3);
     let bounds = bounds(&fixture.segments()[0]);
-    // Entries 4 to 6 in one write that was never synced: all say that entry 3 was the last that was.
+    // Entries 4 to 6 form one unsynced batch, so all carry the durable index 3.
     let path = &fixture.segments()[0];
     let salt = segment::SegmentHeader::read(&OsEnv, path).unwrap().unwrap().salt;
     let mut at = bounds[3];
@@ -225,7 +225,7 @@ fn a_torn_write_of_several_records_keeps_the_whole_ones_before_the_hole() {
         let mut entry = EntryBuilder::new(Timestamp(index));
         entry.push(&command(index));
         let mut bytes = entry.into_record();
-        record::seal(&mut bytes, salt, LogId { term: 1, index }, 3);
+        segment::seal_record(&mut bytes, salt, LogId { term: 1, index }, 3);
         fixture.overwrite(0, at, &bytes);
         starts.push(at);
         at += bytes.len();
@@ -233,16 +233,16 @@ fn a_torn_write_of_several_records_keeps_the_whole_ones_before_the_hole() {
     assert_eq!(fixture.copy().entries().unwrap(), 6);
     let hole = fixture.copy();
     hole.overwrite(0, starts[1], &vec![0; starts[2] - starts[1]]);
-    assert_eq!(hole.entries().unwrap(), 4, "entry 6 must not come back behind a new entry 5");
+    assert_eq!(hole.entries().unwrap(), 4, "entry 6 must not reappear after a new entry 5");
     let hole = fixture.copy();
-    // A byte of the checksum, which is another one each time.
+    // Invert a checksum byte rather than set it, because the salt is random.
     let other = !fs::read(&hole.segments()[0]).unwrap()[starts[0] + 5];
     hole.overwrite(0, starts[0] + 5, &[other]);
     assert_eq!(hole.entries().unwrap(), 3);
 }
 
 #[test]
-fn a_broken_record_that_a_later_one_proves_is_corruption() {
+fn broken_record_that_was_provably_synced_is_corruption() {
     let fixture = Fixture::with(4);
     let bounds = bounds(&fixture.segments()[0]);
     let bytes = fs::read(&fixture.segments()[0]).unwrap();
@@ -251,7 +251,11 @@ fn a_broken_record_that_a_later_one_proves_is_corruption() {
         flipped.overwrite(0, at, &[byte ^ 1]);
         let before = fs::read(&flipped.segments()[0]).unwrap();
         assert_corrupt(flipped.entries(), bounds[1]);
-        assert_eq!(fs::read(&flipped.segments()[0]).unwrap(), before, "nothing is changed");
+        assert_eq!(
+            fs::read(&flipped.segments()[0]).unwrap(),
+            before,
+            "a failed open must not modify the file"
+        );
     }
     let zeroed = fixture.copy();
     zeroed.overwrite(0, bounds[1], &vec![0; bounds[3] - bounds[1]]);
@@ -267,15 +271,15 @@ fn a_record_does_not_prove_itself() {
     assert_eq!(fixture.entries().unwrap(), 2);
 }
 
-/// A server starts while somebody copies its journal.
+/// A message may contain records of another journal, for example if someone publishes a segment file.
 #[test]
-fn a_payload_that_looks_like_a_record_proves_nothing() {
+fn payload_that_looks_like_a_record_proves_nothing() {
     let other = Fixture::with(9);
-    let disguise = fs::read(&other.segments()[0]).unwrap()[segment::HEADER_BYTES..2000].to_vec();
+    let foreign_records = fs::read(&other.segments()[0]).unwrap()[segment::HEADER_BYTES..2000].to_vec();
     let fixture = Fixture::with(2);
     let end = bounds(&fixture.segments()[0])[2];
     fixture.overwrite(0, end, &[0xff; 64]);
-    fixture.overwrite(0, end + 64, &disguise);
+    fixture.overwrite(0, end + 64, &foreign_records);
     assert_eq!(fixture.entries().unwrap(), 2);
 }
 
@@ -285,7 +289,7 @@ fn append_large(running: &mut Running, bytes: usize) {
     running.next += 1;
 }
 
-/// Each of these entries takes more than half a segment; the last takes more than one.
+/// Four segments with one entry each. The last entry is larger than a regular segment.
 fn many_segments() -> Fixture {
     let fixture = Fixture::new();
     let mut running = fixture.open(0).unwrap();
@@ -297,7 +301,7 @@ fn many_segments() -> Fixture {
 }
 
 #[test]
-fn the_journal_goes_on_in_further_segments() {
+fn full_segment_rolls_over_to_a_new_one() {
     let fixture = many_segments();
     let names: Vec<_> = fixture.segments().iter().map(|path| path.file_name().unwrap().to_owned()).collect();
     assert_eq!(names, (1..=4).map(|n| format!("{n:020}-0.seg").into()).collect::<Vec<std::ffi::OsString>>());
@@ -323,14 +327,14 @@ fn purging_removes_whole_segments_below_the_checkpoint() {
 }
 
 #[test]
-fn opening_removes_what_a_purge_left() {
+fn open_finishes_an_interrupted_purge() {
     let fixture = many_segments();
     drop(fixture.open(3).unwrap());
     assert_eq!(fixture.segments().len(), 1);
 }
 
 #[test]
-fn a_missing_or_cut_segment_is_corruption() {
+fn missing_or_damaged_middle_segment_is_corruption() {
     for broken in 0..3 {
         let fixture = many_segments();
         let end = bounds(&fixture.segments()[broken])[1];
@@ -344,51 +348,48 @@ fn a_missing_or_cut_segment_is_corruption() {
 }
 
 #[test]
-fn a_segment_that_was_being_made_is_made_again() {
+fn segment_without_a_header_is_discarded_or_recreated() {
     for header in [&[][..], &[0; 100], b"BBQJRNL\0\0\0"] {
         let fixture = Fixture::with(2);
         fs::write(named(3).path(fixture.path()), header).unwrap();
         assert_eq!(fixture.entries().unwrap(), 2);
-        assert_eq!(
-            fixture.segments().len(),
-            1,
-            "a nameless one would break the row when further ones follow"
-        );
+        assert_eq!(fixture.segments().len(), 1, "a headerless segment must not stay in front of later ones");
         let only = Fixture::new();
         fs::write(named(1).path(only.path()), header).unwrap();
         assert_eq!(only.entries().unwrap(), 0);
     }
 }
 
-/// A checkpoint holds all that the last whole segment has, and the next one was being made when the server ended. So a start makes
-/// that one again; whatever ends this start, the next one must find where the journal ends.
+/// The checkpoint covers the last complete segment, and the next one has no header yet. Wherever opening
+/// fails, the next attempt must still find the end of the journal.
 #[test]
-fn a_start_removes_nothing_before_what_takes_its_place_is_on_disk() {
+fn open_deletes_a_segment_only_after_its_successor_is_durable() {
     let begun = || {
         let fixture = Fixture::with(2);
         fs::write(named(3).path(fixture.path()), []).unwrap();
         fixture
     };
     let start = |fixture: &Fixture, disk: &FaultyDisk| {
-        let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(disk.clone()), Arc::new(OsEnv));
+        let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(disk.clone()), Arc::new(OsEnv));
         let applied = LogId { term: 1, index: 2 };
-        open((&machine.0, &machine.1), fixture.path(), &options(), applied, unbounded_channel().0).map(drop)
+        open((&env.0, &env.1), fixture.path(), &options(), applied, unbounded_channel().0).map(drop)
     };
-    let (fixture, watched) = (begun(), FaultyDisk::default());
-    start(&fixture, &watched).unwrap();
-    let done = watched.operations();
-    let places =
+    let (fixture, faulty) = (begun(), FaultyDisk::default());
+    start(&fixture, &faulty).unwrap();
+    let done = faulty.operations();
+    let positions =
         |operation| done.iter().enumerate().filter(move |(_, one)| one.0 == operation).map(|one| one.0);
-    let (removed, synced) = (places(Operation::Remove), places(Operation::SyncDirectory).collect::<Vec<_>>());
+    let (removed, synced) =
+        (positions(Operation::Remove), positions(Operation::SyncDirectory).collect::<Vec<_>>());
     assert_eq!(
         (removed.collect::<Vec<_>>(), synced),
         (vec![done.len() - 2], vec![done.len() - 3, done.len() - 1])
     );
     for good in 0..done.len() {
-        let (fixture, watched) = (begun(), FaultyDisk::failing_after(good));
-        assert!(start(&fixture, &watched).is_err(), "{:?}", watched.failed_operation());
+        let (fixture, faulty) = (begun(), FaultyDisk::failing_after(good));
+        assert!(start(&fixture, &faulty).is_err(), "{:?}", faulty.failed_operation());
         let running =
-            fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", watched.failed_operation()));
+            fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", faulty.failed_operation()));
         assert_eq!(running.found.journal.last_id().index, 2);
         running.append(1);
         assert_eq!(fixture.open(2).unwrap().check(3), 1);
@@ -409,7 +410,7 @@ fn a_broken_header_before_records_is_corruption() {
 }
 
 #[test]
-fn few_torn_tails_are_kept() {
+fn saved_torn_tails_are_limited() {
     let fixture = Fixture::with(1);
     for round in 0..20 {
         let end = *bounds(&fixture.segments()[0]).last().unwrap();
@@ -421,17 +422,17 @@ fn few_torn_tails_are_kept() {
     }
 }
 
-/// A power cut between the two must not take both.
+/// A power loss in between must not lose both copies.
 #[test]
-fn a_torn_tail_is_kept_on_disk_before_the_original_is_cut_off() {
+fn torn_tail_is_saved_durably_before_it_is_truncated() {
     let fixture = Fixture::with(1);
     let end = *bounds(&fixture.segments()[0]).last().unwrap();
     fixture.overwrite(0, end, b"torn");
-    let watched = FaultyDisk::default();
+    let faulty = FaultyDisk::default();
     let (sender, _events) = unbounded_channel();
-    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(OsEnv));
-    drop(open((&machine.0, &machine.1), fixture.path(), &options(), LogId::default(), sender).unwrap());
-    let done = watched.operations();
+    let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(faulty.clone()), Arc::new(OsEnv));
+    drop(open((&env.0, &env.1), fixture.path(), &options(), LogId::default(), sender).unwrap());
+    let done = faulty.operations();
     let at = |operation, path: &Path| {
         let wanted = (operation, path.to_owned());
         done.iter()
@@ -444,21 +445,21 @@ fn a_torn_tail_is_kept_on_disk_before_the_original_is_cut_off() {
     assert!(kept < named && named < cut, "{done:?}");
 }
 
-/// The directory may still lose the name of the last segment, but not the removal of the one before.
+/// A power loss could keep the removal of the previous segment and lose the name of the new one.
 #[test]
-fn a_segment_whose_name_is_not_on_disk_keeps_the_one_before_it() {
+fn purge_keeps_the_predecessor_of_a_segment_whose_name_is_not_durable() {
     let fixture = Fixture::new();
-    let watched = FaultyDisk::default();
+    let faulty = FaultyDisk::default();
     let (sender, mut events) = unbounded_channel();
-    let machine: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(watched.clone()), Arc::new(OsEnv));
-    let found = open((&machine.0, &machine.1), fixture.path(), &options(), LogId::default(), sender).unwrap();
+    let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(faulty.clone()), Arc::new(OsEnv));
+    let found = open((&env.0, &env.1), fixture.path(), &options(), LogId::default(), sender).unwrap();
     let mut running = Running { found, events: unbounded_channel().1, next: 1 };
     append_large(&mut running, 40_000);
     append_large(&mut running, 40_000);
     while !matches!(events.blocking_recv().unwrap(), StoreEvent::Durable { index: 2, .. }) {}
     let progress = running.found.journal.progress.clone();
     assert_eq!(progress.newest(), named(2));
-    watched.fail_next(Operation::SyncDirectory);
+    faulty.fail_next(Operation::SyncDirectory);
     append_large(&mut running, 40_000);
     while !matches!(events.blocking_recv().unwrap(), StoreEvent::Failed { .. }) {}
     assert_eq!((fixture.segments().len(), progress.newest()), (3, named(2)));
@@ -466,18 +467,18 @@ fn a_segment_whose_name_is_not_on_disk_keeps_the_one_before_it() {
     assert_eq!(fixture.segments()[0], named(2).path(fixture.path()));
 }
 
-/// A checkpoint waits for its entries to be durable: a journal that ends before it has lost some since.
+/// A checkpoint waits until its entries are durable, so such a journal has lost entries.
 #[test]
-fn a_journal_that_ends_before_the_checkpoint_is_refused() {
+fn journal_that_ends_before_the_checkpoint_is_rejected() {
     let fixture = Fixture::with(3);
     assert!(matches!(fixture.open(4), Err(OpenError::Corrupt { .. })));
     fixture.open(3).unwrap().append(1);
     assert_eq!(fixture.open(3).unwrap().check(4), 1);
 }
 
-/// A kill between making a segment and writing into it, when a checkpoint has removed those before it.
+/// A crash between creating a segment and writing to it, with or without its predecessors purged.
 #[test]
-fn a_journal_without_entries_goes_on_after_the_checkpoint() {
+fn empty_journal_continues_after_the_checkpoint() {
     let check = |fixture: Fixture| {
         assert!(matches!(fixture.open(4), Err(OpenError::Corrupt { .. })));
         fixture.open(3).unwrap().append(1);
@@ -523,7 +524,7 @@ fn a_batch_is_reported_written_before_durable_and_in_order() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!((written, durable), (50, 50), "stopping waits for what was appended");
+    assert_eq!((written, durable), (50, 50), "closing waits for all appended entries");
 }
 
 /// A full disk is reported once; nothing is reported durable after it.
@@ -540,11 +541,11 @@ fn a_failed_write_is_final() {
         file: Box::new(OpenOptions::new().write(true).open("/dev/full").unwrap()),
         header: segment::SegmentHeader::new(named(1), 0, 1),
         free: FreeSegments::default(),
-        room: SEGMENT,
+        capacity: SEGMENT,
         end: segment::HEADER_BYTES,
         written: LogId::default(),
         durable: 0,
-        cuts: 0,
+        truncations: 0,
         progress: progress.clone(),
         events,
     };
@@ -552,19 +553,19 @@ fn a_failed_write_is_final() {
     let thread = OsEnv.spawn("journal", Box::pin(writer.run(receiver))).unwrap().unwrap();
     for index in 1..=3 {
         let record = EntryBuilder::new(Timestamp(1)).into_record();
-        let append = writer::Append { id: LogId { term: 1, index }, record, awaited: NotifyOn::Durable };
-        _ = sender.send(JournalOrder::Append(append));
+        let append = writer::Append { id: LogId { term: 1, index }, record, notify_on: NotifyOn::Durable };
+        _ = sender.send(WriterCommand::Append(append));
     }
     thread.join().unwrap();
-    let Some(StoreEvent::Failed { error: what }) = reported.blocking_recv() else { panic!("no failure") };
-    assert!(what.contains("00000000000000000001-0.seg"), "{what}");
+    let Some(StoreEvent::Failed { error }) = reported.blocking_recv() else { panic!("no failure") };
+    assert!(error.contains("00000000000000000001-0.seg"), "{error}");
     assert_eq!(reported.blocking_recv(), None);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    assert!(!runtime.block_on(progress.wait(1, 0)), "nobody waits for what will not come");
+    assert!(!runtime.block_on(progress.wait(1, 0)), "waiting must end after a failure");
 }
 
 #[test]
-fn scanning_takes_any_bytes() {
+fn scan_accepts_arbitrary_trailing_bytes() {
     let fixture = Fixture::with(2);
     let end = *bounds(&fixture.segments()[0]).last().unwrap();
     for seed in 0..200_u64 {
@@ -576,7 +577,7 @@ fn scanning_takes_any_bytes() {
 }
 
 impl Running {
-    /// Appends entries of a term, waiting for the last; which that was.
+    /// Appends `count` entries of `term`, waits until they are durable and returns the last id.
     fn append_of(&mut self, term: u64, count: u64) -> LogId {
         for _ in 0..count {
             let index = self.found.journal.last_id().index + 1;
@@ -594,19 +595,19 @@ impl Running {
     }
 }
 
-/// The terms of all entries, as the next start reads them.
+/// The terms of all entries after reopening.
 fn terms(fixture: &Fixture) -> Vec<u64> {
     let found = fixture.open(0).unwrap().found;
     found.replay.map(|entry| entry.unwrap().id.term).collect()
 }
 
 #[test]
-fn what_was_cut_off_never_comes_back() {
+fn truncated_entries_never_reappear() {
     let fixture = Fixture::new();
     let mut running = fixture.open(0).unwrap();
     running.append_of(1, 5);
     running.found.journal.truncate(LogId { term: 1, index: 3 });
-    // Reports about entries that were cut off don't apply to the entries that replace them.
+    // Events about truncated entries must not apply to the entries that replace them.
     assert_eq!((running.found.journal.last_id().index, running.found.journal.durable_index()), (3, 3));
     running.append_of(2, 1);
     assert_eq!(running.found.journal.read(1).unwrap().count(), 4);
@@ -617,12 +618,12 @@ fn what_was_cut_off_never_comes_back() {
     running.append_of(3, 2);
     drop(running);
     assert_eq!(terms(&fixture), [3, 3]);
-    assert_eq!(fixture.segments().len(), 1, "nothing is left of the others");
+    assert_eq!(fixture.segments().len(), 1, "superseded segments are deleted");
 }
 
-/// The segment behind the cut may be there still, or again, after a power cut.
+/// A power loss may undo the deletion of superseded segments.
 #[test]
-fn segments_that_were_cut_off_count_for_nothing_though_they_are_there() {
+fn superseded_segments_are_ignored() {
     let fixture = many_segments();
     let before = fixture.copy();
     let mut running = fixture.open(0).unwrap();
@@ -634,13 +635,13 @@ fn segments_that_were_cut_off_count_for_nothing_though_they_are_there() {
     }
     let scan = scan::scan(&OsEnv, fixture.path(), (0, 0)).unwrap();
     assert_eq!((scan.last, scan.unused.len()), (LogId { term: 2, index: 3 }, 2));
-    assert_eq!(purge(&OsEnv, fixture.path(), (3, 0), LAST).unwrap(), 2, "not for those that were cut off");
+    assert_eq!(purge(&OsEnv, fixture.path(), (3, 0), LAST).unwrap(), 2, "purge skips superseded segments");
     fixture.open(3).unwrap();
 }
 
-/// A checkpoint that waited for an entry that was cut off must not take another one for it.
+/// A waiting checkpoint must not mistake the replacement entry for the one that it covers.
 #[test]
-fn nobody_goes_on_waiting_for_what_was_cut_off() {
+fn truncation_cancels_waiting_for_an_entry() {
     let fixture = Fixture::new();
     let mut running = fixture.open(0).unwrap();
     running.append_of(1, 3);
@@ -650,8 +651,10 @@ fn nobody_goes_on_waiting_for_what_was_cut_off() {
     running.found.journal.truncate(LogId { term: 1, index: 2 });
     assert!(!runtime.block_on(progress.wait(3, 0)));
     running.append_of(2, 1);
-    assert!(!runtime.block_on(progress.wait(3, 0)) && runtime.block_on(progress.wait(3, progress.cuts())));
-    // Where others have a say, being durable is not enough.
+    assert!(
+        !runtime.block_on(progress.wait(3, 0)) && runtime.block_on(progress.wait(3, progress.truncations()))
+    );
+    // Once there is a commit index, durability alone is not enough.
     running.found.journal.commit(2);
     assert!(runtime.block_on(progress.wait(2, 1)));
     let waiting = std::thread::spawn({
@@ -659,11 +662,11 @@ fn nobody_goes_on_waiting_for_what_was_cut_off() {
         move || tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(progress.wait(3, 1))
     });
     drop(running);
-    assert!(!waiting.join().unwrap(), "nobody will say so any more");
+    assert!(!waiting.join().unwrap(), "closing the journal ends the wait");
 }
 
 #[test]
-fn entries_are_read_from_any_place_while_others_come() {
+fn entries_are_readable_from_any_index_while_appending() {
     let fixture = many_segments();
     let mut running = fixture.open(0).unwrap();
     running.append_of(2, 3);
@@ -680,11 +683,11 @@ fn entries_are_read_from_any_place_while_others_come() {
     assert_eq!(running.found.journal.read(2).unwrap_err().kind(), io::ErrorKind::NotFound);
     drop(running);
     let scan = scan::scan(&OsEnv, fixture.path(), (7, 2)).unwrap();
-    assert_eq!((scan.first, scan.segments.len(), scan.unused.len()), (3, 1, 0), "a start keeps them, too");
+    assert_eq!((scan.first, scan.segments.len(), scan.unused.len()), (3, 1, 0), "startup retains them too");
 }
 
 #[test]
-fn an_earlier_cut_says_nothing_of_entries_behind_a_later_one() {
+fn event_of_an_earlier_truncation_does_not_advance_the_durable_index() {
     let fixture = Fixture::with(5);
     let mut running = fixture.open(0).unwrap();
     let journal = &mut running.found.journal;

@@ -1,4 +1,4 @@
-//! Segments in reused files: old bytes are never taken for entries or for damage.
+//! Recycled segment files: stale bytes must be mistaken neither for entries nor for corruption.
 
 use std::time::Duration;
 
@@ -32,14 +32,14 @@ fn header(fixture: &Fixture) -> segment::SegmentHeader {
     segment::SegmentHeader::read(&OsEnv, &fixture.segments()[0]).unwrap().unwrap()
 }
 
-/// The last entry that a start finds, and the size of the torn tail.
+/// The last index after reopening, and the size of the torn tail.
 fn found(fixture: &Fixture) -> (u64, Option<u64>) {
     let running = fixture.open(APPLIED).unwrap();
     (APPLIED + running.check(APPLIED + 1), running.found.journal.torn_tail().map(|torn| torn.bytes))
 }
 
 #[test]
-fn old_bytes_are_no_torn_tail() {
+fn stale_bytes_are_not_a_torn_tail() {
     let fixture = reused();
     assert_eq!([found(&fixture), found(&fixture)], [(6, None); 2]);
     fixture.open(APPLIED).unwrap().append(2);
@@ -47,38 +47,38 @@ fn old_bytes_are_no_torn_tail() {
 }
 
 #[test]
-fn a_torn_record_is_kept_aside_without_the_old_bytes() {
+fn torn_record_is_saved_without_the_stale_bytes() {
     let fixture = reused();
     let bounds = bounds(&fixture.segments()[0]);
     // With the end mark, and without.
     for garbage in [1, 500] {
         let torn = fixture.copy();
         torn.overwrite(0, bounds[4] - 1, &vec![0xa5; garbage]);
-        assert_eq!(found(&torn), (5, Some(length(bounds[4] - bounds[3]))));
+        assert_eq!(found(&torn), (5, Some(to_u64(bounds[4] - bounds[3]))));
     }
 }
 
 #[test]
-fn a_lost_write_that_a_later_record_proves_is_damage() {
+fn lost_write_that_was_provably_synced_is_corruption() {
     let fixture = reused();
     let at = bounds(&fixture.segments()[0])[1];
     fixture.overwrite(0, at, &header(&fixture).end_mark());
     assert_corrupt(fixture.open(APPLIED).map(|running| running.next), at);
 }
 
-/// A torn write could put a new entry 7 right in front of it.
+/// Otherwise a new entry 7 that ends right before the stray record would make it valid.
 #[test]
-fn a_start_erases_a_record_that_reached_the_disk_behind_the_end_mark() {
+fn open_erases_a_stray_record_after_the_end_mark() {
     let fixture = reused();
     let mut stray = EntryBuilder::new(Timestamp(8)).into_record();
-    record::seal(&mut stray, header(&fixture).salt, LogId { term: 1, index: 8 }, 6);
+    segment::seal_record(&mut stray, header(&fixture).salt, LogId { term: 1, index: 8 }, 6);
     fixture.overwrite(0, 8192, &stray);
     assert_eq!(found(&fixture), (6, None));
     assert!(fs::read(&fixture.segments()[0]).unwrap()[8192..].iter().all(|&byte| byte == 0));
 }
 
 #[test]
-fn a_start_removes_a_free_name_that_a_power_cut_left_for_a_segment() {
+fn open_removes_a_free_name_that_is_linked_to_a_segment() {
     let fixture = reused();
     let free = fixture.path().join("00000000000000000001-0.free");
     fs::hard_link(&fixture.segments()[0], &free).unwrap();
@@ -87,16 +87,16 @@ fn a_start_removes_a_free_name_that_a_power_cut_left_for_a_segment() {
 }
 
 #[test]
-fn a_reader_of_a_segment_that_is_reused_finds_it_missing() {
+fn reading_a_recycled_segment_reports_not_found() {
     let fixture = Fixture::new();
-    // More than a reader buffers.
+    // The records are larger than the reader's buffer.
     segment::create(&OsEnv, fixture.path(), segment::SegmentHeader::new(named(1), 0, 7), 1 << 20).unwrap();
     for (index, at) in [(1, segment::HEADER_BYTES), (2, segment::HEADER_BYTES + 400_000)] {
         let mut bytes = vec![1; 400_000];
-        record::seal(&mut bytes, 7, LogId { term: 1, index }, 0);
+        segment::seal_record(&mut bytes, 7, LogId { term: 1, index }, 0);
         fixture.overwrite(0, at, &bytes);
     }
-    let mut records = Records::of(Arc::new(OsEnv), fixture.path(), 1, 3).unwrap();
+    let mut records = Records::open(Arc::new(OsEnv), fixture.path(), 1, 3).unwrap();
     records.next().unwrap().unwrap();
     fs::rename(named(1).path(fixture.path()), named(9).path(fixture.path())).unwrap();
     fixture.overwrite(0, 0, &vec![2; 1 << 20]);
@@ -108,7 +108,7 @@ fn a_reader_of_a_segment_that_is_reused_finds_it_missing() {
 }
 
 #[test]
-fn each_step_of_a_reuse_is_on_disk_before_the_next() {
+fn each_recycling_step_is_durable_before_the_next() {
     use Operation::{Length, Open, Remove, Rename, SyncAll, SyncDirectory, WriteAt};
     let (fixture, disk, free) = (many_segments(), FaultyDisk::default(), FreeSegments::default());
     free.add(&disk, &fixture.segments()[..3], SEGMENT, 1).unwrap();
@@ -123,7 +123,7 @@ fn each_step_of_a_reuse_is_on_disk_before_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn free_files_go_when_they_are_odd_too_many_or_old() {
+async fn oversized_surplus_and_expired_free_files_are_deleted() {
     let (fixture, free) = (many_segments(), FreeSegments::default());
     let files = || fs::read_dir(fixture.path()).unwrap().count();
     free.add(&OsEnv, &fixture.segments(), SEGMENT, 9).unwrap();

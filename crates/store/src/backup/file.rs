@@ -1,0 +1,414 @@
+//! The backup file format. Numbers are big-endian.
+//!
+//! ```text
+//! header  | magic "BBQBACK\0" | version u32 = 2 | created at u64 (ms) | term u64 | index u64 | crc u32 |
+//! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
+//! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
+//! kind 2  | row count u64 | byte count u64 | hash u64 |      the trailer
+//! ```
+//!
+//! `term` and `index` identify the last entry applied to the state. `length` counts the bytes after `crc`.
+//! Each CRC-32 covers the rest of its header or block. Blocks are numbered from 0. The trailer is the last
+//! block and holds the row count, size and XXH3-64 of everything before it, so truncation is detected even at
+//! a block boundary.
+
+use std::io::{self, Read};
+
+use bbq_types::{LogId, WallTime};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
+
+const MAGIC: [u8; 8] = *b"BBQBACK\0";
+/// The only file version that this build reads and writes.
+pub(super) const VERSION: u32 = 2;
+pub(super) const HEADER_BYTES: usize = 40;
+/// The size of a block without its payload.
+pub(super) const BLOCK_BYTES: usize = 13;
+/// The part of a block header that `length` includes: block number and kind.
+const HEADER_IN_LENGTH: usize = 5;
+/// A block is closed once its payload reaches this size.
+pub(super) const PAYLOAD_BYTES: usize = 256 << 10;
+/// Upper bound on a payload: `PAYLOAD_BYTES` plus one more row (a key and at most 32 KiB of value).
+const PAYLOAD_MAX: usize = PAYLOAD_BYTES + (64 << 10);
+
+const ROWS: u8 = 1;
+const TRAILER: u8 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct BackupHeader {
+    pub(super) created_at: WallTime,
+    pub(super) applied: LogId,
+}
+
+/// Encodes a backup file incrementally: the header, any number of blocks, then the trailer.
+#[derive(Default)]
+pub(super) struct Encoder {
+    number: u32,
+    rows: u64,
+    bytes: u64,
+    hash: Xxh3,
+}
+
+/// Accumulates the payload of one block. All its rows belong to the same tree.
+pub(super) struct BlockRows {
+    payload: Vec<u8>,
+    count: u64,
+    prefix_length: usize,
+}
+
+/// Why a backup file cannot be decoded.
+#[derive(Debug)]
+pub(super) enum DecodeError {
+    /// The magic number is missing.
+    NotABackup,
+    UnsupportedVersion(u32),
+    /// The file is truncated or corrupt.
+    Damaged {
+        offset: u64,
+        reason: &'static str,
+    },
+    Io(io::Error),
+}
+
+/// Decodes a backup file block by block. The blocks must not be trusted until `next` has returned `None`,
+/// which means that the trailer matched.
+pub(super) struct Decoder<R> {
+    from: R,
+    pub(super) header: BackupHeader,
+    offset: u64,
+    number: u32,
+    pub(super) rows: u64,
+    hash: Xxh3,
+    ended: bool,
+}
+
+/// A decoded block: a tree name and key-value pairs.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Block {
+    pub(super) tree: String,
+    pub(super) rows: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Encoder {
+    pub(super) fn header(&mut self, header: BackupHeader) -> Vec<u8> {
+        let bytes = encode_header(header).to_vec();
+        self.count(&bytes);
+        bytes
+    }
+
+    pub(super) fn block(&mut self, rows: &BlockRows) -> Vec<u8> {
+        self.rows += rows.count;
+        self.seal(ROWS, &rows.payload)
+    }
+
+    pub(super) fn trailer(&mut self) -> Vec<u8> {
+        let numbers = [self.rows, self.bytes, self.hash.digest()];
+        self.seal(TRAILER, &numbers.map(u64::to_be_bytes).concat())
+    }
+
+    fn seal(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
+        let length_field = u32::try_from(payload.len() + HEADER_IN_LENGTH).expect("blocks are small");
+        let mut block = Vec::with_capacity(BLOCK_BYTES + payload.len());
+        block.extend_from_slice(&length_field.to_be_bytes());
+        block.extend_from_slice(&[0; 4]);
+        block.extend_from_slice(&self.number.to_be_bytes());
+        block.push(kind);
+        block.extend_from_slice(payload);
+        let crc = checksum(&block);
+        block[4..8].copy_from_slice(&crc.to_be_bytes());
+        self.number = self.number.checked_add(1).expect("fewer than 2^32 blocks: a petabyte");
+        self.count(&block);
+        block
+    }
+
+    fn count(&mut self, bytes: &[u8]) {
+        self.bytes += to_u64(bytes.len());
+        self.hash.update(bytes);
+    }
+}
+
+impl BlockRows {
+    pub(super) fn new(tree: &str) -> Self {
+        let mut payload = Vec::new();
+        put_bytes(&mut payload, tree.as_bytes());
+        let prefix_length = payload.len();
+        Self { payload, count: 0, prefix_length }
+    }
+
+    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
+        put_bytes(&mut self.payload, key);
+        put_bytes(&mut self.payload, value);
+        self.count += 1;
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.payload.len() >= PAYLOAD_BYTES
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.payload.truncate(self.prefix_length);
+        self.count = 0;
+    }
+}
+
+impl Block {
+    pub(super) fn decode(payload: &[u8]) -> Result<Self, Malformed> {
+        let mut input = Input::new(payload);
+        let tree = input.text()?.to_owned();
+        let mut rows = Vec::new();
+        while !input.is_empty() {
+            let key = input.byte_string()?;
+            let value = input.byte_string()?;
+            rows.push((payload[key].to_vec(), payload[value].to_vec()));
+        }
+        Ok(Self { tree, rows })
+    }
+}
+
+impl<R: Read> Decoder<R> {
+    pub(super) fn new(mut from: R) -> Result<Self, DecodeError> {
+        let mut bytes = Vec::new();
+        from.by_ref().take(to_u64(HEADER_BYTES)).read_to_end(&mut bytes).map_err(DecodeError::Io)?;
+        if !bytes.starts_with(&MAGIC) {
+            return Err(DecodeError::NotABackup);
+        }
+        let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
+            return Err(DecodeError::Damaged {
+                offset: to_u64(bytes.len()),
+                reason: "the header is truncated",
+            });
+        };
+        let header = decode_header(header)?;
+        let mut hash = Xxh3::new();
+        hash.update(&bytes);
+        let offset = to_u64(HEADER_BYTES);
+        Ok(Self { from, header, offset, number: 0, rows: 0, hash, ended: false })
+    }
+
+    /// The file offset of the next block.
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns the next block, or `None` once the trailer has been verified.
+    pub(super) fn next(&mut self) -> Result<Option<Block>, DecodeError> {
+        if self.ended {
+            return Ok(None);
+        }
+        let damaged = |offset, reason| DecodeError::Damaged { offset, reason };
+        let offset = self.offset;
+        let block = self.read(offset)?;
+        let mut input = Input::new(&block[8..]);
+        let too_short = |_| damaged(offset, "a block is truncated");
+        let (number, kind) = (input.u32().map_err(too_short)?, input.u8().map_err(too_short)?);
+        if number != self.number {
+            return Err(damaged(offset, "a block is missing or out of order"));
+        }
+        self.number += 1;
+        let payload = &block[BLOCK_BYTES..];
+        match kind {
+            ROWS => {
+                let block_of_rows = Block::decode(payload)
+                    .map_err(|_| damaged(offset, "cannot decode the rows of a block"))?;
+                self.rows += to_u64(block_of_rows.rows.len());
+                self.offset += to_u64(block.len());
+                self.hash.update(&block);
+                Ok(Some(block_of_rows))
+            }
+            TRAILER => {
+                let expected = [self.rows, offset, self.hash.digest()].map(u64::to_be_bytes).concat();
+                if payload != expected {
+                    return Err(damaged(offset, "the trailer does not match the preceding blocks"));
+                }
+                self.offset += to_u64(block.len());
+                let mut trailing = [0];
+                if self.from.read(&mut trailing).map_err(DecodeError::Io)? > 0 {
+                    return Err(damaged(self.offset, "unexpected data after the trailer"));
+                }
+                self.ended = true;
+                Ok(None)
+            }
+            _ => Err(damaged(offset, "unknown block kind")),
+        }
+    }
+
+    /// Reads one block and verifies its checksum.
+    fn read(&mut self, offset: u64) -> Result<Vec<u8>, DecodeError> {
+        let short = DecodeError::Damaged { offset, reason: "the file ends without a trailer" };
+        let mut block = Vec::new();
+        self.from.by_ref().take(8).read_to_end(&mut block).map_err(DecodeError::Io)?;
+        let Some(&[a, b, c, d]) = block.first_chunk() else { return Err(short) };
+        let length_field = to_usize(u32::from_be_bytes([a, b, c, d]).into());
+        if !(HEADER_IN_LENGTH..=PAYLOAD_MAX + HEADER_IN_LENGTH).contains(&length_field) {
+            return Err(DecodeError::Damaged { offset, reason: "invalid block length" });
+        }
+        self.from.by_ref().take(to_u64(length_field)).read_to_end(&mut block).map_err(DecodeError::Io)?;
+        if block.len() < 8 + length_field {
+            return Err(short);
+        }
+        if block[4..8] != checksum(&block).to_be_bytes() {
+            return Err(DecodeError::Damaged { offset, reason: "block checksum mismatch" });
+        }
+        Ok(block)
+    }
+}
+
+/// The CRC-32 of a block, excluding its `crc` field.
+fn checksum(block: &[u8]) -> u32 {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&block[..4]);
+    crc.update(&block[8..]);
+    crc.finalize()
+}
+
+fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
+    let mut bytes = [0; HEADER_BYTES];
+    bytes[..8].copy_from_slice(&MAGIC);
+    bytes[8..12].copy_from_slice(&VERSION.to_be_bytes());
+    let numbers = [header.created_at.0, header.applied.term, header.applied.index];
+    bytes[12..36].copy_from_slice(&numbers.map(u64::to_be_bytes).concat());
+    let crc = crc32fast::hash(&bytes[..36]);
+    bytes[36..].copy_from_slice(&crc.to_be_bytes());
+    bytes
+}
+
+fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError> {
+    let mut input = Input::new(&bytes[8..]);
+    let damaged = |_| DecodeError::Damaged { offset: 0, reason: "the header is truncated" };
+    let version = input.u32().map_err(damaged)?;
+    let mut number = || input.u64().map_err(damaged);
+    let created_at = WallTime(number()?);
+    let header = BackupHeader { created_at, applied: LogId { term: number()?, index: number()? } };
+    if bytes[36..] != crc32fast::hash(&bytes[..36]).to_be_bytes() {
+        return Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" });
+    }
+    if version != VERSION {
+        return Err(DecodeError::UnsupportedVersion(version));
+    }
+    Ok(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADER: BackupHeader =
+        BackupHeader { created_at: WallTime(0x0102), applied: LogId { term: 1, index: 0x0304 } };
+
+    /// A small backup file, and the offsets of its header, blocks and trailer.
+    fn sample() -> (Vec<u8>, Vec<usize>) {
+        let mut encoder = Encoder::default();
+        let mut file = encoder.header(HEADER);
+        let mut boundaries = vec![0, file.len()];
+        for (tree, rows) in [("queues", &[(&b"k"[..], &b"value"[..]), (b"l", b"")][..]), ("chunks", &[])] {
+            let mut block = BlockRows::new(tree);
+            rows.iter().for_each(|(key, value)| block.push(key, value));
+            file.extend(encoder.block(&block));
+            boundaries.push(file.len());
+        }
+        file.extend(encoder.trailer());
+        (file, boundaries)
+    }
+
+    fn read(file: &[u8]) -> Result<Vec<Block>, DecodeError> {
+        let mut decoder = Decoder::new(file)?;
+        let mut blocks = Vec::new();
+        while let Some(block) = decoder.next()? {
+            blocks.push(block);
+        }
+        Ok(blocks)
+    }
+
+    #[test]
+    fn file_matches_golden_bytes_and_round_trips() {
+        let (file, _) = sample();
+        let header = [
+            b"BBQBACK\0\0\0\0\x02".to_vec(),
+            vec![0, 0, 0, 0, 0, 0, 1, 2],
+            vec![0, 0, 0, 0, 0, 0, 0, 1],
+            vec![0, 0, 0, 0, 0, 0, 3, 4],
+        ]
+        .concat();
+        assert_eq!(file[..36], header);
+        assert_eq!(file[40..44], [0, 0, 0, 23], "the length of the first block");
+        assert_eq!(file[48..53], [0, 0, 0, 0, 1], "its number and kind");
+        assert_eq!(file[53..71], *b"\x06queues\x01k\x05value\x01l\0");
+        assert_eq!(format!("{:08x}", crc32fast::hash(&file)), GOLDEN_CRC, "the file format changed");
+        let rows = vec![(b"k".to_vec(), b"value".to_vec()), (b"l".to_vec(), Vec::new())];
+        let expected =
+            [Block { tree: "queues".into(), rows }, Block { tree: "chunks".into(), rows: Vec::new() }];
+        assert_eq!(read(&file).unwrap(), expected);
+        assert_eq!(Decoder::new(&file[..]).unwrap().header, HEADER);
+    }
+
+    /// The checksum of the whole sample.
+    const GOLDEN_CRC: &str = "cf1744e7";
+
+    #[test]
+    fn truncation_is_reported_with_its_offset() {
+        let (file, boundaries) = sample();
+        for cut in 0..file.len() {
+            match read(&file[..cut]).unwrap_err() {
+                DecodeError::NotABackup => assert!(cut < 8),
+                DecodeError::Damaged { offset, .. } => {
+                    assert!(offset <= to_u64(cut));
+                    assert!(cut < 40 || boundaries.contains(&to_usize(offset)), "{cut}: {offset}");
+                }
+                other => panic!("cut at {cut}: {other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn any_flipped_bit_is_rejected() {
+        let (mut file, _) = sample();
+        for bit in 0..file.len() * 8 {
+            file[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&file).is_err(), "bit {bit}");
+            file[bit / 8] ^= 1 << (bit % 8);
+        }
+        read(&file).unwrap();
+        file.push(0);
+        assert!(matches!(read(&file), Err(DecodeError::Damaged { .. })), "trailing data");
+    }
+
+    /// Each block has a valid checksum, so only the block numbers and the trailer can detect this.
+    #[test]
+    fn missing_block_or_block_of_another_file_is_rejected() {
+        let (file, boundaries) = sample();
+        let without = [&file[..boundaries[1]], &file[boundaries[2]..]].concat();
+        assert!(
+            matches!(read(&without), Err(DecodeError::Damaged { reason, .. }) if reason.contains("missing"))
+        );
+        let mut other = Encoder::default();
+        let mut foreign = other.header(HEADER);
+        let mut rows = BlockRows::new("queues");
+        rows.push(b"k", b"other");
+        rows.push(b"l", b"");
+        foreign.extend(other.block(&rows));
+        let mixed = [&foreign[..], &file[boundaries[2]..]].concat();
+        assert!(
+            matches!(read(&mixed), Err(DecodeError::Damaged { reason, .. }) if reason.contains("trailer"))
+        );
+    }
+
+    #[test]
+    fn unsupported_version_is_reported() {
+        for other in [1, 3] {
+            let mut file = encode_header(HEADER);
+            file[11] = other;
+            let crc = crc32fast::hash(&file[..36]);
+            file[36..].copy_from_slice(&crc.to_be_bytes());
+            assert!(matches!(read(&file), Err(DecodeError::UnsupportedVersion(v)) if v == u32::from(other)));
+        }
+        assert!(matches!(
+            read(b"PK\x03\x04 and so on, and so on, and so on, and so on"),
+            Err(DecodeError::NotABackup)
+        ));
+    }
+}

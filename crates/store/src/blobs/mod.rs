@@ -1,0 +1,163 @@
+//! Blob files (`bodies/` on disk) hold the large values of the `chunks` and `parts` trees; sled stores only a
+//! `Pointer` to each. This is key-value separation as in RocksDB's BlobDB: sled rewrites a value whenever its
+//! page changes, which would double the size of a backlog on disk.
+//!
+//! Invariants:
+//! - A file is complete and fsynced before any row points into it, and is never modified.
+//! - A file is deleted only after the removal of all pointers into it is durable.
+//! - `meta` holds the highest file number in use, and a row per file so that startup detects missing files.
+
+mod format;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+pub(crate) use format::{Pointer, encode_index};
+use sled::IVec;
+
+use crate::ReadError;
+use crate::encoding::{Malformed, to_usize};
+use crate::env::Disk;
+use crate::env::tree::Tree;
+
+/// The `meta` key that holds the number of the newest blob file.
+pub(crate) const LAST_FILE_KEY: &[u8] = b"bodies";
+
+/// The `meta` key that marks a blob file as in use.
+pub(crate) fn file_key(file: u64) -> Vec<u8> {
+    [LAST_FILE_KEY, &file.to_be_bytes()].concat()
+}
+
+/// The directory of blob files.
+#[derive(Debug)]
+pub(crate) struct BlobFiles {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// Per file, the bytes whose rows were removed since `take_released`. Only a hint for `BlobGc`.
+    released: Mutex<BTreeMap<u64, u64>>,
+}
+
+impl BlobFiles {
+    pub(crate) fn new(disk: Arc<dyn Disk>, directory: PathBuf) -> Self {
+        Self { disk, directory, released: Mutex::default() }
+    }
+
+    /// Resolves a row of `tree` to its value. Returns `None` if the row was removed concurrently.
+    pub(crate) fn value(&self, tree: &Tree, key: &[u8], mut row: IVec) -> Result<Option<IVec>, ReadError> {
+        while let Some(pointer) = Pointer::decode(key, &row) {
+            let error = match self.read(key, &pointer) {
+                Ok(value) => return Ok(Some(value.into())),
+                Err(error) => error,
+            };
+            // `BlobGc` may have moved the value since the row was read.
+            match tree.get(key)? {
+                None => return Ok(None),
+                Some(now) if now == row => return Err(error),
+                Some(now) => row = now,
+            }
+        }
+        Ok(Some(row))
+    }
+
+    /// Reads a value and verifies it.
+    pub(crate) fn read(&self, key: &[u8], pointer: &Pointer) -> Result<Vec<u8>, ReadError> {
+        let offset = u64::from(pointer.offset);
+        let value = self.bytes(pointer.file, offset, usize::from(pointer.bytes))?;
+        pointer.verify(key, &value).map_err(|error| self.damaged(pointer.file, offset, error))?;
+        Ok(value)
+    }
+
+    /// Reads a file's index: the keys that it was written for, and the total length of their values.
+    pub(crate) fn keys(&self, file: u64) -> Result<(Vec<Vec<u8>>, u64), ReadError> {
+        let damaged = |error| self.damaged(file, 0, error);
+        let bytes = format::index_bytes(&self.bytes(file, 0, format::HEADER_BYTES)?).map_err(damaged)?;
+        format::decode_index(file, &self.bytes(file, 0, to_usize(bytes))?).map_err(damaged)
+    }
+
+    fn bytes(&self, file: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, ReadError> {
+        let (path, mut read) = (self.path(file), vec![0; bytes]);
+        match self.disk.reader(&path, offset).and_then(|mut reader| reader.read_exact(&mut read)) {
+            Ok(()) => Ok(read),
+            Err(error) => Err(match error.kind() {
+                io::ErrorKind::NotFound => self.damaged(file, offset, Malformed("the file is missing")),
+                io::ErrorKind::UnexpectedEof => {
+                    self.damaged(file, offset, Malformed("the file is truncated"))
+                }
+                _ => failed("read", &path, &error),
+            }),
+        }
+    }
+
+    fn damaged(&self, file: u64, offset: u64, error: Malformed) -> ReadError {
+        ReadError::BlobFile { file: self.path(file), offset, reason: error.0 }
+    }
+
+    /// Creates a blob file and fsyncs it and its directory.
+    pub(crate) fn write(&self, file: u64, index: &[u8], values: &[u8]) -> Result<(), ReadError> {
+        let path = self.path(file);
+        let write = || {
+            let file = self.disk.create(&path)?;
+            file.write_all_at(index, 0)?;
+            file.write_all_at(values, crate::encoding::to_u64(index.len()))?;
+            file.sync_all()?;
+            self.disk.sync_directory(&self.directory)
+        };
+        write().map_err(|error| failed("write", &path, &error))
+    }
+
+    /// Does not fsync the directory: if a power loss resurrects the file, `BlobGc` deletes it again.
+    pub(crate) fn remove(&self, file: u64) -> Result<(), ReadError> {
+        let path = self.path(file);
+        self.disk.remove(&path).map_err(|error| failed("remove", &path, &error))
+    }
+
+    /// The numbers of all files, in any order.
+    pub(crate) fn list(&self) -> Result<Vec<u64>, ReadError> {
+        let paths =
+            self.disk.list(&self.directory).map_err(|error| failed("list", &self.directory, &error))?;
+        let number = |path: &PathBuf| {
+            path.file_stem()?.to_str()?.parse().ok().filter(|&file| self.path(file) == *path)
+        };
+        Ok(paths.iter().filter_map(number).collect())
+    }
+
+    /// Fails if a file listed in `meta` is missing. The state database may then be older than the blob files,
+    /// so garbage collection would be unsafe.
+    pub(crate) fn verify_complete(&self, meta: &Tree) -> Result<(), ReadError> {
+        let mut needed = BTreeSet::new();
+        for row in meta.range(file_key(0)..=file_key(u64::MAX)).keys() {
+            needed.extend(row?.last_chunk().copied().map(u64::from_be_bytes));
+        }
+        if !needed.is_empty() {
+            self.list()?.iter().for_each(|file| _ = needed.remove(file));
+        }
+        let error = Malformed("the file is missing, or state/ is older than bodies/");
+        needed.first().map_or(Ok(()), |&file| Err(self.damaged(file, 0, error)))
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX)
+    }
+
+    /// Records that `row` was removed. If it was a pointer, its value is now garbage.
+    pub(crate) fn release(&self, key: &[u8], row: Option<IVec>) {
+        if let Some(Pointer { file, bytes, .. }) = row.and_then(|row| Pointer::decode(key, &row)) {
+            let mut released = self.released.lock().unwrap_or_else(PoisonError::into_inner);
+            *released.entry(file).or_default() += u64::from(bytes);
+        }
+    }
+
+    pub(crate) fn take_released(&self) -> BTreeMap<u64, u64> {
+        std::mem::take(&mut self.released.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn path(&self, file: u64) -> PathBuf {
+        self.directory.join(format!("{file:020}.bodies"))
+    }
+}
+
+fn failed(action: &str, path: &Path, error: &io::Error) -> ReadError {
+    ReadError::State(format!("could not {action} {}: {error}", path.display()))
+}

@@ -1,0 +1,126 @@
+//! Garbage collection of blob files, in small steps on the checkpoint thread.
+//!
+//! A file is deleted once at least half of it is garbage; its live values are first copied to a new file. The
+//! in-memory counters only select candidates. Liveness is decided by looking up every key of the file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::blobs::{self, Pointer};
+use crate::encoding::to_u64;
+use crate::state::StateDb;
+use crate::state::blob_writer::BlobWriter;
+use crate::{ReadError, StoreOptions};
+
+/// Limits per step, which bound how long garbage collection can delay a checkpoint.
+const STEP_FILES: usize = 64;
+const STEP_ROWS: usize = 20_000;
+
+#[derive(Debug)]
+pub(super) struct BlobGc {
+    /// Files to examine next.
+    candidates: BTreeSet<u64>,
+    /// For files that were examined and kept: how many more bytes must become garbage before a retry.
+    garbage_needed: BTreeMap<u64, u64>,
+    /// Files skipped for lack of disk space, with the free bytes that each needs.
+    waiting_for_space: BTreeMap<u64, u64>,
+}
+
+/// The values in a file that rows still point to.
+struct LiveValues {
+    rows: Vec<(Vec<u8>, Pointer)>,
+    bytes: u64,
+}
+
+impl BlobGc {
+    /// Deletes files that a crash left unregistered. All others become candidates, because the garbage
+    /// counters are not persisted.
+    pub(super) fn start(state: &StateDb) -> Result<Self, ReadError> {
+        let last_file = state.last_blob_file()?;
+        let (candidates, unfinished): (BTreeSet<_>, _) =
+            state.blobs.list()?.into_iter().partition(|&file| file <= last_file);
+        unfinished.into_iter().try_for_each(|file| state.blobs.remove(file))?;
+        Ok(Self { candidates, garbage_needed: BTreeMap::new(), waiting_for_space: BTreeMap::new() })
+    }
+
+    /// Adds files that have accumulated enough garbage, or for which there is now enough disk space.
+    pub(super) fn update_candidates(&mut self, state: &StateDb) {
+        if self.is_waiting_for_space() {
+            let free = state.blobs.free_bytes();
+            self.candidates.extend(
+                self.waiting_for_space.extract_if(.., |_, needed| *needed <= free).map(|(file, _)| file),
+            );
+        }
+        for (file, bytes) in state.blobs.take_released() {
+            match self.garbage_needed.remove(&file).filter(|&garbage_needed| garbage_needed > bytes) {
+                Some(garbage_needed) => _ = self.garbage_needed.insert(file, garbage_needed - bytes),
+                None => _ = self.candidates.insert(file),
+            }
+        }
+    }
+
+    pub(super) fn is_waiting_for_space(&self) -> bool {
+        !self.waiting_for_space.is_empty()
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        !self.candidates.is_empty()
+    }
+
+    pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
+        self.update_candidates(state);
+        let mut writer = BlobWriter::new(state, options.blob_file_bytes());
+        let (mut emptied, mut rows, mut moved) = (Vec::new(), 0, 0);
+        for _ in 0..STEP_FILES {
+            let Some(file) = self.candidates.pop_first() else { break };
+            self.waiting_for_space.remove(&file);
+            let Some((keys, bytes)) = skip_if_corrupt(state.blobs.keys(file))? else { continue };
+            rows += keys.len();
+            let live = live_values(state, file, keys)?;
+            // Leave half of the reserve for acks and purges.
+            let needed = live.bytes + options.reserve_bytes / 2;
+            if live.bytes > bytes / 2 {
+                self.garbage_needed.insert(file, live.bytes - bytes / 2);
+            } else if live.bytes == 0 || state.blobs.free_bytes() >= moved + needed {
+                moved += live.bytes;
+                let copy =
+                    |(key, pointer): &(Vec<u8>, Pointer)| writer.put(key, state.blobs.read(key, pointer)?);
+                emptied.extend(skip_if_corrupt(live.rows.iter().try_for_each(copy))?.map(|()| file));
+            } else {
+                self.waiting_for_space.insert(file, needed);
+            }
+            if rows >= STEP_ROWS || moved >= to_u64(options.blob_file_bytes()) {
+                break;
+            }
+        }
+        writer.flush()?;
+        for &file in &emptied {
+            state.meta.remove(blobs::file_key(file))?;
+        }
+        if !emptied.is_empty() {
+            // Persist first, or a power loss could resurrect pointers into the deleted files.
+            state.persist()?;
+        }
+        emptied.into_iter().try_for_each(|file| state.blobs.remove(file))
+    }
+}
+
+fn live_values(state: &StateDb, file: u64, keys: Vec<Vec<u8>>) -> Result<LiveValues, ReadError> {
+    let mut live = LiveValues { rows: Vec::new(), bytes: 0 };
+    for key in keys {
+        let pointer = state.tree_of(&key).get(&key)?.and_then(|row| Pointer::decode(&key, &row));
+        if let Some(pointer) = pointer.filter(|pointer| pointer.file == file) {
+            live.bytes += u64::from(pointer.bytes);
+            live.rows.push((key, pointer));
+        }
+    }
+    Ok(live)
+}
+
+/// Logs blob file corruption and returns `None`. The file is kept, because its other values may be readable.
+fn skip_if_corrupt<T>(read: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+    if let Err(error @ ReadError::BlobFile { .. }) = &read {
+        tracing::warn!(%error, "skipping garbage collection of a corrupt blob file");
+        return Ok(None);
+    }
+    read.map(Some)
+}

@@ -1,0 +1,100 @@
+//! Rewrites chunks that are at least half settled, so that a few long-lived messages (such as delayed
+//! retries) do not keep their neighbours on disk. `BlobGc` then reclaims the old value.
+//!
+//! Invariants:
+//! - Only the last checkpoint is consulted: a message before the cursor is live iff its chunk's record lists
+//!   it.
+//! - No step runs while a backup is in progress, because the backup holds older records.
+
+use std::collections::BTreeSet;
+
+use sled::IVec;
+
+use super::plan::SubQueueBounds;
+use crate::blobs::Pointer;
+use crate::encoding::record::DeliveryStates;
+use crate::encoding::rows::ChunkKey;
+use crate::encoding::{chunk, to_u64};
+use crate::state::blob_writer::BlobWriter;
+use crate::state::{StateDb, chunk_info, chunk_key, corrupt};
+use crate::{ReadError, StoreOptions};
+
+/// Limit per step, which bounds how long compaction can delay a checkpoint.
+const STEP_CHUNKS: usize = 2_000;
+
+/// Tracks the chunks whose delivery record has changed since they were last examined.
+#[derive(Debug, Default)]
+pub(super) struct ChunkCompactor {
+    candidates: BTreeSet<ChunkKey>,
+}
+
+impl ChunkCompactor {
+    /// Marks a chunk as a candidate. `record` is a key of the `records` tree.
+    pub(super) fn add_candidate(&mut self, record: &[u8]) -> Result<(), ReadError> {
+        self.candidates.insert(chunk_key(record)?);
+        Ok(())
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        !self.candidates.is_empty()
+    }
+
+    /// Whether a new blob file fits while leaving half of the reserve for acks and purges.
+    pub(super) fn has_space(state: &StateDb, options: &StoreOptions) -> bool {
+        state.blobs.free_bytes()
+            >= to_u64(options.blob_file_bytes()).saturating_add(options.reserve_bytes / 2)
+    }
+
+    pub(super) fn step(&mut self, state: &StateDb, options: &StoreOptions) -> Result<(), ReadError> {
+        let mut writer = BlobWriter::new(state, options.blob_file_bytes());
+        let mut read = 0;
+        for _ in 0..STEP_CHUNKS {
+            let Some(key) = self.candidates.pop_first() else { break };
+            let Some(SparseChunk { row, states }) = SparseChunk::find(state, key)? else { continue };
+            let encoded_key = key.encode();
+            let compacted = state.value(&encoded_key, row.clone()).and_then(|value| {
+                let Some(value) = value else { return Ok(None) };
+                read += value.len();
+                chunk::retain(&value, key.first, |sequence| states.contains_key(&sequence))
+                    .map_err(|malformed| corrupt("chunks", key, malformed))
+            });
+            match compacted {
+                Ok(Some(value)) => {
+                    writer.put(&encoded_key, value)?;
+                    state.blobs.release(&encoded_key, Some(row));
+                }
+                Ok(None) => {}
+                Err(error @ ReadError::State(_)) => return Err(error),
+                Err(error) => tracing::warn!(%error, "skipping compaction of a corrupt chunk"),
+            }
+            if read >= options.blob_file_bytes() {
+                break;
+            }
+        }
+        writer.flush()
+    }
+}
+
+/// A chunk before the cursor that is at least half settled, by message count or by size.
+struct SparseChunk {
+    row: IVec,
+    states: DeliveryStates,
+}
+
+impl SparseChunk {
+    fn find(state: &StateDb, key: ChunkKey) -> Result<Option<Self>, ReadError> {
+        let Some(row) = state.chunks.get(key.encode())? else { return Ok(None) };
+        let Some(queue) = state.queue(key.sub_queue.queue)? else { return Ok(None) };
+        if chunk_info(key, &row)?.last >= SubQueueBounds::of(&queue, key.sub_queue.sub_queue).cursor {
+            return Ok(None);
+        }
+        let (count, bytes) = match Pointer::decode(&key.encode(), &row) {
+            Some(pointer) => (chunk::count(&pointer.head), u64::from(pointer.bytes)),
+            None => (chunk::count(&row), to_u64(row.len())),
+        };
+        let (states, _) = state.record(key)?;
+        let alive_bytes: u64 = states.values().map(|delivery_state| u64::from(delivery_state.size)).sum();
+        let is_sparse = states.len() <= count / 2 || alive_bytes <= bytes / 2;
+        Ok(((1..count).contains(&states.len()) && is_sparse).then_some(Self { row, states }))
+    }
+}

@@ -1,0 +1,544 @@
+//! The encoding of a journal entry: a batch of commands and their timestamp.
+//!
+//! ```text
+//! | kind u8 = 1 | timestamp u64 (ms) | commands, until the end |
+//! ```
+//!
+//! A command is a one-byte tag followed by its fields; see `put_command` and `docs/format.md`. Kinds 2
+//! (membership), 3 (tokens) and 4 (feature version) are cluster configuration entries. The Raft layer encodes
+//! those, and here they decode as entries without commands.
+
+use std::sync::Arc;
+
+use bbq_types::{
+    ClockOffset, Command, Content, CountedAttempts, Duration, Fanout, IdempotencyKey, LeaseCandidate,
+    LeaseOwnerId, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, Priority,
+    Publication, QueueId, Retry, Sequence, Timestamp,
+};
+use bytes::Bytes;
+
+use super::settings::{put_settings, settings};
+use super::{
+    Input, Malformed, consumer, flag, lease_owner, lease_refs, list, name, priority, producer, put_bytes,
+    put_consumer, put_lease_owner, put_lease_refs, put_varint, queue, to_u64, topic, transaction,
+};
+
+/// The size of the journal's record header, reserved at the start of each entry's buffer.
+pub(crate) const RECORD_HEADER_BYTES: usize = 32;
+const COMMANDS_KIND: u8 = 1;
+const CONFIG_KINDS: std::ops::RangeInclusive<u8> = 2..=4;
+/// Extra initial capacity, enough for a few small commands.
+const SMALL_ENTRY_BYTES: usize = 512;
+
+/// Encodes commands into a journal entry. The buffer reserves space for the record header, so appending it to
+/// the journal needs no copy.
+#[derive(Debug)]
+pub struct EntryBuilder {
+    now: Timestamp,
+    /// Allocated on the first command, whose size usually dominates the entry.
+    buffer: Vec<u8>,
+}
+
+impl EntryBuilder {
+    /// Starts an empty entry with the timestamp `now`.
+    #[must_use]
+    pub fn new(now: Timestamp) -> Self {
+        Self { now, buffer: Vec::new() }
+    }
+
+    /// Wraps an already encoded entry, such as one received from the leader.
+    #[must_use]
+    pub fn from_payload(payload: &[u8]) -> Self {
+        let mut buffer = Vec::with_capacity(RECORD_HEADER_BYTES + payload.len());
+        buffer.resize(RECORD_HEADER_BYTES, 0);
+        buffer.extend_from_slice(payload);
+        Self { now: Timestamp::default(), buffer }
+    }
+
+    /// The encoded entry without the record header, as sent to followers.
+    #[must_use]
+    pub fn payload(&self) -> &[u8] {
+        self.buffer.get(RECORD_HEADER_BYTES..).unwrap_or_default()
+    }
+
+    fn begin(&mut self, bytes: usize) {
+        self.buffer.reserve_exact(SMALL_ENTRY_BYTES + bytes);
+        self.buffer.resize(RECORD_HEADER_BYTES, 0);
+        self.buffer.push(COMMANDS_KIND);
+        self.buffer.extend_from_slice(&self.now.0.to_be_bytes());
+    }
+
+    /// Adds a command.
+    pub fn push(&mut self, command: &Command) {
+        let bytes = if let Command::Publish(publication) = command {
+            contents_bytes(&publication.messages)
+        } else {
+            0
+        };
+        // Leave space for the leases that usually follow, because growing the buffer copies all contents.
+        let bytes = bytes + bytes / 8;
+        if self.buffer.is_empty() {
+            self.begin(bytes);
+        }
+        self.buffer.reserve(bytes);
+        put_command(&mut self.buffer, command);
+    }
+
+    /// The size that it will have in the journal, including the record header. 0 while empty.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Whether it holds no command.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.buffer.is_empty()
+    }
+
+    /// An entry padded with `bytes` bytes that do not decode.
+    #[cfg(test)]
+    pub(crate) fn filled(now: Timestamp, bytes: usize) -> Self {
+        let mut entry = Self::new(now);
+        entry.begin(bytes);
+        entry.buffer.resize(entry.buffer.len() + bytes, 0xee);
+        entry
+    }
+
+    pub(crate) fn into_record(mut self) -> Vec<u8> {
+        if self.buffer.is_empty() {
+            self.begin(0);
+        }
+        self.buffer
+    }
+}
+
+/// Decodes an entry. Message contents are zero-copy slices of `payload`.
+pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malformed> {
+    let mut input = Input::new(payload);
+    let kind = input.u8()?;
+    if CONFIG_KINDS.contains(&kind) {
+        return Ok((Timestamp::default(), Vec::new()));
+    }
+    if kind != COMMANDS_KIND {
+        return Err(Malformed("unknown entry kind"));
+    }
+    let now = Timestamp(input.u64()?);
+    let mut commands = Vec::new();
+    while !input.is_empty() {
+        commands.push(command(&mut input, payload)?);
+    }
+    Ok((now, commands))
+}
+
+fn put_command(out: &mut Vec<u8>, command: &Command) {
+    let mut start = |tag: u8, queue: Option<QueueId>| {
+        out.push(tag);
+        if let Some(queue) = queue {
+            put_varint(out, u64::from(queue.0));
+        }
+    };
+    match command {
+        Command::Publish(publication) => {
+            start(1, None);
+            put_publication(out, publication);
+        }
+        Command::Lease { queue, terms, candidates } => {
+            start(2, Some(*queue));
+            put_varint(out, to_u64(terms.len()));
+            terms.iter().for_each(|terms| put_terms(out, terms));
+            put_varint(out, to_u64(candidates.len()));
+            candidates.iter().for_each(|candidate| put_candidate(out, candidate));
+        }
+        Command::Ack { queue, lease_refs } => {
+            start(3, Some(*queue));
+            put_lease_refs(out, lease_refs);
+        }
+        Command::Nack { queue, lease_refs, retry, reason } => {
+            start(4, Some(*queue));
+            put_lease_refs(out, lease_refs);
+            put_retry(out, *retry);
+            put_bytes(out, reason.as_bytes());
+        }
+        Command::Extend { queue, lease_refs, duration } => {
+            start(5, Some(*queue));
+            put_lease_refs(out, lease_refs);
+            put_varint(out, duration.0);
+        }
+        Command::Release { queue, lease_owner, counted, limit } => {
+            start(6, Some(*queue));
+            put_varint(out, lease_owner.0);
+            put_counted(out, counted);
+            put_varint(out, u64::from(*limit));
+        }
+        Command::Resume { queue, terms, lease_refs } => {
+            start(7, Some(*queue));
+            put_terms(out, terms);
+            put_lease_refs(out, lease_refs);
+        }
+        Command::Move { queue, kind, messages } => {
+            start(8, Some(*queue));
+            put_moves(out, *kind, messages);
+        }
+        Command::Drop { queue, candidates } => {
+            start(9, Some(*queue));
+            put_message_refs(out, candidates);
+        }
+        Command::Expire { queue, candidates } => {
+            start(10, Some(*queue));
+            put_message_refs(out, candidates);
+        }
+        Command::DeleteMessages { queue, candidates } => {
+            start(16, Some(*queue));
+            put_message_refs(out, candidates);
+        }
+        Command::Promote { queue, sequences } => {
+            start(17, Some(*queue));
+            put_varint(out, to_u64(sequences.len()));
+            sequences.iter().for_each(|sequence| put_varint(out, sequence.0));
+        }
+        Command::StartEpoch { limit, grace } => {
+            start(11, None);
+            put_varint(out, u64::from(*limit));
+            put_varint(out, grace.0);
+        }
+        Command::ReleaseOldStreams { limit, sessions } => {
+            start(12, None);
+            put_varint(out, u64::from(*limit));
+            out.push(u8::from(*sessions));
+        }
+        Command::FireTimers { limit } => {
+            start(13, None);
+            put_varint(out, u64::from(*limit));
+        }
+        Command::Prune { limit } => {
+            start(14, None);
+            put_varint(out, u64::from(*limit));
+        }
+        Command::SetClock { offset } => {
+            start(15, None);
+            out.extend_from_slice(&offset.0.to_be_bytes());
+        }
+        Command::CreateQueue { name, settings } => {
+            start(20, None);
+            put_bytes(out, name.as_str().as_bytes());
+            put_settings(out, settings);
+        }
+        Command::UpdateQueue { queue, settings } => {
+            start(21, Some(*queue));
+            put_settings(out, settings);
+        }
+        Command::DeleteQueue { queue } => start(22, Some(*queue)),
+        Command::PurgeQueue { queue } => start(23, Some(*queue)),
+        Command::PurgeUntracked { queue } => start(24, Some(*queue)),
+        Command::PurgeTracked { queue, from, until, limit } => {
+            start(25, Some(*queue));
+            put_varint(out, from.0);
+            put_varint(out, until.0);
+            put_varint(out, u64::from(*limit));
+        }
+        Command::Topic(command) => topic::put_command(out, command),
+    }
+}
+
+fn command(input: &mut Input<'_>, payload: &Bytes) -> Result<Command, Malformed> {
+    Ok(match input.u8()? {
+        1 => Command::Publish(publication(input, payload)?),
+        2 => {
+            let queue = queue(input)?;
+            let terms = list(input, 5, lease_terms)?;
+            let candidates = list(input, 4, candidate)?;
+            Command::Lease { queue, terms, candidates }
+        }
+        3 => Command::Ack { queue: queue(input)?, lease_refs: lease_refs(input)? },
+        4 => Command::Nack {
+            queue: queue(input)?,
+            lease_refs: lease_refs(input)?,
+            retry: retry(input)?,
+            reason: input.text()?.into(),
+        },
+        5 => Command::Extend {
+            queue: queue(input)?,
+            lease_refs: lease_refs(input)?,
+            duration: Duration(input.varint()?),
+        },
+        6 => Command::Release {
+            queue: queue(input)?,
+            lease_owner: LeaseOwnerId(input.varint()?),
+            counted: counted_attempts(input)?,
+            limit: input.varint_u32()?,
+        },
+        7 => Command::Resume {
+            queue: queue(input)?,
+            terms: lease_terms(input)?,
+            lease_refs: lease_refs(input)?,
+        },
+        8 => {
+            let (queue, (kind, messages)) = (queue(input)?, moves(input, payload)?);
+            Command::Move { queue, kind, messages }
+        }
+        9 => Command::Drop { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
+        10 => Command::Expire { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
+        11 => Command::StartEpoch { limit: input.varint_u32()?, grace: Duration(input.varint()?) },
+        12 => Command::ReleaseOldStreams { limit: input.varint_u32()?, sessions: flag(input)? },
+        13 => Command::FireTimers { limit: input.varint_u32()? },
+        14 => Command::Prune { limit: input.varint_u32()? },
+        15 => Command::SetClock { offset: ClockOffset(input.u64()?.cast_signed()) },
+        16 => Command::DeleteMessages { queue: queue(input)?, candidates: list(input, 3, message_ref)? },
+        17 => Command::Promote {
+            queue: queue(input)?,
+            sequences: list(input, 1, |input| input.varint().map(Sequence))?,
+        },
+        20 => Command::CreateQueue { name: name(input)?, settings: settings(input)? },
+        21 => Command::UpdateQueue { queue: queue(input)?, settings: settings(input)? },
+        22 => Command::DeleteQueue { queue: queue(input)? },
+        23 => Command::PurgeQueue { queue: queue(input)? },
+        24 => Command::PurgeUntracked { queue: queue(input)? },
+        25 => Command::PurgeTracked {
+            queue: queue(input)?,
+            from: Sequence(input.varint()?),
+            until: Sequence(input.varint()?),
+            limit: input.varint_u32()?,
+        },
+        tag @ 30..=33 => Command::Topic(topic::command(tag, input)?),
+        _ => return Err(Malformed("unknown command tag")),
+    })
+}
+
+/// Encodes which attempts count: 0 for none, 1 for all, or 2 and a list of delta-encoded sequences.
+fn put_counted(out: &mut Vec<u8>, counted: &CountedAttempts) {
+    match counted {
+        CountedAttempts::None => out.push(0),
+        CountedAttempts::All => out.push(1),
+        CountedAttempts::Only(sequences) => {
+            out.push(2);
+            put_varint(out, to_u64(sequences.len()));
+            let mut last = 0;
+            for sequence in sequences.iter() {
+                put_varint(out, sequence.0 - last);
+                last = sequence.0;
+            }
+        }
+    }
+}
+
+fn counted_attempts(input: &mut Input<'_>) -> Result<CountedAttempts, Malformed> {
+    match input.u8()? {
+        0 => Ok(CountedAttempts::None),
+        1 => Ok(CountedAttempts::All),
+        2 => {
+            let (count, mut last) = (input.count(1)?, 0_u64);
+            let next = |_| {
+                last = last.checked_add(input.varint()?).ok_or(Malformed("a sequence is too large"))?;
+                Ok(Sequence(last))
+            };
+            (0..count)
+                .map(next)
+                .collect::<Result<Vec<_>, _>>()
+                .map(|sequences| CountedAttempts::Only(sequences.into()))
+        }
+        _ => Err(Malformed("unknown kind of counted attempts")),
+    }
+}
+
+fn put_terms(out: &mut Vec<u8>, LeaseTerms { lease_owner, duration, consumer }: &LeaseTerms) {
+    put_lease_owner(out, *lease_owner);
+    put_varint(out, duration.0);
+    put_consumer(out, consumer);
+}
+
+fn lease_terms(input: &mut Input<'_>) -> Result<LeaseTerms, Malformed> {
+    let (lease_owner, duration) = (lease_owner(input)?, Duration(input.varint()?));
+    Ok(LeaseTerms { lease_owner, duration, consumer: Arc::new(consumer(input)?) })
+}
+
+fn put_message_refs(out: &mut Vec<u8>, candidates: &[MessageRef]) {
+    put_varint(out, to_u64(candidates.len()));
+    for MessageRef { sequence, size, priority } in candidates {
+        put_varint(out, sequence.0);
+        put_varint(out, u64::from(*size));
+        out.push(priority.number());
+    }
+}
+
+fn message_ref(input: &mut Input<'_>) -> Result<MessageRef, Malformed> {
+    Ok(MessageRef {
+        sequence: Sequence(input.varint()?),
+        size: input.varint_u32()?,
+        priority: priority(input)?,
+    })
+}
+
+/// Encodes a retry policy: 0 for the queue's backoff, 1 and a delay, 2 for never, or 3 for not started.
+fn put_retry(out: &mut Vec<u8>, retry: Retry) {
+    match retry {
+        Retry::Backoff => out.push(0),
+        Retry::After(delay) => {
+            out.push(1);
+            put_varint(out, delay.0);
+        }
+        Retry::Never => out.push(2),
+        Retry::Unstarted => out.push(3),
+    }
+}
+
+fn retry(input: &mut Input<'_>) -> Result<Retry, Malformed> {
+    Ok(match input.u8()? {
+        0 => Retry::Backoff,
+        1 => Retry::After(Duration(input.varint()?)),
+        2 => Retry::Never,
+        3 => Retry::Unstarted,
+        _ => return Err(Malformed("unknown retry policy")),
+    })
+}
+
+/// The maximum size of a content's varint length prefix.
+const LENGTH_BYTES_MAX: usize = 5;
+
+/// An upper bound on the encoded size of `messages`.
+fn contents_bytes(messages: &[Content]) -> usize {
+    messages.iter().map(|Content(content)| content.len() + LENGTH_BYTES_MAX).sum()
+}
+
+/// Encodes a `Publish` command.
+///
+/// ```text
+/// id        0 for none, 1 and a producer request, or 2 and a transaction id
+/// acks      a list of: queue, list of lease references
+/// fanouts   a list of: queue, index of its first content, number of contents
+/// contents  a list of byte strings
+/// ```
+fn put_publication(out: &mut Vec<u8>, Publication { id, acks, messages, fanouts }: &Publication) {
+    match id {
+        None => out.push(0),
+        Some(IdempotencyKey::Producer(request)) => {
+            out.push(1);
+            producer::put_request(out, request);
+        }
+        Some(IdempotencyKey::Transaction(id)) => {
+            out.push(2);
+            transaction::put_id(out, id);
+        }
+    }
+    put_varint(out, to_u64(acks.len()));
+    for (queue, lease_refs) in acks {
+        put_varint(out, u64::from(queue.0));
+        put_lease_refs(out, lease_refs);
+    }
+    put_varint(out, to_u64(fanouts.len()));
+    for Fanout { queue, from, count } in fanouts {
+        for number in [queue.0, *from, *count] {
+            put_varint(out, u64::from(number));
+        }
+    }
+    // Reserve once, to avoid repeated reallocation.
+    out.reserve(contents_bytes(messages));
+    put_varint(out, to_u64(messages.len()));
+    messages.iter().for_each(|Content(content)| put_bytes(out, content));
+}
+
+/// The contents are slices of `payload`.
+pub(crate) fn publication(input: &mut Input<'_>, payload: &Bytes) -> Result<Publication, Malformed> {
+    let id = match input.u8()? {
+        0 => None,
+        1 => Some(IdempotencyKey::Producer(producer::request(input)?)),
+        2 => Some(IdempotencyKey::Transaction(transaction::id(input)?)),
+        _ => return Err(Malformed("unknown kind of publish id")),
+    };
+    let acks = list(input, 2, |input| Ok((queue(input)?, lease_refs(input)?)))?;
+    let fanouts = list(input, 3, |input| {
+        let queue = QueueId(input.varint_u32()?);
+        Ok(Fanout { queue, from: input.varint_u32()?, count: input.varint_u32()? })
+    })?;
+    let messages = list(input, 1, |input| Ok(Content(payload.slice(input.byte_string()?))))?;
+    Ok(Publication { id, acks, messages, fanouts })
+}
+
+/// Encodes the kind of a move (0 dead letters, 1 ready messages in order, 2 selected messages) and a list of:
+///
+/// ```text
+/// | sequence | size | priority and key | 0, or 1 and the target queue and the new content |
+/// ```
+fn put_moves(out: &mut Vec<u8>, kind: MoveKind, messages: &[MoveEntry]) {
+    out.push(match kind {
+        MoveKind::Dead => 0,
+        MoveKind::Ready => 1,
+        MoveKind::Selected => 2,
+    });
+    put_varint(out, to_u64(messages.len()));
+    for MoveEntry { sequence, size, priority, key, target } in messages {
+        put_varint(out, sequence.0);
+        put_varint(out, u64::from(*size));
+        put_priority_and_key(out, *priority, *key);
+        out.push(u8::from(target.is_some()));
+        if let Some(MoveTarget { queue, content }) = target {
+            put_varint(out, u64::from(queue.0));
+            put_bytes(out, &content.0);
+        }
+    }
+}
+
+/// The contents are slices of `payload`.
+fn moves(input: &mut Input<'_>, payload: &Bytes) -> Result<(MoveKind, Vec<MoveEntry>), Malformed> {
+    let kind = match input.u8()? {
+        0 => MoveKind::Dead,
+        1 => MoveKind::Ready,
+        2 => MoveKind::Selected,
+        _ => return Err(Malformed("unknown kind of move")),
+    };
+    let messages = list(input, 4, |input| {
+        let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
+        let (priority, key) = priority_and_key(input)?;
+        let target = match flag(input)? {
+            true => Some(MoveTarget {
+                queue: queue(input)?,
+                content: Content(payload.slice(input.byte_string()?)),
+            }),
+            false => None,
+        };
+        Ok(MoveEntry { sequence, size, priority, key, target })
+    })?;
+    Ok((kind, messages))
+}
+
+/// Set in a priority byte if an ordering key follows.
+const HAS_KEY: u8 = 16;
+
+/// Encodes one message of a `Lease` command.
+///
+/// ```text
+/// | sequence | size | index of its lease terms + 1, or 0 if it is blocked | priority and key |
+/// ```
+fn put_candidate(out: &mut Vec<u8>, candidate: &LeaseCandidate) {
+    let LeaseCandidate { sequence, size, terms_index, priority, key } = candidate;
+    put_varint(out, sequence.0);
+    put_varint(out, u64::from(*size));
+    put_varint(out, terms_index.map_or(0, |terms_index| u64::from(terms_index) + 1));
+    put_priority_and_key(out, *priority, *key);
+}
+
+pub(crate) fn candidate(input: &mut Input<'_>) -> Result<LeaseCandidate, Malformed> {
+    let (sequence, size) = (Sequence(input.varint()?), input.varint_u32()?);
+    let terms_index = input.varint_u32()?.checked_sub(1);
+    let (priority, key) = priority_and_key(input)?;
+    Ok(LeaseCandidate { sequence, size, terms_index, priority, key })
+}
+
+/// Encodes a priority byte, followed by the ordering key (two u64) if there is one.
+fn put_priority_and_key(out: &mut Vec<u8>, priority: Priority, key: Option<OrderingKey>) {
+    out.push(priority.number() + if key.is_some() { HAS_KEY } else { 0 });
+    if let Some(OrderingKey(key)) = key {
+        key.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+    }
+}
+
+fn priority_and_key(input: &mut Input<'_>) -> Result<(Priority, Option<OrderingKey>), Malformed> {
+    let byte = input.u8()?;
+    let has_key = byte & HAS_KEY != 0;
+    let priority = Priority::new(u32::from(byte & !HAS_KEY)).ok_or(Malformed("priority above 9"))?;
+    let key = if has_key { Some(OrderingKey([input.u64()?, input.u64()?])) } else { None };
+    Ok((priority, key))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,349 @@
+//! Delivery records: the delivery states of one chunk's tracked messages, stored in the `records` tree.
+//!
+//! ```text
+//! record  | checksum u64 | version u8 = 2 | piece count u16 | list of consumers | list of states |
+//! state   | sequence - chunk's first | attempt | uncounted | epoch | size | status u8 | [key] | details |
+//!
+//! status  0 ready, 5 blocked, 6 deleted       no details
+//!         1, 2 leased by a stream, a Receive  owner id, epoch, granted at, deadline, duration,
+//!                                             consumer index
+//!         3 delayed                           until
+//!         4 dead                              reason
+//! ```
+//!
+//! Numbers without a width are varints. The status byte also carries the flags `KEYED` and `SUSPECT`. A
+//! record above 32 KiB is split into pieces of this same layout. A message before the cursor that no record
+//! lists is settled.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bbq_types::{
+    Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, Epoch, Lease, OrderingKey, Sequence,
+    SubQueue, SubQueueId, Timestamp,
+};
+
+use super::chunk::{VALUE_BYTES_MAX, verify_checksum, with_checksum};
+use super::rows::ChunkKey;
+use super::{Input, Malformed, put_bytes, put_varint, to_u64};
+use crate::encoding;
+
+const VERSION: u8 = 2;
+const HEADER_BYTES: usize = 24;
+/// Status flag: an ordering key (two u64) follows.
+const KEYED: u8 = 64;
+
+/// Status flag: a consumer disappeared while it held the message.
+const SUSPECT: u8 = 32;
+
+/// The delivery states of a chunk's tracked messages.
+pub(crate) type DeliveryStates = BTreeMap<Sequence, DeliveryState>;
+
+/// Encodes a record as one or more pieces. The first is stored under the chunk's own key.
+pub(crate) fn encode(first: Sequence, states: &DeliveryStates) -> Vec<Vec<u8>> {
+    let mut pieces = vec![RecordPiece::default()];
+    for (sequence, delivery_state) in states {
+        if !pieces.last_mut().is_some_and(|piece| piece.push(first, *sequence, delivery_state)) {
+            let mut piece = RecordPiece::default();
+            piece.push(first, *sequence, delivery_state);
+            pieces.push(piece);
+        }
+    }
+    let count = u16::try_from(pieces.len()).expect("a chunk has few messages");
+    pieces.into_iter().map(|piece| piece.finish(first, count)).collect()
+}
+
+#[derive(Default)]
+struct RecordPiece {
+    consumers: Vec<u8>,
+    known: HashMap<Arc<Consumer>, u64>,
+    states: Vec<u8>,
+    count: u64,
+}
+
+impl RecordPiece {
+    /// Appends a message's state. Returns false, changing nothing, if it does not fit.
+    fn push(&mut self, first: Sequence, sequence: Sequence, delivery_state: &DeliveryState) -> bool {
+        let mut bytes = Vec::new();
+        let mut consumer = Vec::new();
+        let DeliveryState { attempt, uncounted, suspect, epoch, size, sub_queue: _, key, status } =
+            delivery_state;
+        put_varint(&mut bytes, sequence.0 - first.0);
+        for number in [attempt.0, *uncounted, epoch.0, *size] {
+            put_varint(&mut bytes, u64::from(number));
+        }
+        let keyed = if key.is_some() { KEYED } else { 0 };
+        bytes.push(status_byte(status) + keyed + if *suspect { SUSPECT } else { 0 });
+        if let Some(OrderingKey(key)) = key {
+            key.iter().for_each(|half| bytes.extend_from_slice(&half.to_be_bytes()));
+        }
+        match status {
+            DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => {}
+            DeliveryStatus::Delayed { until } => put_varint(&mut bytes, until.0),
+            DeliveryStatus::Dead { reason } => put_bytes(&mut bytes, reason.as_bytes()),
+            DeliveryStatus::Leased(lease) => {
+                put_varint(&mut bytes, lease.lease_owner.id().0);
+                let Lease { lease_owner: _, epoch, granted_at, deadline, duration, consumer: holder } = lease;
+                let known = self.known.get(holder).copied();
+                let consumer_index = known.unwrap_or(to_u64(self.known.len()));
+                for number in [u64::from(epoch.0), granted_at.0, deadline.0, duration.0, consumer_index] {
+                    put_varint(&mut bytes, number);
+                }
+                if known.is_none() {
+                    encoding::put_consumer(&mut consumer, holder);
+                }
+            }
+        }
+        let total = HEADER_BYTES + self.consumers.len() + consumer.len() + self.states.len() + bytes.len();
+        if total > VALUE_BYTES_MAX && self.count > 0 {
+            return false;
+        }
+        if let Some(lease) = delivery_state.lease().filter(|_| !consumer.is_empty()) {
+            self.known.insert(lease.consumer.clone(), to_u64(self.known.len()));
+        }
+        self.consumers.append(&mut consumer);
+        self.states.append(&mut bytes);
+        self.count += 1;
+        true
+    }
+
+    fn finish(self, first: Sequence, pieces: u16) -> Vec<u8> {
+        let mut body = vec![VERSION];
+        body.extend_from_slice(&pieces.to_be_bytes());
+        put_varint(&mut body, to_u64(self.known.len()));
+        body.extend_from_slice(&self.consumers);
+        put_varint(&mut body, self.count);
+        body.extend_from_slice(&self.states);
+        with_checksum(&body, first)
+    }
+}
+
+fn status_byte(status: &DeliveryStatus) -> u8 {
+    match status {
+        DeliveryStatus::Ready => 0,
+        DeliveryStatus::Leased(Lease { lease_owner, .. }) => encoding::lease_owner_kind(*lease_owner),
+        DeliveryStatus::Delayed { .. } => 3,
+        DeliveryStatus::Dead { .. } => 4,
+        DeliveryStatus::Blocked => 5,
+        DeliveryStatus::Deleted => 6,
+    }
+}
+
+/// Decodes one piece into `states` and returns the record's piece count.
+pub(crate) fn decode(value: &[u8], key: ChunkKey, states: &mut DeliveryStates) -> Result<u16, Malformed> {
+    let ChunkKey { sub_queue: SubQueueId { sub_queue, .. }, first } = key;
+    let mut input = Input::new(verify_checksum(value, first)?);
+    input.version(VERSION)?;
+    let pieces = input.u16()?;
+    let count = input.count(3)?;
+    let consumers =
+        (0..count).map(|_| encoding::consumer(&mut input).map(Arc::new)).collect::<Result<Vec<_>, _>>()?;
+    for _ in 0..input.count(6)? {
+        let delta = input.varint()?;
+        let sequence = Sequence(first.0.checked_add(delta).ok_or(Malformed("a sequence is too large"))?);
+        let delivery_state = delivery_state(&mut input, sub_queue, &consumers)?;
+        states.insert(sequence, delivery_state);
+    }
+    input.finish()?;
+    Ok(pieces)
+}
+
+fn delivery_state(
+    input: &mut Input<'_>,
+    sub_queue: SubQueue,
+    consumers: &[Arc<Consumer>],
+) -> Result<DeliveryState, Malformed> {
+    let (attempt, uncounted) = (Attempt(input.varint_u32()?), input.varint_u32()?);
+    let (epoch, size) = (Epoch(input.varint_u32()?), input.varint_u32()?);
+    let number = input.u8()?;
+    let key = if number & KEYED == 0 { None } else { Some(OrderingKey([input.u64()?, input.u64()?])) };
+    let status = decode_status(number & !(KEYED | SUSPECT), input, consumers)?;
+    Ok(DeliveryState {
+        attempt,
+        uncounted,
+        suspect: number & SUSPECT != 0,
+        epoch,
+        size,
+        sub_queue,
+        key,
+        status,
+    })
+}
+
+fn decode_status(
+    number: u8,
+    input: &mut Input<'_>,
+    consumers: &[Arc<Consumer>],
+) -> Result<DeliveryStatus, Malformed> {
+    Ok(match number {
+        0 => DeliveryStatus::Ready,
+        3 => DeliveryStatus::Delayed { until: Timestamp(input.varint()?) },
+        4 => DeliveryStatus::Dead { reason: input.text()?.into() },
+        5 => DeliveryStatus::Blocked,
+        6 => DeliveryStatus::Deleted,
+        kind => DeliveryStatus::Leased(lease(kind, input, consumers)?),
+    })
+}
+
+fn lease(kind: u8, input: &mut Input<'_>, consumers: &[Arc<Consumer>]) -> Result<Lease, Malformed> {
+    let lease_owner = encoding::lease_owner_of_kind(kind, input)?;
+    let epoch = Epoch(input.varint_u32()?);
+    let granted_at = Timestamp(input.varint()?);
+    let deadline = Timestamp(input.varint()?);
+    let duration = Duration(input.varint()?);
+    let consumer_index = usize::try_from(input.varint()?).unwrap_or(usize::MAX);
+    let consumer =
+        consumers.get(consumer_index).ok_or(Malformed("a lease's consumer index is out of range"))?.clone();
+    Ok(Lease { lease_owner, epoch, granted_at, deadline, duration, consumer })
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{DeliveryStatus, LeaseOwner, LeaseOwnerId, QueueId};
+
+    use super::*;
+
+    const QUEUE: QueueId = QueueId(1);
+
+    fn delivery_state(attempt: u32, lease: Option<Lease>) -> DeliveryState {
+        with(attempt, lease.map_or(DeliveryStatus::Ready, DeliveryStatus::Leased))
+    }
+
+    fn with(attempt: u32, state: DeliveryStatus) -> DeliveryState {
+        let (attempt, epoch, sub_queue) = (Attempt(attempt), Epoch(2), SubQueue::default());
+        DeliveryState {
+            attempt,
+            uncounted: 1,
+            suspect: false,
+            epoch,
+            size: 3,
+            sub_queue,
+            key: None,
+            status: state,
+        }
+    }
+
+    fn lease(consumer: &Arc<Consumer>) -> Lease {
+        Lease {
+            lease_owner: LeaseOwner::Stream(LeaseOwnerId(4)),
+            epoch: Epoch(5),
+            granted_at: Timestamp(6),
+            deadline: Timestamp(7),
+            duration: Duration(8),
+            consumer: consumer.clone(),
+        }
+    }
+
+    fn read(first: Sequence, pieces: &[Vec<u8>]) -> DeliveryStates {
+        let mut states = DeliveryStates::new();
+        for piece in pieces {
+            assert_eq!(
+                usize::from(decode(piece, ChunkKey::new(QUEUE, first), &mut states).unwrap()),
+                pieces.len()
+            );
+        }
+        states
+    }
+
+    #[test]
+    fn record_matches_golden_bytes_and_round_trips() {
+        let consumer =
+            Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "h3".into(), session: None });
+        let states = DeliveryStates::from([
+            (Sequence(10), delivery_state(1, None)),
+            (Sequence(12), delivery_state(2, Some(lease(&consumer)))),
+            (Sequence(13), delivery_state(3, Some(lease(&consumer)))),
+            (Sequence(14), with(0, DeliveryStatus::Delayed { until: Timestamp(300) })),
+            (Sequence(15), with(4, DeliveryStatus::Dead { reason: "why".into() })),
+        ]);
+        let pieces = encode(Sequence(10), &states);
+        assert_eq!(pieces.len(), 1);
+        let golden: [&[u8]; 6] = [
+            &[2, 0, 1, 1, 1, b'n', 1, b'p', 2, b'h', b'3', 5],
+            &[0, 1, 1, 2, 3, 0],
+            &[2, 2, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0],
+            &[3, 3, 1, 2, 3, 1, 4, 5, 6, 7, 8, 0],
+            &[4, 0, 1, 2, 3, 3, 0xac, 2],
+            &[5, 4, 1, 2, 3, 4, 3, b'w', b'h', b'y'],
+        ];
+        assert_eq!(pieces[0][8..], golden.concat());
+        assert_eq!(read(Sequence(10), &pieces), states);
+    }
+
+    /// 512 leases of 512 consumers with long names don't fit into one value.
+    #[test]
+    fn large_record_is_split_into_pieces() {
+        let name = |n: u64| format!("{n}{}", "x".repeat(300));
+        let one = |n: u64| {
+            let consumer = Arc::new(Consumer { name: name(n), ..Consumer::default() });
+            (Sequence(n), delivery_state(1, Some(lease(&consumer))))
+        };
+        let states: DeliveryStates = (1..=512).map(one).collect();
+        let pieces = encode(Sequence(1), &states);
+        assert!(pieces.len() > 4);
+        assert!(pieces.iter().all(|piece| piece.len() <= VALUE_BYTES_MAX));
+        assert_eq!(read(Sequence(1), &pieces), states);
+    }
+
+    #[test]
+    fn ordering_key_follows_the_status_byte_and_round_trips() {
+        let key = Some(OrderingKey([3, 4]));
+        let states = DeliveryStates::from([
+            (Sequence(10), DeliveryState { key, ..with(0, DeliveryStatus::Blocked) }),
+            (Sequence(11), DeliveryState { key, ..with(1, DeliveryStatus::Delayed { until: Timestamp(9) }) }),
+            (Sequence(12), with(1, DeliveryStatus::Ready)),
+        ]);
+        let pieces = encode(Sequence(10), &states);
+        assert_eq!(read(Sequence(10), &pieces), states);
+        let blocked = [&[0, 0, 1, 2, 3, 64 + 5][..], &3_u64.to_be_bytes(), &4_u64.to_be_bytes()].concat();
+        assert_eq!(pieces[0][13..35], blocked[..]);
+    }
+
+    #[test]
+    fn session_and_suspect_flag_round_trip() {
+        let session = Some(bbq_types::SessionId([1, u64::MAX]));
+        let consumer = Arc::new(Consumer { transport: "h3".into(), session, ..Consumer::default() });
+        let states = DeliveryStates::from([(
+            Sequence(10),
+            DeliveryState { suspect: true, ..delivery_state(2, Some(lease(&consumer))) },
+        )]);
+        let pieces = encode(Sequence(10), &states);
+        assert_eq!(read(Sequence(10), &pieces), states);
+        assert_eq!(pieces[0][12..15], [0, 0, 35]);
+        assert_eq!(pieces[0][15..50], b"h3 0000000000000001ffffffffffffffff"[..]);
+        assert_eq!(pieces[0][50..57], [1, 0, 2, 1, 2, 3, 32 + 1]);
+    }
+
+    #[test]
+    fn any_flipped_bit_is_rejected() {
+        let states = DeliveryStates::from([(Sequence(10), delivery_state(1, None))]);
+        let piece = encode(Sequence(10), &states).remove(0);
+        for bit in 0..piece.len() * 8 {
+            let mut bytes = piece.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(
+                decode(&bytes, ChunkKey::new(QUEUE, Sequence(10)), &mut DeliveryStates::new()).is_err(),
+                "bit {bit}"
+            );
+        }
+        assert!(
+            decode(&piece, ChunkKey::new(QUEUE, Sequence(11)), &mut DeliveryStates::new()).is_err(),
+            "wrong key"
+        );
+    }
+
+    #[test]
+    fn no_input_makes_decoding_panic() {
+        for seed in 0..20_000_u64 {
+            let random = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
+            let bytes: Vec<u8> = (0..6).flat_map(random).collect();
+            let body = [&[2, 0, 1, bytes[0] % 2, 0, 0, 0, bytes[1] % 4][..], &bytes].concat();
+            _ = decode(
+                &with_checksum(&body, Sequence(1)),
+                ChunkKey::new(QUEUE, Sequence(1)),
+                &mut DeliveryStates::new(),
+            );
+            _ = decode(&bytes, ChunkKey::new(QUEUE, Sequence(1)), &mut DeliveryStates::new());
+        }
+    }
+}

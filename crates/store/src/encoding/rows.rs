@@ -1,0 +1,297 @@
+//! Keys of the state database, and the values of its `meta`, `queues` and `sweeps` trees.
+//!
+//! Keys are big-endian, so that sled's byte order is numeric order. Each layout is documented at its encoder.
+
+use bbq_types::{
+    ClockOffset, EngineRecord, Epoch, LogId, Priority, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId,
+    SubQueueRecord, SubQueues, Timestamp,
+};
+
+use super::{Input, Malformed, put_bytes, put_varint, settings};
+use crate::encoding;
+
+/// Identifies a chunk by its sub-queue and its first sequence. The key of `chunks`, `records` and `sweeps`.
+///
+/// ```text
+/// | queue u32 | sub-queue u8 | first sequence u64 |
+/// ```
+///
+/// The sub-queue is the priority (0 to 9), plus 16 for messages published with a delay. Within a sub-queue,
+/// key order is delivery order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ChunkKey {
+    pub(crate) sub_queue: SubQueueId,
+    pub(crate) first: Sequence,
+}
+
+impl ChunkKey {
+    pub(crate) const BYTES: usize = 13;
+    pub(crate) const PART_BYTES: usize = 15;
+
+    pub(crate) fn new(sub_queue: impl Into<SubQueueId>, first: Sequence) -> Self {
+        Self { sub_queue: sub_queue.into(), first }
+    }
+
+    pub(crate) fn encode(self) -> [u8; 13] {
+        let mut key = [0; 13];
+        key[..4].copy_from_slice(&self.sub_queue.queue.0.to_be_bytes());
+        key[4] = self.sub_queue.sub_queue.number();
+        key[5..].copy_from_slice(&self.first.0.to_be_bytes());
+        key
+    }
+
+    /// The key with a u16 appended: that of a part (from 0), or of a further piece of the record (from 1).
+    pub(crate) fn part(self, part: u16) -> [u8; 15] {
+        let mut key = [0; 15];
+        key[..13].copy_from_slice(&self.encode());
+        key[13..].copy_from_slice(&part.to_be_bytes());
+        key
+    }
+
+    /// Ignores any bytes after the first 13, so it also accepts the keys of parts and pieces.
+    pub(crate) fn decode(key: &[u8]) -> Result<Self, Malformed> {
+        let mut input = Input::new(key);
+        let queue = QueueId(input.u32()?);
+        let sub_queue = SubQueue::new(input.u8()?).ok_or(Malformed("unknown sub-queue in a key"))?;
+        Ok(Self { sub_queue: SubQueueId { queue, sub_queue }, first: Sequence(input.u64()?) })
+    }
+}
+
+/// Key of the `queues` tree.
+pub(crate) fn queue_key(queue: QueueId) -> [u8; 4] {
+    queue.0.to_be_bytes()
+}
+
+/// Key of the `sweeps` tree.
+pub(crate) fn sweep_key(sub_queue: impl Into<SubQueueId>, from: Sequence) -> [u8; 13] {
+    ChunkKey::new(sub_queue, from).encode()
+}
+
+pub(crate) fn decode_sweep_key(key: &[u8]) -> Result<(SubQueueId, Sequence), Malformed> {
+    if key.len() != 13 {
+        return Err(Malformed("a sweep key must be 13 bytes"));
+    }
+    ChunkKey::decode(key).map(|ChunkKey { sub_queue, first }| (sub_queue, first))
+}
+
+/// An exclusive upper bound for all keys of a sub-queue.
+pub(crate) fn end_key(sub_queue: SubQueueId) -> [u8; 5] {
+    let mut key = [0; 5];
+    key[..4].copy_from_slice(&sub_queue.queue.0.to_be_bytes());
+    // Cannot overflow: sub-queue numbers are far below 255.
+    key[4] = sub_queue.sub_queue.number() + 1;
+    key
+}
+
+const VERSION: u8 = 1;
+const QUEUE_VERSION: u8 = 2;
+/// Takes the place of a priority byte and introduces the `message_ttl_end` field.
+const MESSAGE_TTL_TAG: u8 = 255;
+
+/// The `meta` key of the row that identifies the checkpoint.
+pub(crate) const STATE_KEY: &[u8] = b"state";
+
+/// Encodes the `state` row of `meta`.
+///
+/// ```text
+/// | version u8 = 1 | term u64 | index u64 | next queue u32 | epoch u32 | now u64 | clock offset i64 |
+/// | end of the session grace period u64 |
+/// ```
+pub(crate) fn encode_state(applied: LogId, engine: EngineRecord) -> Vec<u8> {
+    let EngineRecord { next_queue, epoch, now, clock_offset, sessions_until } = engine;
+    let mut out = vec![VERSION];
+    out.extend_from_slice(&applied.term.to_be_bytes());
+    out.extend_from_slice(&applied.index.to_be_bytes());
+    out.extend_from_slice(&next_queue.0.to_be_bytes());
+    out.extend_from_slice(&epoch.0.to_be_bytes());
+    out.extend_from_slice(&now.0.to_be_bytes());
+    out.extend_from_slice(&clock_offset.0.to_be_bytes());
+    out.extend_from_slice(&sessions_until.0.to_be_bytes());
+    out
+}
+
+pub(crate) fn decode_state(value: &[u8]) -> Result<(LogId, EngineRecord), Malformed> {
+    let mut input = Input::new(value);
+    input.version(VERSION)?;
+    let applied = LogId { term: input.u64()?, index: input.u64()? };
+    let (next_queue, epoch) = (QueueId(input.u32()?), Epoch(input.u32()?));
+    let now = Timestamp(input.u64()?);
+    let clock_offset = ClockOffset(input.u64()?.cast_signed());
+    let sessions_until = Timestamp(input.u64()?);
+    let engine = EngineRecord { next_queue, epoch, now, clock_offset, sessions_until };
+    input.finish()?;
+    Ok((applied, engine))
+}
+
+/// Encodes a row of `queues`. Numbers without a width are varints.
+///
+/// ```text
+/// | version u8 = 2 | name | settings | created at | next sequence | deduplication start | high-water mark |
+/// | priority u8 | cursor | messages | bytes |     for each sub-queue ever used, lowest priority first
+/// | 255 u8 | message TTL end |                    only if a message had its own time to live
+/// ```
+pub(crate) fn encode_queue(record: &QueueRecord) -> Vec<u8> {
+    let QueueRecord { id: _, name, settings: queue_settings, created_at, next_sequence, sub_queues, .. } =
+        record;
+    let mut out = vec![QUEUE_VERSION];
+    put_bytes(&mut out, name.as_str().as_bytes());
+    settings::put_settings(&mut out, queue_settings);
+    for number in [created_at.0, next_sequence.0, record.deduplication_start.0, sub_queues.high_water_mark.0]
+    {
+        put_varint(&mut out, number);
+    }
+    let used = sub_queues.descending().rev().filter(|(_, sub_queue)| *sub_queue != SubQueueRecord::default());
+    for (priority, SubQueueRecord { cursor, messages, bytes }) in used {
+        out.push(priority.number());
+        for number in [cursor.0, messages, bytes] {
+            put_varint(&mut out, number);
+        }
+    }
+    if record.message_ttl_end > Sequence(0) {
+        out.push(MESSAGE_TTL_TAG);
+        put_varint(&mut out, record.message_ttl_end.0);
+    }
+    out
+}
+
+/// Decodes the sub-queues and `message_ttl_end` at the end of a queue row.
+fn sub_queues(input: &mut Input<'_>, high_water_mark: Sequence) -> Result<(SubQueues, Sequence), Malformed> {
+    let mut sub_queues = SubQueues::new(high_water_mark);
+    while !input.is_empty() {
+        let number = input.u8()?;
+        if number == MESSAGE_TTL_TAG {
+            let before = Sequence(input.varint()?);
+            let rest = Malformed("unexpected trailing data");
+            return if input.is_empty() { Ok((sub_queues, before)) } else { Err(rest) };
+        }
+        let priority = Priority::new(u32::from(number)).ok_or(Malformed("priority above 9"))?;
+        let cursor = Sequence(input.varint()?);
+        *sub_queues.get_mut(priority) =
+            SubQueueRecord { cursor, messages: input.varint()?, bytes: input.varint()? };
+    }
+    Ok((sub_queues, Sequence(0)))
+}
+
+pub(crate) fn decode_queue(key: &[u8], value: &[u8]) -> Result<QueueRecord, Malformed> {
+    let id = QueueId(Input::new(key).u32()?);
+    let mut input = Input::new(value);
+    input.version(QUEUE_VERSION)?;
+    let name = encoding::name(&mut input)?;
+    let settings = settings::settings(&mut input)?;
+    let created_at = Timestamp(input.varint()?);
+    let next_sequence = Sequence(input.varint()?);
+    let deduplication_start = Sequence(input.varint()?);
+    let high_water_mark = Sequence(input.varint()?);
+    let (sub_queues, message_ttl_end) = sub_queues(&mut input, high_water_mark)?;
+    Ok(QueueRecord {
+        id,
+        name,
+        settings,
+        created_at,
+        sub_queues,
+        next_sequence,
+        deduplication_start,
+        message_ttl_end,
+    })
+}
+
+/// Encodes a row of `sweeps`: the exclusive end of the swept range.
+pub(crate) fn encode_until(until: Sequence) -> [u8; 8] {
+    until.0.to_be_bytes()
+}
+
+pub(crate) fn decode_until(value: &[u8]) -> Result<Sequence, Malformed> {
+    let mut input = Input::new(value);
+    let until = Sequence(input.u64()?);
+    input.finish()?;
+    Ok(until)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Duration, QueueSettings};
+
+    use super::*;
+
+    fn key(queue: u32, first: u64) -> ChunkKey {
+        ChunkKey::new(QueueId(queue), Sequence(first))
+    }
+
+    #[test]
+    fn keys_match_golden_bytes_and_round_trip() {
+        let sample = key(0x0102_0304, 0x05);
+        assert_eq!(sample.encode(), [1, 2, 3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 5]);
+        assert_eq!(sample.part(258)[13..], [1, 2]);
+        assert_eq!(ChunkKey::decode(&sample.encode()), Ok(sample));
+        assert_eq!(ChunkKey::decode(&sample.part(7)), Ok(sample));
+        let sub_queue = SubQueueId::new(QueueId(1), SubQueue::new(9).unwrap());
+        assert_eq!(sweep_key(sub_queue, Sequence(2)), [0, 0, 0, 1, 9, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(decode_sweep_key(&sweep_key(sub_queue, Sequence(2))), Ok((sub_queue, Sequence(2))));
+        assert_eq!(end_key(sub_queue), [0, 0, 0, 1, 10]);
+        assert!(ChunkKey::decode(&[0; 12]).is_err());
+        assert!(ChunkKey::decode(&[1, 2, 3, 4, 10, 0, 0, 0, 0, 0, 0, 0, 5]).is_err());
+    }
+
+    #[test]
+    fn key_order_is_delivery_order() {
+        let ordered = [key(0, 0), key(0, u64::MAX), key(1, 0), key(1, 255), key(1, 256), key(u32::MAX, 1)];
+        for pair in ordered.windows(2) {
+            assert!(pair[0].encode() < pair[1].encode());
+            assert!(pair[0].part(u16::MAX)[..] < pair[1].encode()[..]);
+            assert!(pair[0].encode()[..] < pair[0].part(0)[..]);
+        }
+    }
+
+    #[test]
+    fn state_row_matches_golden_bytes_and_round_trips() {
+        let applied = LogId { term: 1, index: 0x0203 };
+        let engine = EngineRecord {
+            next_queue: QueueId(4),
+            epoch: Epoch(5),
+            now: Timestamp(6),
+            clock_offset: ClockOffset(-2),
+            sessions_until: Timestamp(7),
+        };
+        let bytes = encode_state(applied, engine);
+        let golden = [1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3];
+        assert_eq!(bytes[..17], golden);
+        assert_eq!(bytes[17..33], [0, 0, 0, 4, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6]);
+        assert_eq!(bytes[33..], [255, 255, 255, 255, 255, 255, 255, 254, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(decode_state(&bytes), Ok((applied, engine)));
+        (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
+    }
+
+    #[test]
+    fn queue_row_matches_golden_bytes_and_round_trips() {
+        let mut sub_queues = SubQueues::new(Sequence(6));
+        *sub_queues.get_mut(Priority::default()) =
+            SubQueueRecord { cursor: Sequence(2), messages: 1, bytes: 4 };
+        *sub_queues.get_mut(Priority::MAX) = SubQueueRecord { cursor: Sequence(8), messages: 0, bytes: 0 };
+        let record = QueueRecord {
+            id: QueueId(7),
+            name: "a/b".parse().unwrap(),
+            settings: QueueSettings { lease_duration: Duration(300), ..QueueSettings::default() },
+            created_at: Timestamp(1),
+            sub_queues,
+            next_sequence: Sequence(3),
+            deduplication_start: Sequence(5),
+            message_ttl_end: Sequence(300),
+        };
+        let bytes = encode_queue(&record);
+        assert_eq!(bytes[..13], [2, 3, b'a', b'/', b'b', 3, 4, 0xac, 2, 1, 3, 5, 6]);
+        assert_eq!(bytes[13..], [0, 2, 1, 4, 9, 8, 0, 0, 255, 0xac, 2]);
+        let never = QueueRecord { message_ttl_end: Sequence(0), ..record.clone() };
+        assert_eq!(encode_queue(&never), bytes[..21], "the TTL field is omitted when unused");
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes[..21]), Ok(never));
+        assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record.clone()));
+        (0..bytes.len())
+            .for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]) != Ok(record.clone())));
+    }
+
+    #[test]
+    fn sweep_row_matches_golden_bytes_and_round_trips() {
+        assert_eq!(encode_until(Sequence(258)), [0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(decode_until(&encode_until(Sequence(258))), Ok(Sequence(258)));
+        assert!(decode_until(&[0; 7]).is_err());
+    }
+}

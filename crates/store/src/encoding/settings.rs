@@ -1,0 +1,209 @@
+//! The encoding of queue settings, in journal entries and in rows of `queues`.
+//!
+//! A varint length, then each setting that differs from its default: its field number in
+//! `bbq.v1.QueueSettings` (u8) and its value. Field numbers ascend. An unknown field is an error, because
+//! ignoring it would silently break a guarantee that the user configured.
+//!
+//! Numbers, durations (in milliseconds), flags and enums are varints, and names are strings. `retry_backoff`
+//! is three varints: initial delay, multiplier in thousandths, maximum delay.
+
+use bbq_types::{
+    DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
+    each_setting,
+};
+
+use super::{Input, Malformed, put_bytes, put_varint};
+use crate::encoding;
+
+/// The encoding of one setting's value.
+trait Value: Sized {
+    fn encode(&self, out: &mut Vec<u8>);
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed>;
+}
+
+macro_rules! settings {
+    ($(
+        $(#[$about:meta])*
+        $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;
+    )+) => {
+        pub(crate) fn put_settings(out: &mut Vec<u8>, settings: &QueueSettings) {
+            let defaults = QueueSettings::default();
+            let mut fields = Vec::new();
+            $(if settings.$name != defaults.$name {
+                fields.push($number);
+                settings.$name.encode(&mut fields);
+            })+
+            put_bytes(out, &fields);
+        }
+
+        fn read(field: u8, input: &mut Input<'_>, settings: &mut QueueSettings) -> Result<(), Malformed> {
+            let defaults = QueueSettings::default();
+            let is_default = match field {
+                $($number => {
+                    settings.$name = Value::decode(input)?;
+                    settings.$name == defaults.$name
+                })+
+                _ => return Err(Malformed("unknown queue setting")),
+            };
+            if is_default { Err(Malformed("a default setting must be omitted")) } else { Ok(()) }
+        }
+    };
+}
+each_setting!(settings);
+
+pub(crate) fn settings(input: &mut Input<'_>) -> Result<QueueSettings, Malformed> {
+    let mut fields = input.nested()?;
+    let mut settings = QueueSettings::default();
+    let mut last = 0;
+    while !fields.is_empty() {
+        let field = fields.u8()?;
+        if field <= last {
+            return Err(Malformed("the settings are out of order"));
+        }
+        last = field;
+        read(field, &mut fields, &mut settings)?;
+    }
+    Ok(settings)
+}
+
+/// Implements `Value` for enums, with the given number for each variant.
+macro_rules! enums {
+    ($($type:ident { $($number:literal $choice:ident)+ })+) => {
+        $(impl Value for $type {
+            fn encode(&self, out: &mut Vec<u8>) {
+                put_varint(out, match self {
+                    $(Self::$choice => $number,)+
+                });
+            }
+
+            fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+                match input.varint()? {
+                    $($number => Ok(Self::$choice),)+
+                    _ => Err(Malformed("unknown value of a queue setting")),
+                }
+            }
+        })+
+    };
+}
+enums! {
+    Ordering { 0 Unordered 1 Fifo 2 ByKey }
+    DeliveryMode { 0 AtLeastOnce 1 AtMostOnce }
+    Durability { 0 Synced 1 Buffered }
+    Overflow { 0 Reject 1 DropOldest }
+}
+
+/// Implements `Value` for types that convert to a varint.
+macro_rules! numbers {
+    ($($type:ty: $encode:expr, $decode:expr;)+) => {
+        $(impl Value for $type {
+            fn encode(&self, out: &mut Vec<u8>) {
+                put_varint(out, $encode(self));
+            }
+
+            fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+                $decode(input)
+            }
+        })+
+    };
+}
+numbers! {
+    u32: |&number| u64::from(number), Input::varint_u32;
+    u64: |&number| number, Input::varint;
+    Duration: |time: &Duration| time.0, |input: &mut Input<'_>| input.varint().map(Duration);
+    bool: |&set| u64::from(set), encoding::flag;
+}
+
+impl Value for Option<RetryBackoff> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = self {
+            for number in [initial.0, u64::from(*multiplier_thousandths), max.0] {
+                put_varint(out, number);
+            }
+        }
+    }
+
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+        let (initial, multiplier_thousandths) = (Duration(input.varint()?), input.varint_u32()?);
+        Ok(Some(RetryBackoff { initial, multiplier_thousandths, max: Duration(input.varint()?) }))
+    }
+}
+
+impl Value for Option<QueueName> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.as_ref().map_or("", QueueName::as_str).as_bytes());
+    }
+
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+        encoding::name(input).map(Some)
+    }
+}
+
+impl Value for String {
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.as_bytes());
+    }
+
+    fn decode(input: &mut Input<'_>) -> Result<Self, Malformed> {
+        input.text().map(str::to_owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(settings: &QueueSettings) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_settings(&mut out, settings);
+        out
+    }
+
+    #[test]
+    fn settings_match_golden_bytes_and_round_trip() {
+        let backoff = RetryBackoff { initial: Duration(300), multiplier_thousandths: 2000, max: Duration(1) };
+        let all = QueueSettings {
+            ordering: Ordering::Fifo,
+            delivery: DeliveryMode::AtMostOnce,
+            durability: Durability::Buffered,
+            lease_duration: Duration(301),
+            max_attempts: 5,
+            retry_backoff: Some(backoff),
+            dead_letter_queue: Some("a/b".parse().unwrap()),
+            time_to_live: Duration(302),
+            max_messages: 300,
+            max_bytes: 2,
+            overflow: Overflow::DropOldest,
+            deduplication_window: Duration(301),
+            single_active_consumer: true,
+            paused: true,
+            description: "hi".into(),
+        };
+        let golden: [&[u8]; 13] = [
+            &[43, 1, 1, 2, 1, 3, 1],
+            &[4, 0xad, 2],
+            &[5, 5],
+            &[6, 0xac, 2, 0xd0, 0x0f, 1],
+            &[7, 3, b'a', b'/', b'b'],
+            &[8, 0xae, 2],
+            &[9, 0xac, 2],
+            &[10, 2],
+            &[11, 1],
+            &[12, 0xad, 2],
+            &[13, 1],
+            &[14, 1],
+            &[15, 2, b'h', b'i'],
+        ];
+        let bytes = encoded(&all);
+        assert_eq!(bytes, golden.concat());
+        assert_eq!(settings(&mut Input::new(&bytes)), Ok(all));
+        assert_eq!(encoded(&QueueSettings::default()), [0]);
+        assert_eq!(settings(&mut Input::new(&[0])), Ok(QueueSettings::default()));
+    }
+
+    #[test]
+    fn unknown_or_out_of_order_setting_is_rejected() {
+        for bad in [&[2, 99, 1][..], &[2, 1, 3], &[4, 14, 1, 13, 1], &[4, 1, 1, 1, 1], &[3, 1, 1]] {
+            assert!(settings(&mut Input::new(bad)).is_err(), "{bad:?}");
+        }
+    }
+}

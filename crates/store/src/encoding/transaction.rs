@@ -1,0 +1,90 @@
+//! Rows of the `transactions` tree, which retain the results of committed transactions for retries.
+//!
+//! ```text
+//! key     | serial number u64 |
+//! value   | version u8 = 1 | id (see `put_id`) | committed at u64 | result (see `put_result`) |
+//! ```
+
+use std::sync::Arc;
+
+use bbq_types::{Timestamp, Transaction, TransactionId, TransactionName};
+
+use super::{Input, Malformed, publish_result, put_bytes, put_result};
+
+const VERSION: u8 = 1;
+
+pub(crate) fn key(number: u64) -> Vec<u8> {
+    number.to_be_bytes().to_vec()
+}
+
+pub(crate) fn encode(Transaction { id, committed_at, result }: &Transaction) -> Vec<u8> {
+    let mut out = vec![VERSION];
+    put_id(&mut out, id);
+    out.extend_from_slice(&committed_at.0.to_be_bytes());
+    put_result(&mut out, result);
+    out
+}
+
+pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Transaction), Malformed> {
+    let mut input = Input::new(key);
+    let number = input.u64()?;
+    input.finish()?;
+    let mut input = Input::new(value);
+    input.version(VERSION)?;
+    let (id, committed_at) = (id(&mut input)?, Timestamp(input.u64()?));
+    let result = publish_result(&mut input)?;
+    input.finish()?;
+    Ok((number, Transaction { id, committed_at, result }))
+}
+
+/// Encodes a transaction id: namespace, owner and id as strings, then the request hash (two u64).
+pub(crate) fn put_id(out: &mut Vec<u8>, TransactionId { name, request_hash: request }: &TransactionId) {
+    for text in [&name.namespace, &name.owner, &name.id] {
+        put_bytes(out, text.as_bytes());
+    }
+    request.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+}
+
+pub(crate) fn id(input: &mut Input<'_>) -> Result<TransactionId, Malformed> {
+    let mut text = || input.text().map(str::to_owned);
+    let name = TransactionName { namespace: text()?, owner: text()?, id: text()? };
+    Ok(TransactionId { name: Arc::new(name), request_hash: [input.u64()?, input.u64()?] })
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_types::{Fanout, Published, QueueId, Sequence};
+
+    use super::*;
+
+    fn id(namespace: &str, owner: &str, id: &str) -> TransactionId {
+        let name = TransactionName { namespace: namespace.into(), owner: owner.into(), id: id.into() };
+        TransactionId { name: name.into(), request_hash: [1, 2] }
+    }
+
+    #[test]
+    fn row_matches_golden_bytes_and_round_trips() {
+        let fanouts = [Fanout { queue: QueueId(300), from: 4, count: 5 }];
+        let published = [Published { first: Sequence(6), duplicates: vec![(1, Sequence(7))] }];
+        let one = |id| Transaction::new(id, Timestamp(3), &fanouts, &published);
+        let numbers = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
+        let rest = [&numbers[..], &[1, 0xac, 2, 4, 5, 6, 1, 1, 7]].concat();
+
+        let transaction = one(id("ns", "me", "x"));
+        let (row, value) = (key(258), encode(&transaction));
+        assert_eq!(row, [0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(value, [&[1, 2, b'n', b's', 2, b'm', b'e', 1, b'x'][..], &rest].concat());
+        assert_eq!(decode(&row, &value), Ok((258, transaction)));
+        (0..value.len()).for_each(|cut| assert!(decode(&row, &value[..cut]).is_err()));
+        (0..row.len()).for_each(|cut| assert!(decode(&row[..cut], &value).is_err()));
+    }
+
+    #[test]
+    fn largest_row_is_below_the_sled_value_limit() {
+        let max_entries = bbq_types::TRANSACTION_ENTRIES_MAX;
+        let fanouts = vec![Fanout { queue: QueueId(u32::MAX), from: u32::MAX, count: u32::MAX }; max_entries];
+        let published = vec![Published { first: Sequence(u64::MAX), duplicates: Vec::new() }; max_entries];
+        let id = id(&"n".repeat(255), &"o".repeat(128), &"x".repeat(256));
+        assert!(encode(&Transaction::new(id, Timestamp(0), &fanouts, &published)).len() < 32 << 10);
+    }
+}

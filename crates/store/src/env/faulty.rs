@@ -1,0 +1,201 @@
+//! A `Disk` for tests that wraps the real file system.
+//!
+//! It logs every operation, so that tests can assert the order of writes and fsyncs, and it can fail one
+//! chosen operation.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use super::{Disk, DiskFile, OsEnv};
+
+/// A kind of disk operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    List,
+    Read,
+    Write,
+    Create,
+    Open,
+    Rename,
+    Remove,
+    SyncDirectory,
+    WriteAt,
+    SyncData,
+    SyncAll,
+    SetLength,
+    Length,
+    Allocate,
+}
+
+/// A disk with an operation log and fault injection. Clones share both.
+#[derive(Clone, Debug, Default)]
+pub struct FaultyDisk(Arc<Mutex<FaultState>>);
+
+#[derive(Debug, Default)]
+struct FaultState {
+    done: Vec<(Operation, PathBuf)>,
+    /// Fail the operation with this index.
+    successes: Option<usize>,
+    /// Fail the next operation of this kind.
+    fail_kind: Option<Operation>,
+    /// Fail the fsync of a directory with this name, after this many successful ones.
+    fail_sync: Option<(&'static str, usize)>,
+    failed: Option<(Operation, PathBuf)>,
+    /// Fail with ENOSPC instead of EIO.
+    full: bool,
+    /// Overrides the reported free space.
+    free: Option<u64>,
+}
+
+impl FaultyDisk {
+    /// A disk that fails one operation after `successes` successful ones.
+    pub fn failing_after(successes: usize) -> Self {
+        Self(Arc::new(Mutex::new(FaultState { successes: Some(successes), ..FaultState::default() })))
+    }
+
+    /// A disk that fails one fsync of a directory called `name`, after `after` successful ones.
+    pub fn failing_to_sync(name: &'static str, after: usize) -> Self {
+        Self(Arc::new(Mutex::new(FaultState { fail_sync: Some((name, after)), ..FaultState::default() })))
+    }
+
+    /// Makes injected failures return ENOSPC instead of EIO.
+    pub fn fail_with_enospc(&self) {
+        self.0.lock().unwrap().full = true;
+    }
+
+    /// Fails the next operation of this kind.
+    pub fn fail_next(&self, operation: Operation) {
+        self.0.lock().unwrap().fail_kind = Some(operation);
+    }
+
+    /// Overrides the free space that the disk reports.
+    pub fn set_free_bytes(&self, bytes: u64) {
+        self.0.lock().unwrap().free = Some(bytes);
+    }
+
+    /// The operations so far, in order.
+    pub fn operations(&self) -> Vec<(Operation, PathBuf)> {
+        self.0.lock().unwrap().done.clone()
+    }
+
+    /// The operation that failed, if any.
+    pub fn failed_operation(&self) -> Option<(Operation, PathBuf)> {
+        self.0.lock().unwrap().failed.clone()
+    }
+
+    fn intercept(&self, operation: Operation, path: &Path) -> io::Result<()> {
+        let mut state = self.0.lock().unwrap();
+        let mut should_fail = state.successes == Some(state.done.len()) || state.fail_kind == Some(operation);
+        if let Some((name, left)) = &mut state.fail_sync
+            && operation == Operation::SyncDirectory
+            && path.ends_with(*name)
+        {
+            should_fail = *left == 0;
+            *left = left.wrapping_sub(1);
+        }
+        state.done.push((operation, path.to_owned()));
+        if should_fail {
+            state.fail_kind = None;
+            state.failed = Some((operation, path.to_owned()));
+            let error = if state.full { rustix::io::Errno::NOSPC } else { rustix::io::Errno::IO };
+            return Err(error.into());
+        }
+        Ok(())
+    }
+
+    fn file(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+        Box::new(FaultyFile { inner, path: path.to_owned(), disk: self.clone() })
+    }
+}
+
+impl Disk for FaultyDisk {
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        self.intercept(Operation::List, directory)?;
+        OsEnv.list(directory)
+    }
+
+    fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
+        self.intercept(Operation::Read, file)?;
+        OsEnv.read(file)
+    }
+
+    fn reader(&self, file: &Path, from: u64) -> io::Result<Box<dyn Read + Send>> {
+        self.intercept(Operation::Read, file)?;
+        OsEnv.reader(file, from)
+    }
+
+    fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
+        self.intercept(Operation::Write, file)?;
+        OsEnv.write(file, bytes)
+    }
+
+    fn create(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        self.intercept(Operation::Create, file)?;
+        Ok(self.file(file, OsEnv.create(file)?))
+    }
+
+    fn open(&self, file: &Path) -> io::Result<Box<dyn DiskFile>> {
+        self.intercept(Operation::Open, file)?;
+        Ok(self.file(file, Disk::open(&OsEnv, file)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.intercept(Operation::Rename, from)?;
+        OsEnv.rename(from, to)
+    }
+
+    fn remove(&self, file: &Path) -> io::Result<()> {
+        self.intercept(Operation::Remove, file)?;
+        OsEnv.remove(file)
+    }
+
+    fn sync_directory(&self, directory: &Path) -> io::Result<()> {
+        self.intercept(Operation::SyncDirectory, directory)?;
+        OsEnv.sync_directory(directory)
+    }
+
+    fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
+        let fixed = self.0.lock().unwrap().free;
+        fixed.map_or_else(|| OsEnv.free_bytes(directory), Ok)
+    }
+}
+
+#[derive(Debug)]
+struct FaultyFile {
+    inner: Box<dyn DiskFile>,
+    path: PathBuf,
+    disk: FaultyDisk,
+}
+
+impl DiskFile for FaultyFile {
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.disk.intercept(Operation::WriteAt, &self.path)?;
+        self.inner.write_all_at(bytes, at)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.disk.intercept(Operation::SyncData, &self.path)?;
+        self.inner.sync_data()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.disk.intercept(Operation::SyncAll, &self.path)?;
+        self.inner.sync_all()
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.disk.intercept(Operation::SetLength, &self.path)?;
+        self.inner.set_len(bytes)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        self.disk.intercept(Operation::Length, &self.path)?;
+        self.inner.length()
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.disk.intercept(Operation::Allocate, &self.path)?;
+        self.inner.allocate(bytes)
+    }
+}

@@ -1,0 +1,230 @@
+//! A thin layer that gives sled and a custom `KvStore` the same interface.
+//!
+//! It mirrors the part of sled's API that the store uses: point operations, ranges and multi-tree
+//! transactions.
+
+use std::cell::RefCell;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use sled::IVec;
+use sled::transaction::{ConflictableTransactionError, TransactionError, Transactional as _};
+
+use super::{KvStore, RowChange};
+
+/// A named, ordered key space.
+#[derive(Clone, Debug)]
+pub(crate) enum Tree {
+    Sled(sled::Tree),
+    Custom(&'static str, Arc<dyn KvStore>),
+}
+
+type RowResult = sled::Result<(IVec, IVec)>;
+
+/// The part of a range that has not been visited yet.
+type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+impl Tree {
+    pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
+        match self {
+            Self::Sled(tree) => tree.get(key),
+            Self::Custom(name, rows) => Ok(rows.get(name, key.as_ref()).map(IVec::from)),
+        }
+    }
+
+    pub(crate) fn contains_key(&self, key: impl AsRef<[u8]>) -> sled::Result<bool> {
+        match self {
+            Self::Sled(tree) => tree.contains_key(key),
+            Self::Custom(name, rows) => Ok(rows.get(name, key.as_ref()).is_some()),
+        }
+    }
+
+    pub(crate) fn insert(&self, key: impl AsRef<[u8]>, value: impl Into<IVec>) -> sled::Result<()> {
+        match self {
+            Self::Sled(tree) => tree.insert(key, value).map(drop),
+            Self::Custom(name, rows) => {
+                let (tree, value): (_, IVec) = (*name, value.into());
+                let (key, value) = (key.as_ref().to_vec(), Some(value.to_vec()));
+                Ok(rows.write_batch(vec![RowChange { tree, key, value }])?)
+            }
+        }
+    }
+
+    pub(crate) fn remove(&self, key: impl AsRef<[u8]>) -> sled::Result<Option<IVec>> {
+        match self {
+            Self::Sled(tree) => tree.remove(key),
+            Self::Custom(name, rows) => {
+                let old = self.get(&key)?;
+                rows.write_batch(vec![RowChange { tree: name, key: key.as_ref().to_vec(), value: None }])?;
+                Ok(old)
+            }
+        }
+    }
+
+    pub(crate) fn iter(&self) -> Range {
+        self.range::<&[u8], _>(..)
+    }
+
+    pub(crate) fn range<K: AsRef<[u8]>, R: RangeBounds<K>>(&self, range: R) -> Range {
+        match self {
+            Self::Sled(tree) => Range::Sled(Box::new(tree.range(range))),
+            Self::Custom(name, rows) => {
+                let owned = |bound: Bound<&K>| bound.map(|key| key.as_ref().to_vec());
+                let span = (owned(range.start_bound()), owned(range.end_bound()));
+                Range::Custom { name, rows: Arc::clone(rows), span }
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// The number of rows. Scans the whole tree.
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Sled(tree) => tree.len(),
+            Self::Custom(..) => self.iter().count(),
+        }
+    }
+}
+
+impl IntoIterator for &Tree {
+    type Item = RowResult;
+    type IntoIter = Range;
+
+    fn into_iter(self) -> Range {
+        self.iter()
+    }
+}
+
+/// A double-ended iterator over a key range.
+pub(crate) enum Range {
+    Sled(Box<sled::Iter>),
+    Custom { name: &'static str, rows: Arc<dyn KvStore>, span: KeyRange },
+}
+
+impl Range {
+    pub(crate) fn keys(self) -> impl DoubleEndedIterator<Item = sled::Result<IVec>> {
+        self.map(|row| row.map(|(key, _)| key))
+    }
+}
+
+fn borrowed(span: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    (span.0.as_ref().map(Vec::as_slice), span.1.as_ref().map(Vec::as_slice))
+}
+
+impl Iterator for Range {
+    type Item = RowResult;
+
+    fn next(&mut self) -> Option<RowResult> {
+        match self {
+            Self::Sled(range) => range.next(),
+            Self::Custom { name, rows, span } => {
+                let (key, value) = rows.first(name, borrowed(span))?;
+                span.0 = Bound::Excluded(key.clone());
+                Some(Ok((key.into(), value.into())))
+            }
+        }
+    }
+}
+
+impl DoubleEndedIterator for Range {
+    fn next_back(&mut self) -> Option<RowResult> {
+        match self {
+            Self::Sled(range) => range.next_back(),
+            Self::Custom { name, rows, span } => {
+                let (key, value) = rows.last(name, borrowed(span))?;
+                span.1 = Bound::Excluded(key.clone());
+                Some(Ok((key.into(), value.into())))
+            }
+        }
+    }
+}
+
+/// A tree within a transaction.
+pub(crate) enum TransactionalTree<'a> {
+    Sled(&'a sled::transaction::TransactionalTree),
+    Custom(&'static str, &'a Staged),
+}
+
+/// The buffered writes of a transaction on a `KvStore`.
+pub(crate) struct Staged {
+    rows: Arc<dyn KvStore>,
+    changes: RefCell<Vec<RowChange>>,
+}
+
+impl TransactionalTree<'_> {
+    /// Reads a value, including the transaction's own writes.
+    pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> Write<Option<IVec>> {
+        match self {
+            Self::Sled(tree) => Ok(tree.get(key)?),
+            Self::Custom(name, staged) => Ok(staged.get(name, key.as_ref()).map(IVec::from)),
+        }
+    }
+
+    /// Writes a value and returns the previous one.
+    pub(crate) fn insert(&self, key: impl Into<IVec>, value: impl Into<IVec>) -> Write<Option<IVec>> {
+        let (key, value) = (key.into(), value.into());
+        match self {
+            Self::Sled(tree) => Ok(tree.insert(key, value)?),
+            Self::Custom(name, staged) => Ok(staged.change(name, &key, Some(value.to_vec()))),
+        }
+    }
+
+    /// Removes a value and returns it.
+    pub(crate) fn remove(&self, key: impl Into<IVec>) -> Write<Option<IVec>> {
+        let key = key.into();
+        match self {
+            Self::Sled(tree) => Ok(tree.remove(key)?),
+            Self::Custom(name, staged) => Ok(staged.change(name, &key, None)),
+        }
+    }
+}
+
+impl Staged {
+    fn get(&self, tree: &str, key: &[u8]) -> Option<Vec<u8>> {
+        let changes = self.changes.borrow();
+        let newest = changes.iter().rev().find(|change| change.tree == tree && change.key == key);
+        newest.map_or_else(|| self.rows.get(tree, key), |change| change.value.clone())
+    }
+
+    fn change(&self, tree: &'static str, key: &[u8], value: Option<Vec<u8>>) -> Option<IVec> {
+        let old = self.get(tree, key);
+        self.changes.borrow_mut().push(RowChange { tree, key: key.to_vec(), value });
+        old.map(IVec::from)
+    }
+}
+
+pub(crate) type Write<T = ()> = Result<T, ConflictableTransactionError<()>>;
+
+/// Runs `write` as one atomic transaction. All `trees` must belong to the same database.
+pub(crate) fn transaction<const N: usize>(
+    trees: [&Tree; N],
+    write: impl Fn([TransactionalTree<'_>; N]) -> Write,
+) -> Result<(), TransactionError<()>> {
+    let mut sleds = Vec::with_capacity(N);
+    for tree in trees {
+        match tree {
+            Tree::Sled(tree) => sleds.push(tree.clone()),
+            Tree::Custom(_, rows) => return custom_transaction(rows, trees, write),
+        }
+    }
+    sleds.as_slice().transaction(|views| write(std::array::from_fn(|at| TransactionalTree::Sled(&views[at]))))
+}
+
+fn custom_transaction<const N: usize>(
+    rows: &Arc<dyn KvStore>,
+    trees: [&Tree; N],
+    write: impl Fn([TransactionalTree<'_>; N]) -> Write,
+) -> Result<(), TransactionError<()>> {
+    let staged = Staged { rows: Arc::clone(rows), changes: RefCell::default() };
+    let views = trees.map(|tree| match tree {
+        Tree::Custom(name, _) => TransactionalTree::Custom(name, &staged),
+        Tree::Sled(_) => unreachable!("all trees belong to the same database"),
+    });
+    if write(views).is_err() {
+        return Err(TransactionError::Abort(()));
+    }
+    rows.write_batch(staged.changes.into_inner()).map_err(|error| TransactionError::Storage(error.into()))
+}

@@ -1,0 +1,66 @@
+//! Read-only scans of a stopped server's journal, for `check` and `inspect`.
+//!
+//! Unlike `journal::open`, they neither truncate a torn tail nor delete obsolete segments.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bbq_types::LogId;
+
+use super::{Replay, scan, segment};
+use crate::OpenError;
+use crate::env::OsEnv;
+use crate::error::Context;
+
+/// A summary of the journal in a stopped server's directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JournalSummary {
+    /// The last complete entry, or zero if there is none.
+    pub last: LogId,
+    /// Bytes of entries after the checkpoint.
+    pub bytes: u64,
+    /// The number of segments that recovery reads.
+    pub segments: usize,
+    /// The size of the torn tail that the next startup truncates, or 0.
+    pub torn_bytes: usize,
+}
+
+/// Summarizes the journal after the checkpoint at `applied`.
+pub(crate) fn summarize(directory: &Path, applied: LogId) -> Result<(JournalSummary, Replay), OpenError> {
+    let scan = scan::scan(&OsEnv, directory, (applied.index, 0))?;
+    let summary = JournalSummary {
+        last: scan.last,
+        bytes: scan.bytes,
+        segments: scan.segments.len(),
+        torn_bytes: scan.torn.as_ref().map_or(0, |torn| torn.until - torn.from),
+    };
+    Ok((summary, Replay::new(Arc::new(OsEnv), scan.segments, applied.index)))
+}
+
+/// The result of `verify`.
+pub(crate) struct JournalScan {
+    /// The last complete entry, or zero if there is none.
+    pub(crate) last: LogId,
+    /// The file, start offset and end offset of a torn tail.
+    pub(crate) torn: Option<(PathBuf, usize, usize)>,
+    /// Files that the next startup deletes.
+    pub(crate) obsolete: Vec<PathBuf>,
+    /// All entries of the scanned segments, including those that the checkpoint covers.
+    pub(crate) replay: Replay,
+}
+
+/// Scans the journal. If the checkpoint index `applied` is unknown, scans from the first segment.
+pub(crate) fn verify(directory: &Path, applied: Option<u64>) -> Result<JournalScan, OpenError> {
+    let first =
+        segment::list(&OsEnv, directory).context("list", directory)?.first().map(|(name, _)| name.first);
+    let applied = applied.or(first.map(|first| first.saturating_sub(1))).unwrap_or_default();
+    let scan = scan::scan(&OsEnv, directory, (applied, 0))?;
+    let torn = scan.torn.map(|torn| (torn.path, torn.from, torn.until));
+    let obsolete = scan.unused.into_iter().chain(scan.headerless.map(|(_, path)| path)).collect();
+    Ok(JournalScan {
+        last: scan.last,
+        torn,
+        obsolete,
+        replay: Replay::new(Arc::new(OsEnv), scan.segments, 0),
+    })
+}

@@ -1,0 +1,179 @@
+//! Opens the journal after a clean or unclean shutdown and starts its writer thread.
+//!
+//! Acts on the result of `scan`: saves and truncates a torn tail, reopens or creates the last segment, and
+//! deletes obsolete files. Nothing is deleted before its replacement is durable, so a crash here is safe too.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bbq_types::LogId;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use super::segment::{self, SegmentKind, SegmentName};
+use super::{
+    ClusterConfigFile, FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, VoteFile,
+    is_free_segment, raft_state, scan, writer,
+};
+use crate::env::{Disk, Threads};
+use crate::error::Context;
+use crate::space::segment_size;
+use crate::{OpenError, StoreEvent, StoreOptions};
+
+/// How many saved torn tails are retained. The oldest are deleted first.
+pub(super) const TORN_MAX: usize = 8;
+
+pub(crate) struct OpenedJournal {
+    pub(crate) journal: Journal,
+    pub(crate) replay: Replay,
+    /// Bytes that `replay` will read.
+    pub(crate) bytes: u64,
+}
+
+/// Opens the journal whose entries up to `applied` are covered by the checkpoint.
+pub(crate) fn open(
+    (disk, threads): (&Arc<dyn Disk>, &Arc<dyn Threads>),
+    directory: &Path,
+    options: &StoreOptions,
+    applied: LogId,
+    events: UnboundedSender<StoreEvent>,
+) -> Result<OpenedJournal, OpenError> {
+    let segment_bytes = options.segment_bytes;
+    let is_replicated = raft_state::has_cluster_config(&**disk, directory).context("list", directory)?;
+    let kept = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
+    let scan = scan::scan(&**disk, directory, (applied.index, kept))?;
+    // Compare indexes only: a segment without a header implies an index, but no term.
+    if scan.last.index < applied.index {
+        let reason = format!(
+            "the journal ends at entry {}, before the checkpoint at entry {}",
+            scan.last.index, applied.index
+        );
+        return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
+    }
+    // Delete free segments first, because saving a torn tail may need their disk space.
+    let files = disk.list(directory).context("list", directory)?;
+    remove(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
+    let kept = scan.torn.as_ref().map(|torn| save_torn_tail(&**disk, directory, torn, scan.last.index));
+    let torn = kept.transpose()?;
+    let last = if scan.last.index == applied.index { scan.last.max(applied) } else { scan.last };
+    let (file, header, (end, capacity)) = if let Some(segment) = scan.segments.last() {
+        // The stale part of a reused file may hold records that reached the disk out of order.
+        let clean = scan.torn.is_none() && segment.header.kind == SegmentKind::New;
+        let bytes = segment_size(&**disk, directory, segment_bytes, segment.end);
+        let file = segment::reopen(&**disk, &segment.path, (segment.end, clean), bytes);
+        let (file, capacity) = file.context("open", &segment.path)?;
+        (file, segment.header, (segment.end, capacity.min(segment_bytes)))
+    } else {
+        let generation = scan.headerless.as_ref().map_or(0, |(name, _)| name.generation);
+        let name = SegmentName { generation, first: last.index + 1 };
+        let header = segment::SegmentHeader::new(name, last.term, disk.salt());
+        let bytes = segment_size(&**disk, directory, segment_bytes, segment::HEADER_BYTES);
+        let file = segment::create(&**disk, directory, header, bytes);
+        (file.context("create", &name.path(directory))?, header, (segment::HEADER_BYTES, bytes))
+    };
+    disk.sync_directory(directory).context("fsync directory", directory)?;
+    let path = header.name.path(directory);
+    let obsolete = scan.unused.iter().chain(scan.headerless.iter().map(|(_, path)| path));
+    remove(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
+    let progress = Progress::starting_at(last.index, header.name);
+    let free = FreeSegments::default();
+    let writer = writer::Writer {
+        disk: Arc::clone(disk),
+        threads: Arc::clone(threads),
+        directory: directory.to_owned(),
+        segment_bytes,
+        free: free.clone(),
+        file,
+        header,
+        end,
+        capacity,
+        written: last,
+        durable: last.index,
+        truncations: 0,
+        progress: progress.clone(),
+        events,
+    };
+    let (commands, receiver) = unbounded_channel();
+    let thread = threads
+        .spawn("bbq-journal", Box::pin(writer.run(receiver)))
+        .context("start the journal thread for", directory)?;
+    let journal = Journal {
+        commands: Some(commands),
+        thread,
+        reader: JournalReader { disk: Arc::clone(disk), directory: directory.to_owned() },
+        first: scan.first,
+        progress,
+        free,
+        last,
+        written: last.index,
+        durable: last.index,
+        committed: None,
+        pending_truncations: 0,
+        torn,
+    };
+    let replay = Replay::new(Arc::clone(disk), scan.segments, applied.index);
+    Ok(OpenedJournal { journal, replay, bytes: scan.bytes })
+}
+
+/// Deletes obsolete segments, syncing the directory after each. One that reappeared after a power loss could
+/// sit headerless before newer segments, or leave a gap.
+fn remove(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Result<(), OpenError> {
+    for path in obsolete {
+        disk.remove(path).context("remove", path)?;
+        disk.sync_directory(directory).context("fsync directory", directory)?;
+    }
+    Ok(())
+}
+
+/// Copies the vote from the current journal directory to a staged one, and writes the cluster configuration.
+pub(crate) fn init_raft_state(
+    disk: &Arc<dyn Disk>,
+    (current, directory): (&Path, &Path),
+    cluster_config: &[u8],
+) -> io::Result<()> {
+    let latest = VoteFile::open(&**disk, current)?.latest();
+    VoteFile::open(&**disk, directory)?.save(latest)?;
+    ClusterConfigFile::open(disk, directory)?.0.write(cluster_config)
+}
+
+/// Creates an empty journal that continues after the checkpoint at `applied`.
+pub(crate) fn create_after(
+    disk: &dyn Disk,
+    directory: &Path,
+    applied: LogId,
+    segment_bytes: u64,
+) -> Result<(), OpenError> {
+    let name = SegmentName { generation: 0, first: applied.index + 1 };
+    let header = segment::SegmentHeader::new(name, applied.term, disk.salt());
+    segment::create(disk, directory, header, segment_bytes).context("create", &name.path(directory))?;
+    disk.sync_directory(directory).context("fsync directory", directory)
+}
+
+/// Copies a torn tail to a `torn-*.bin` file for diagnosis.
+fn save_torn_tail(
+    disk: &dyn Disk,
+    directory: &Path,
+    torn: &scan::Torn,
+    last: u64,
+) -> Result<TornTail, OpenError> {
+    let mut kept = Vec::new();
+    for path in disk.list(directory).context("list", directory)? {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if name.starts_with("torn-") {
+            kept.push(path);
+        }
+    }
+    kept.sort_unstable();
+    for path in kept.iter().take((kept.len() + 1).saturating_sub(TORN_MAX)) {
+        disk.remove(path).context("remove", path)?;
+    }
+    let bytes = disk.read(&torn.path).context("read", &torn.path)?;
+    let tail = bytes.get(torn.from..torn.until).unwrap_or_default();
+    let kept = directory.join(format!("torn-{:020}.bin", last + 1));
+    disk.write(&kept, tail).context("write", &kept)?;
+    // Make the copy durable before the original is truncated.
+    disk.open(&kept).and_then(|file| file.sync_all()).context("fsync", &kept)?;
+    disk.sync_directory(directory).context("fsync directory", directory)?;
+    let (offset, bytes) = (segment::position(torn.from), segment::position(torn.until - torn.from));
+    Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index: last, saved_to: kept })
+}

@@ -1,0 +1,363 @@
+//! The memtable: all changes to messages since the last checkpoint started.
+//!
+//! Invariants:
+//! - A message that is published and settled within one memtable is removed from it and never checkpointed.
+//! - A memtable's information about a message shadows that of older layers (the frozen memtable and the state
+//!   database).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+use std::sync::mpsc::{self, Sender};
+use std::thread;
+
+use bbq_types::{
+    Change, Content, DeduplicationId, DeliveryState, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
+};
+
+use crate::encoding::to_u64;
+
+/// Conservative estimates of memory usage: the overhead per message, and the size of a delivery state.
+const MESSAGE_COST: u64 = 64;
+const DELTA_COST: u64 = 200;
+/// The memory usage of a deduplication id.
+const ID_COST: u64 = 100;
+/// Maximum number of messages in a `MessageRun`.
+const RUN_MAX: usize = 512;
+/// Collections larger than this are freed on the background thread.
+const BACKGROUND_DROP_MIN: usize = 50_000;
+
+/// A change to the delivery state of a message in this memtable or in an older layer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Delta {
+    Tracked(DeliveryState),
+    Settled,
+}
+
+/// The result of looking a message up in one memtable.
+pub(crate) enum Found {
+    Present(StoredMessage),
+    Gone,
+    /// This memtable knows nothing about it; ask an older layer.
+    Unknown,
+}
+
+/// Consecutive messages of a sub-queue. Their sequences usually have no gaps.
+#[derive(Debug, Default)]
+struct MessageRun {
+    messages: Vec<RunSlot>,
+    live: usize,
+}
+
+#[derive(Debug)]
+struct RunSlot {
+    /// Its sequence minus that of the run's first message.
+    offset: u32,
+    published_at: Timestamp,
+    /// `None` once the message is settled or purged.
+    content: Option<Content>,
+}
+
+/// The sequences `from..until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) from: Sequence,
+    pub(crate) until: Sequence,
+}
+
+/// The changes to one sub-queue.
+#[derive(Debug, Default)]
+pub(crate) struct SubQueueChanges {
+    /// New messages, keyed by the first sequence of each run.
+    runs: BTreeMap<Sequence, MessageRun>,
+    pub(crate) deltas: BTreeMap<Sequence, Delta>,
+    pub(crate) purged: Vec<Span>,
+    /// The first sequence published into this memtable. Older layers hold nothing from here on.
+    pub(crate) stored_first: Option<Sequence>,
+    /// The last sequence published into this memtable, even if that message has been removed.
+    pub(crate) stored_last: Option<Sequence>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Memtable {
+    pub(crate) sub_queues: BTreeMap<SubQueueId, SubQueueChanges>,
+    /// Deleted queues. Their other changes have been discarded.
+    pub(crate) deleted: BTreeSet<QueueId>,
+    /// New deduplication ids.
+    pub(crate) ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
+    bytes: u64,
+    tracked: u64,
+}
+
+impl Memtable {
+    /// The approximate memory usage.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.tracked * DELTA_COST).saturating_add(to_u64(self.ids.len()) * ID_COST)
+    }
+
+    /// The number of messages that have a `Delta`.
+    pub(crate) fn tracked(&self) -> u64 {
+        self.tracked
+    }
+
+    /// Like `tracked`, for one queue.
+    pub(crate) fn tracked_of(&self, queue: QueueId) -> u64 {
+        let sub_queues =
+            SubQueue::all().filter_map(|sub_queue| self.sub_queues.get(&SubQueueId::new(queue, sub_queue)));
+        sub_queues.map(|sub_queue| to_u64(sub_queue.deltas.len())).sum()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sub_queues.is_empty() && self.deleted.is_empty()
+    }
+
+    pub(crate) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Stored { queue, first, published_at, messages, sub_queues } => {
+                self.store(queue, first, published_at, messages, &sub_queues);
+            }
+            Change::Tracked { queue, sequence, delivery_state } => {
+                let memtable =
+                    self.sub_queues.entry(SubQueueId::new(queue, delivery_state.sub_queue)).or_default();
+                if memtable.deltas.insert(sequence, Delta::Tracked(delivery_state)).is_none() {
+                    self.tracked += 1;
+                }
+            }
+            Change::Settled { queue, sub_queue, sequence } => {
+                let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+                if let Some(freed) = memtable.remove(sequence) {
+                    self.bytes -= freed;
+                    self.tracked -= u64::from(memtable.deltas.remove(&sequence).is_some());
+                } else if memtable.deltas.insert(sequence, Delta::Settled).is_none() {
+                    self.tracked += 1;
+                }
+            }
+            Change::Purged { queue, sub_queue, from, until } => {
+                let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+                let (freed, untracked) = memtable.purge(Span { from, until });
+                self.bytes -= freed;
+                self.tracked -= untracked;
+            }
+            Change::DeduplicationIdAdded { queue, sequence, id, at } => {
+                self.ids.insert((queue, sequence), (id, at));
+            }
+            Change::Deleted { queue } => self.delete(queue),
+        }
+    }
+
+    /// Inserts published messages. `sub_queues` lists, by index, those that don't go to the default
+    /// sub-queue.
+    fn store(
+        &mut self,
+        queue: QueueId,
+        first: Sequence,
+        published_at: Timestamp,
+        messages: Vec<Content>,
+        sub_queues: &[(u32, SubQueue)],
+    ) {
+        if sub_queues.is_empty() {
+            let memtable = self.sub_queues.entry(queue.into()).or_default();
+            for (index, content) in (0..).zip(messages) {
+                self.bytes += memtable.store(first.plus(index), published_at, content);
+            }
+            return;
+        }
+        let mut exceptions = sub_queues.iter().copied().peekable();
+        for (index, content) in (0..).zip(messages) {
+            let other = exceptions.next_if(|&(at, _)| u64::from(at) == index);
+            let sub_queue = other.map_or(SubQueue::default(), |(_, sub_queue)| sub_queue);
+            let memtable = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
+            self.bytes += memtable.store(first.plus(index), published_at, content);
+        }
+    }
+
+    fn delete(&mut self, queue: QueueId) {
+        for sub_queue in SubQueue::all() {
+            let Some(before) = self.sub_queues.remove(&SubQueueId::new(queue, sub_queue)) else { continue };
+            self.bytes -= before.runs.values().map(MessageRun::bytes).sum::<u64>();
+            self.tracked -= to_u64(before.deltas.len());
+            if before.deltas.len() + before.runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
+                drop_in_background(before);
+            }
+        }
+        let ids = (queue, Sequence(0))..=(queue, Sequence(u64::MAX));
+        let ids: Vec<_> = self.ids.range(ids).map(|(&key, _)| key).collect();
+        ids.iter().for_each(|key| _ = self.ids.remove(key));
+        self.deleted.insert(queue);
+    }
+
+    pub(crate) fn find(&self, sub_queue: SubQueueId, sequence: Sequence) -> Found {
+        if self.deleted.contains(&sub_queue.queue) {
+            return Found::Gone;
+        }
+        self.sub_queues.get(&sub_queue).map_or(Found::Unknown, |memtable| memtable.find(sequence))
+    }
+
+    /// The sub-queue's live messages in this memtable, in order, starting at `from`.
+    pub(crate) fn messages_from(
+        &self,
+        sub_queue: SubQueueId,
+        from: Sequence,
+    ) -> impl Iterator<Item = StoredMessage> {
+        self.sub_queues.get(&sub_queue).into_iter().flat_map(move |memtable| memtable.messages_from(from))
+    }
+}
+
+impl SubQueueChanges {
+    /// Appends a message and returns its memory cost.
+    fn store(&mut self, sequence: Sequence, published_at: Timestamp, content: Content) -> u64 {
+        let bytes = cost(&content);
+        let (run, offset) = self.run_at(sequence);
+        run.messages.push(RunSlot { offset, published_at, content: Some(content) });
+        run.live += 1;
+        self.stored_first.get_or_insert(sequence);
+        self.stored_last = Some(sequence);
+        bytes
+    }
+
+    /// The run to append `sequence` to, and the offset that it gets there.
+    fn run_at(&mut self, sequence: Sequence) -> (&mut MessageRun, u32) {
+        let (first, offset) = match self.runs.last_key_value() {
+            Some((&first, run)) if run.messages.len() < RUN_MAX => {
+                match u32::try_from(sequence.0 - first.0) {
+                    Ok(offset) => (first, offset),
+                    Err(_) => (sequence, 0),
+                }
+            }
+            _ => (sequence, 0),
+        };
+        (self.runs.entry(first).or_default(), offset)
+    }
+
+    /// Removes a message and returns its memory cost, or `None` if it is not in this memtable.
+    fn remove(&mut self, sequence: Sequence) -> Option<u64> {
+        let (&first, run) = self.runs.range_mut(..=sequence).next_back()?;
+        let at = run.find(first, sequence)?;
+        let content = run.messages.get_mut(at)?.content.take()?;
+        run.live -= 1;
+        if run.live == 0 {
+            self.runs.remove(&first);
+        }
+        Some(cost(&content))
+    }
+
+    /// Removes the untracked messages in `span`. Returns the memory freed and the number of deltas removed.
+    fn purge(&mut self, span: Span) -> (u64, u64) {
+        // The only deltas in such a span are tombstones.
+        let mut deleted = self.deltas.split_off(&span.from);
+        self.deltas.append(&mut deleted.split_off(&span.until));
+        let count = to_u64(deleted.len());
+        if deleted.len() > BACKGROUND_DROP_MIN {
+            drop_in_background(deleted);
+        }
+        let mut removed_runs = self.runs.split_off(&span.from);
+        let mut freed = 0;
+        // Drop whole runs at once, unless the last extends past the span. What remains is removed one by one.
+        if removed_runs.last_key_value().is_some_and(|(&first, run)| run.end(first) > span.until) {
+            self.runs.append(&mut removed_runs);
+        }
+        freed += removed_runs.values().map(MessageRun::bytes).sum::<u64>();
+        if removed_runs.len() * RUN_MAX > BACKGROUND_DROP_MIN {
+            drop_in_background(removed_runs);
+        }
+        let gone: Vec<_> = self
+            .messages_from(span.from)
+            .map(|message| message.sequence)
+            .take_while(|&sequence| sequence < span.until)
+            .collect();
+        freed += gone.into_iter().filter_map(|sequence| self.remove(sequence)).sum::<u64>();
+        match self.purged.last_mut() {
+            Some(last) if last.until == span.from => last.until = span.until,
+            _ => self.purged.push(span),
+        }
+        (freed, count)
+    }
+
+    fn find(&self, sequence: Sequence) -> Found {
+        if self.deltas.get(&sequence) == Some(&Delta::Settled) {
+            return Found::Gone;
+        }
+        if let Some(message) = self.message(sequence) {
+            return Found::Present(message);
+        }
+        // A message that was published into this memtable and is missing now has been removed.
+        let stored = self.stored_first.is_some_and(|first| sequence >= first);
+        let purged = self.purged.iter().any(|span| (span.from..span.until).contains(&sequence));
+        if stored || purged { Found::Gone } else { Found::Unknown }
+    }
+
+    fn message(&self, sequence: Sequence) -> Option<StoredMessage> {
+        let (&first, run) = self.runs.range(..=sequence).next_back()?;
+        run.messages.get(run.find(first, sequence)?)?.message(first)
+    }
+
+    /// The live messages in this memtable, in order.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = StoredMessage> {
+        self.messages_from(Sequence(0))
+    }
+
+    fn messages_from(&self, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+        let start = self.runs.range(..=from).next_back().map_or(from, |(&first, _)| first);
+        self.runs.range(start..).flat_map(move |(&first, run)| {
+            let begin = match from.0.checked_sub(first.0) {
+                Some(offset) => run.messages.partition_point(|slot| u64::from(slot.offset) < offset),
+                None => 0,
+            };
+            run.messages.iter().skip(begin).filter_map(move |slot| slot.message(first))
+        })
+    }
+}
+
+impl MessageRun {
+    /// The memory cost of its live messages.
+    fn bytes(&self) -> u64 {
+        self.messages.iter().filter_map(|slot| slot.content.as_ref()).map(cost).sum()
+    }
+
+    /// The sequence after the run's last message.
+    fn end(&self, first: Sequence) -> Sequence {
+        self.messages.last().map_or(first, |slot| first.plus(u64::from(slot.offset)).next())
+    }
+
+    /// The index of a message's slot, even if the slot is empty now.
+    fn find(&self, first: Sequence, sequence: Sequence) -> Option<usize> {
+        let offset = u32::try_from(sequence.0.checked_sub(first.0)?).ok()?;
+        let guess = usize::try_from(offset).ok()?;
+        if self.messages.get(guess).is_some_and(|slot| slot.offset == offset) {
+            return Some(guess);
+        }
+        self.messages.binary_search_by_key(&offset, |slot| slot.offset).ok()
+    }
+}
+
+impl RunSlot {
+    fn message(&self, first: Sequence) -> Option<StoredMessage> {
+        let content = self.content.clone()?;
+        let sequence = first.plus(u64::from(self.offset));
+        Some(StoredMessage { sequence, published_at: self.published_at, content })
+    }
+}
+
+fn cost(content: &Content) -> u64 {
+    u64::from(content.size()) + MESSAGE_COST
+}
+
+/// The channel to the thread that drops large values. The thread lives as long as the process.
+static DROP_THREAD: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
+    let (sender, large) = mpsc::channel();
+    let freeing =
+        thread::Builder::new().name("bbq-dispose".into()).spawn(move || large.iter().for_each(drop));
+    if let Err(error) = freeing {
+        // Without the thread, sending fails and the sender drops the value itself.
+        tracing::debug!(%error, "cannot start the background drop thread");
+    }
+    sender
+});
+
+/// Drops a value on a background thread. Freeing millions of messages would stall the caller.
+pub fn drop_in_background(large: impl Send + 'static) {
+    let _ = DROP_THREAD.send(Box::new(large));
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,287 @@
+//! Disk space accounting: decides whether there is enough free space to accept more messages.
+//!
+//! Publishes are rejected below a reserve, so that acks, purges and checkpoints can still write. A
+//! preallocated spare file of the same size is deleted as a last resort if another process fills the disk.
+//!
+//! The owner never calls `statvfs` itself. `DiskMonitor` does so on its own thread, and the bytes written
+//! since its last check are assumed to be used.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rustix::fs::FallocateFlags;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::timeout;
+
+use crate::encoding::to_u64;
+use crate::env::{Disk, Threads, yield_point};
+use crate::{DiskCheck, StoreEvent, StoreOptions};
+
+/// Whether the disk has enough space for more messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskSpace {
+    Enough,
+    /// Undecided until a pending disk check or checkpoint finishes.
+    Unknown,
+    /// Free space is below the reserve. Only operations that free space are allowed.
+    Low {
+        /// Free bytes at the last check.
+        free: u64,
+        /// Free bytes required to accept messages again.
+        needed: u64,
+    },
+}
+
+/// The owner's estimate of the free disk space.
+#[derive(Debug)]
+pub(crate) struct SpaceTracker {
+    monitor: DiskMonitor,
+    reserve: u64,
+    last: DiskCheck,
+    /// Whether the last check found too little space. Clearing it takes an extra margin (hysteresis), so that
+    /// it does not flap as journal segments come and go.
+    is_low: bool,
+    /// Bytes written since the store was opened, roughly.
+    written: u64,
+    /// The value of `written` at the last check request.
+    requested_at: u64,
+}
+
+impl SpaceTracker {
+    /// Checks the free space once and starts the monitor thread.
+    pub(crate) fn open(
+        (disk, threads): (Arc<dyn Disk>, &Arc<dyn Threads>),
+        (root, spare): (&Path, Option<&Path>),
+        options: &StoreOptions,
+        events: UnboundedSender<StoreEvent>,
+    ) -> std::io::Result<Self> {
+        let reserve = options.reserve_bytes;
+        let (monitor, last) = DiskMonitor::start((disk, threads), (root, spare), reserve, events)?;
+        let mut space = Self { monitor, reserve, last, is_low: false, written: 0, requested_at: 0 };
+        space.record_check(last);
+        Ok(space)
+    }
+
+    pub(crate) fn record_write(&mut self, bytes: u64) {
+        self.written = self.written.saturating_add(bytes);
+    }
+
+    pub(crate) fn record_check(&mut self, check: DiskCheck) {
+        self.last = check;
+        self.is_low = check.free < self.required_free();
+    }
+
+    /// The disk's status, given `pending` bytes of messages that a checkpoint still has to write.
+    pub(crate) fn status(&self, pending: u64) -> DiskSpace {
+        let (free, needed) = (self.last.free, self.required_free());
+        if self.is_low {
+            return DiskSpace::Low { free, needed };
+        }
+        let written = self.written - self.last.written;
+        if self.needs_checkpoint(pending) || free.saturating_sub(written) < needed {
+            DiskSpace::Unknown
+        } else {
+            DiskSpace::Enough
+        }
+    }
+
+    /// Whether a checkpoint should flush `pending` bytes before more is accepted. sled needs up to twice
+    /// their size, and only half of the reserve may be used for that.
+    pub(crate) fn needs_checkpoint(&self, pending: u64) -> bool {
+        let needed = self.required_free();
+        let extra = pending.saturating_mul(2).saturating_sub(self.reserve / 2);
+        self.last.free < needed.saturating_add(extra)
+    }
+
+    /// Requests a check if the writes since the last one may have reached the reserve.
+    pub(crate) fn check_if_due(&mut self) {
+        let grown = self.written - self.requested_at;
+        let is_pending = self.last.written < self.requested_at;
+        let needed = self.required_free();
+        let estimate = self.last.free.saturating_sub(self.written - self.last.written);
+        // Keep checking while low, because operations that free space write to the journal first.
+        let due = estimate < needed && (!self.is_low || grown > self.reserve / 16);
+        if due && !is_pending && grown > 0 {
+            self.requested_at = self.written;
+            self.monitor.check(self.written);
+        }
+    }
+
+    /// The journal size that forces a checkpoint. Unlimited unless space is low.
+    pub(crate) fn journal_max(&self) -> u64 {
+        if self.last.free < self.reserve.saturating_mul(2) { self.reserve / 8 } else { u64::MAX }
+    }
+
+    /// The free bytes needed to accept more data.
+    fn required_free(&self) -> u64 {
+        let spare = if self.last.spare_is_missing { self.reserve } else { 0 };
+        let margin = if self.is_low { self.reserve / 4 } else { 0 };
+        self.reserve.saturating_add(spare).saturating_add(margin)
+    }
+
+    /// The free bytes at the last check.
+    pub(crate) fn free(&self) -> u64 {
+        self.last.free
+    }
+}
+
+/// The size for a new journal segment: `wanted`, capped at an eighth of the free space, but at least
+/// `min_bytes`.
+pub(crate) fn segment_size(disk: &dyn Disk, directory: &Path, wanted: u64, min_bytes: usize) -> u64 {
+    // If the query fails, assume unlimited space and let the allocation fail.
+    let free = disk.free_bytes(directory).unwrap_or(u64::MAX);
+    wanted.min(free / 8).max(to_u64(min_bytes))
+}
+
+/// The check interval while there is plenty of free space.
+const NORMAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The check interval while space is low, so that publishes resume soon after it is freed.
+const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Handle to the thread that measures free space, periodically and on request, and manages the spare file.
+/// Dropping it joins the thread.
+#[derive(Debug)]
+struct DiskMonitor {
+    /// Each request carries the current `SpaceTracker::written`.
+    requests: Option<UnboundedSender<u64>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl DiskMonitor {
+    fn start(
+        (disk, threads): (Arc<dyn Disk>, &Arc<dyn Threads>),
+        (root, spare): (&Path, Option<&Path>),
+        reserve: u64,
+        events: UnboundedSender<StoreEvent>,
+    ) -> std::io::Result<(Self, DiskCheck)> {
+        let (requests, receiver) = unbounded_channel();
+        let mut worker = MonitorWorker {
+            disk,
+            threads: Arc::clone(threads),
+            root: root.to_owned(),
+            spare: spare.map(Path::to_owned),
+            reserve,
+            written: 0,
+        };
+        let first = worker.check();
+        let thread = threads.spawn("bbq-space", Box::pin(worker.run(receiver, events)))?;
+        Ok((Self { requests: Some(requests), thread }, first))
+    }
+
+    fn check(&self, written: u64) {
+        if let Some(requests) = &self.requests {
+            _ = requests.send(written);
+        }
+    }
+}
+
+impl Drop for DiskMonitor {
+    fn drop(&mut self) {
+        self.requests = None;
+        if let Some(thread) = self.thread.take() {
+            _ = thread.join();
+        }
+    }
+}
+
+struct MonitorWorker {
+    disk: Arc<dyn Disk>,
+    threads: Arc<dyn Threads>,
+    root: PathBuf,
+    /// The path of the spare file. A custom environment has none.
+    spare: Option<PathBuf>,
+    reserve: u64,
+    /// The value from the latest request.
+    written: u64,
+}
+
+impl MonitorWorker {
+    async fn run(mut self, mut requests: UnboundedReceiver<u64>, events: UnboundedSender<StoreEvent>) {
+        let mut interval = NORMAL_INTERVAL;
+        loop {
+            match timeout(interval, requests.recv()).await {
+                Ok(Some(written)) => self.written = written,
+                Ok(None) => return,
+                Err(_) => {}
+            }
+            yield_point(&self.threads).await;
+            let check = self.check();
+            interval = if check.free < self.reserve.saturating_mul(4) {
+                LOW_SPACE_INTERVAL
+            } else {
+                NORMAL_INTERVAL
+            };
+            _ = events.send(StoreEvent::DiskChecked(check));
+        }
+    }
+
+    fn check(&mut self) -> DiskCheck {
+        let mut free = self.free();
+        let mut spare_is_missing = false;
+        if let Some(spare) = &self.spare {
+            let mut is_present = has_spare(spare, self.reserve);
+            let change = if spare.exists() && free < self.reserve / 4 {
+                remove_spare(spare).map(|()| is_present = false)
+            } else if !is_present && free >= self.reserve.saturating_mul(2) {
+                create_spare(spare, self.reserve).map(|()| is_present = true)
+            } else {
+                Ok(())
+            };
+            // On failure the next check retries, and `required_free` keeps the space free until then.
+            if change.is_ok() {
+                free = self.free();
+            }
+            spare_is_missing = !is_present;
+        }
+        DiskCheck { free, spare_is_missing, written: self.written }
+    }
+
+    /// If the query fails, assume unlimited space.
+    fn free(&self) -> u64 {
+        self.disk.free_bytes(&self.root).unwrap_or(u64::MAX)
+    }
+}
+
+/// The name of the spare file, which holds no data and only reserves disk space.
+pub(crate) const SPARE_FILE: &str = "spare";
+
+/// Deletes the spare file if fewer than `needed` bytes are free. A failure surfaces at the next write.
+pub(crate) fn release_spare_if_needed(disk: &dyn Disk, root: &Path, needed: u64) {
+    if disk.free_bytes(root).is_ok_and(|free| free < needed) {
+        _ = remove_spare(&root.join(SPARE_FILE));
+    }
+}
+
+/// The size of the spare file, or 0 if it is missing.
+pub(crate) fn spare_bytes(root: &Path) -> u64 {
+    fs::metadata(root.join(SPARE_FILE)).map_or(0, |file| file.len())
+}
+
+fn remove_spare(spare: &Path) -> io::Result<()> {
+    fs::remove_file(spare)?;
+    // Some file systems release the space only after this fsync.
+    let directory = spare.parent().unwrap_or(Path::new("."));
+    File::open(directory)?.sync_all()
+}
+
+/// Creates or resizes the spare file. Without fallocate support it stays empty.
+fn create_spare(spare: &Path, bytes: u64) -> io::Result<()> {
+    let file = File::options().write(true).create(true).truncate(true).open(spare)?;
+    let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes);
+    match allocated {
+        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => {
+            _ = fs::remove_file(spare);
+            Err(error.into())
+        }
+    }
+}
+
+/// Whether the spare file has this size, or is empty for lack of fallocate support.
+fn has_spare(spare: &Path, bytes: u64) -> bool {
+    fs::metadata(spare).is_ok_and(|file| file.len() == bytes || file.len() == 0)
+}

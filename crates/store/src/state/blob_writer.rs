@@ -1,0 +1,99 @@
+//! Writes rows of `chunks` and `parts`, putting large values in a blob file and small ones inline in sled.
+//!
+//! Invariant: rows reach sled in the order of the `put` calls, and only after their blob file is durable.
+
+use std::ops::Range;
+
+use super::{DRAIN_BYTES, StateDb, chunk_key};
+use crate::ReadError;
+use crate::blobs::{self, Pointer};
+use crate::encoding::chunk::VALUE_BYTES_MAX;
+
+/// Smaller values stay inline, because a pointer would save little.
+const VALUE_BYTES_MIN: usize = 192;
+/// A batch smaller than the file size divided by this stays inline: it is not worth two fsyncs.
+const MIN_FILE_DIVISOR: usize = 256;
+/// Approximate overhead of a row in sled.
+const ROW_BYTES: usize = 100;
+
+/// Buffers rows until they fill a blob file. The caller must `flush` at the end.
+pub(crate) struct BlobWriter<'a> {
+    state: &'a StateDb,
+    file_bytes: usize,
+    rows: Vec<(Vec<u8>, RowValue)>,
+    values: Vec<u8>,
+    buffered_bytes: usize,
+    /// Bytes written to sled since the last `StateDb::drain`.
+    undrained_bytes: usize,
+}
+
+enum RowValue {
+    Small(Vec<u8>),
+    /// A range of `values`.
+    Large(Range<usize>),
+}
+
+impl<'a> BlobWriter<'a> {
+    pub(crate) fn new(state: &'a StateDb, file_bytes: usize) -> Self {
+        Self {
+            state,
+            file_bytes,
+            rows: Vec::new(),
+            values: Vec::new(),
+            buffered_bytes: 0,
+            undrained_bytes: 0,
+        }
+    }
+
+    /// Buffers a row. The length of `key` selects the `chunks` or the `parts` tree.
+    pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), ReadError> {
+        self.buffered_bytes += value.len() + ROW_BYTES;
+        let value = if (VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) {
+            self.values.extend_from_slice(&value);
+            RowValue::Large(self.values.len() - value.len()..self.values.len())
+        } else {
+            RowValue::Small(value)
+        };
+        self.rows.push((key.to_vec(), value));
+        if self.buffered_bytes >= self.file_bytes { self.flush() } else { Ok(()) }
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), ReadError> {
+        let is_worth_a_file = self.values.len() > self.file_bytes / MIN_FILE_DIVISOR;
+        let file = is_worth_a_file.then(|| self.write_file()).transpose()?;
+        for (key, value) in self.rows.drain(..) {
+            let row = match (value, file) {
+                (RowValue::Small(value), _) => value,
+                (RowValue::Large(range), None) => self.values[range].to_vec(),
+                (RowValue::Large(range), Some((file, values_at))) => Pointer {
+                    file,
+                    offset: u32::try_from(values_at + range.start)
+                        .expect("a blob file is a few megabytes at most"),
+                    bytes: u16::try_from(range.len()).expect("a value has 32 KiB at most"),
+                    head: *self.values[range].first_chunk().expect("the value is large"),
+                }
+                .encode(chunk_key(&key)?),
+            };
+            self.undrained_bytes += row.len() + ROW_BYTES;
+            self.state.tree_of(&key).insert(&key, row)?;
+            if self.undrained_bytes >= DRAIN_BYTES {
+                self.state.drain()?;
+                self.undrained_bytes = 0;
+            }
+        }
+        self.values.clear();
+        self.buffered_bytes = 0;
+        Ok(())
+    }
+
+    /// Writes the buffered values to a new file. Returns its number and the offset of the first value.
+    fn write_file(&self) -> Result<(u64, usize), ReadError> {
+        let file = self.state.last_blob_file()? + 1;
+        let large = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large(_)));
+        let index = blobs::encode_index(file, large.map(|(key, _)| &key[..]), self.values.len());
+        self.state.blobs.write(file, &index, &self.values)?;
+        self.state.meta.insert(blobs::LAST_FILE_KEY, &file.to_be_bytes())?;
+        self.state.meta.insert(blobs::file_key(file), &[])?;
+        Ok((file, index.len()))
+    }
+}

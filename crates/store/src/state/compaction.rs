@@ -1,0 +1,282 @@
+//! Compaction of the state database. sled reuses free space but rarely shrinks its file, so when most of the
+//! file is garbage the live rows are copied to a new database, at startup or between two checkpoints.
+//!
+//! Each step is durable before the next starts:
+//! 1. Fill `state.next/`, close it, reopen it and compare it with `state/`.
+//! 2. Rename `state/` to `state.old/`.
+//! 3. Rename `state.next/` to `state/`.
+//! 4. Delete `state.old/`.
+//!
+//! Invariant: if `state/` exists, it is complete and authoritative. If not, a crash hit between steps 2 and 3
+//! and `state.next/` is complete; `directory::finish_interrupted_swaps` repairs that at startup.
+//!
+//! A failure in step 1 is harmless and the store keeps its current files. Any later failure is fatal.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{DRAIN_BYTES, SharedStateDb, StateDb, database, recovery};
+use crate::directory::{self, Directory, compaction_paths, rename};
+use crate::encoding::to_u64;
+use crate::error::{Context, catch_panic};
+use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
+
+/// Compact only if the file is at least this many times larger than its live rows.
+const GARBAGE_RATIO: u64 = 4;
+/// Maximum live data to copy at startup, which bounds the delay.
+const LIVE_BYTES_MAX: u64 = 256 << 20;
+/// The same limit at runtime. It is lower because the memtable grows while checkpoints are blocked.
+const LIVE_BYTES_MAX_RUNNING: u64 = 64 << 20;
+
+/// Limits on the row count, because copying also has a cost per row.
+const ROWS_MAX: u64 = 200_000;
+const ROWS_MAX_RUNNING: u64 = 50_000;
+
+/// The minimum overhead of a row in a copy, in bytes.
+const ROW_COST: u64 = 100;
+
+/// Peak disk usage of the copy as a multiple of the live data. With less free space it would fail halfway.
+const COPY_SPACE_RATIO: u64 = 3;
+/// This much live data is copied regardless of free space and earlier failures. Once all queues are drained,
+/// compaction is the only way to release the disk space.
+const ALWAYS_COPY_BYTES: u64 = 256 << 10;
+
+/// The maximum amount of live data to copy.
+#[derive(Clone, Copy)]
+struct CopyLimits {
+    bytes: u64,
+    rows: u64,
+}
+
+/// The sizes at the last failed attempt. The next attempt waits until the live data has halved or the file
+/// has doubled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailedCopy {
+    live_size: u64,
+    file_size: u64,
+}
+
+/// A complete, closed copy in `state.next/`. Deleted on drop unless it was installed.
+struct CompactedCopy {
+    directory: Arc<Directory>,
+    next: PathBuf,
+    /// The size on disk of the database that it replaces.
+    before: u64,
+    /// Set before step 2, after which the copy may be the only complete database.
+    installed: bool,
+}
+
+impl Drop for CompactedCopy {
+    fn drop(&mut self) {
+        if !self.installed {
+            _ = fs::remove_dir_all(&self.next);
+        }
+    }
+}
+
+/// Compacts the database at startup, if it is worthwhile.
+pub(crate) fn at_startup(
+    state: StateDb,
+    options: &StoreOptions,
+) -> Result<(StateDb, Option<Compacted>), OpenError> {
+    let limits = CopyLimits { bytes: LIVE_BYTES_MAX, rows: ROWS_MAX };
+    match try_copy(&state, options, limits, &mut None)? {
+        Some(copied) => swap_in(state, copied, options),
+        None => Ok((state, None)),
+    }
+}
+
+/// Compacts the database at runtime, if it is worthwhile. The caller must be the only writer. Readers block
+/// during the swap.
+pub(crate) fn at_runtime(
+    shared: &SharedStateDb,
+    state: Arc<StateDb>,
+    options: &StoreOptions,
+    failed_copy: &mut Option<FailedCopy>,
+) -> Result<(Arc<StateDb>, Option<Compacted>), OpenError> {
+    let limits = CopyLimits { bytes: LIVE_BYTES_MAX_RUNNING, rows: ROWS_MAX_RUNNING };
+    let Some(copied) = try_copy(&state, options, limits, failed_copy)? else { return Ok((state, None)) };
+    let mut compacted = None;
+    let state = shared.replace(state, |state| {
+        let (state, done) = swap_in(state, copied, options)?;
+        compacted = done;
+        Ok(state)
+    })?;
+    Ok((state, compacted))
+}
+
+/// Runs step 1 if compaction is worthwhile. Read and write errors only skip the compaction.
+fn try_copy(
+    state: &StateDb,
+    options: &StoreOptions,
+    limits: CopyLimits,
+    failed_copy: &mut Option<FailedCopy>,
+) -> Result<Option<CompactedCopy>, OpenError> {
+    let Some(directory) = state.directory() else { return Ok(None) };
+    let before = disk_usage(state)?;
+    // Unknown free space counts as zero.
+    let free = directory.free_bytes().unwrap_or(0);
+    let segments = 2 * directory.sled_segment_bytes;
+    // On a nearly full disk, compaction may be the only way to free space, so it may use the spare file's.
+    let (threshold, spare) = if is_disk_low(free, options) {
+        (2 * segments, space::spare_bytes(directory.root()))
+    } else {
+        (options.compaction_bytes, 0)
+    };
+    if before <= threshold.min(options.compaction_bytes) {
+        return Ok(None);
+    }
+    let [_, next, _] = compaction_paths(directory.root());
+    let retry_limit = failed_copy
+        .filter(|failed_copy| before < 2 * failed_copy.file_size)
+        .map_or(u64::MAX, |it| it.live_size / 2);
+    let affordable = (free + spare).saturating_sub(segments) / COPY_SPACE_RATIO;
+    let bytes =
+        (before / GARBAGE_RATIO).min(limits.bytes).min(affordable.min(retry_limit).max(ALWAYS_COPY_BYTES));
+    let limits = CopyLimits { bytes, ..limits };
+    let estimate =
+        || Ok::<_, ReadError>(live_bytes(state, &limits)?.filter(|_| recovery::snapshot(state).is_ok()));
+    let Some(live_size) = catch_panic(estimate).unwrap_or(None) else { return Ok(None) };
+    tracing::info!(before, live_size, "compacting the state database");
+    space::release_spare_if_needed(
+        &*directory.disk,
+        directory.root(),
+        segments + COPY_SPACE_RATIO * live_size,
+    );
+    let copied = CompactedCopy { directory, next, before, installed: false };
+    let failed = |error: OpenError| ReadError::State(error.to_string());
+    let done = catch_panic(|| copy(state, &copied, options).map_err(failed));
+    if let Err(error) = &done {
+        tracing::info!(%error, "compaction failed; keeping the current state database");
+        *failed_copy = Some(FailedCopy { live_size, file_size: before });
+    }
+    Ok(done.is_ok().then_some(copied))
+}
+
+/// Closes the database and reopens it from the copy. Reopens the original if sled still has either one
+/// locked.
+fn swap_in(
+    state: StateDb,
+    mut copied: CompactedCopy,
+    options: &StoreOptions,
+) -> Result<(StateDb, Option<Compacted>), OpenError> {
+    let path = state.path().to_owned();
+    state.close()?;
+    if database::wait_until_closed(&path) && database::wait_until_closed(&copied.next) {
+        copied.installed = true;
+        swap_directories(&copied.directory)?;
+    }
+    let state = StateDb::open(Arc::clone(&copied.directory), options)?;
+    let after = disk_usage(&state)?;
+    Ok((state, copied.installed.then_some(Compacted { before: copied.before, after })))
+}
+
+/// Whether disk space is so low that publishes are, or soon will be, rejected.
+pub(crate) fn is_disk_low(free: u64, options: &StoreOptions) -> bool {
+    free < options.reserve_bytes.saturating_mul(2)
+}
+
+/// The disk space allocated to sled's `db` file.
+fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
+    let db = state.path().join("db");
+    Ok(fs::metadata(&db).context("stat", &db)?.blocks() * 512)
+}
+
+/// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
+fn live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
+    let waiting: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    if waiting > limits.bytes {
+        return Ok(None);
+    }
+    let (mut live_size, mut rows) = (0, 0);
+    for (_, tree) in state.trees()? {
+        for row in &tree {
+            let (key, value) = row?;
+            live_size += to_u64(key.len() + value.len()) + ROW_COST;
+            rows += 1;
+            if live_size > limits.bytes || rows > limits.rows {
+                return Ok(None);
+            }
+        }
+    }
+    Ok(Some(live_size))
+}
+
+/// Step 1: copies the database and verifies the copy.
+fn copy(state: &StateDb, copied: &CompactedCopy, options: &StoreOptions) -> Result<(), OpenError> {
+    let CompactedCopy { directory, next, before, .. } = copied;
+    // Give up if the copy saves less than a quarter. Small rows can cost sled more than estimated.
+    let max_bytes = before / 4 * 3;
+    let failed =
+        |error: ReadError| OpenError::State { directory: next.to_owned(), reason: error.to_string() };
+    directory::create(&*directory.disk, next)?;
+    let copy = StateDb::open_at(Arc::clone(directory), next, options)?;
+    copy_rows(state, &copy, max_bytes).map_err(failed)?;
+    copy.close()?;
+    // Reopen, so that the comparison reads from disk and not from sled's cache.
+    let copy = StateDb::open_at(Arc::clone(directory), next, options)?;
+    if !are_equal(state, &copy).map_err(failed)? {
+        return Err(failed(ReadError::State("the compacted copy differs from the original".to_owned())));
+    }
+    copy.close()
+}
+
+/// Copies all rows into the empty database `copy`. Fails once its file exceeds `max_bytes`.
+pub(crate) fn copy_rows(state: &StateDb, copy: &StateDb, max_bytes: u64) -> Result<(), ReadError> {
+    let row_cost = usize::try_from(ROW_COST).unwrap_or(usize::MAX);
+    let check_size = || match disk_usage(copy) {
+        Ok(size) if size > max_bytes => {
+            Err(ReadError::State(format!("the compacted copy exceeds {max_bytes} bytes")))
+        }
+        Ok(_) => Ok(()),
+        Err(error) => Err(ReadError::State(error.to_string())),
+    };
+    let mut written = 0;
+    for (name, tree) in state.trees()? {
+        let to = copy.tree(&name)?;
+        for row in &tree {
+            let (key, value) = row?;
+            written += key.len() + value.len() + row_cost;
+            to.insert(key, value)?;
+            if written >= DRAIN_BYTES {
+                written = 0;
+                copy.drain()?;
+                check_size()?;
+            }
+        }
+    }
+    copy.persist()?;
+    check_size()
+}
+
+/// Whether two databases hold the same rows, compared by hash.
+pub(crate) fn are_equal(state: &StateDb, copy: &StateDb) -> Result<bool, ReadError> {
+    Ok(hash(state)? == hash(copy)?)
+}
+
+fn hash(state: &StateDb) -> Result<u64, ReadError> {
+    let mut hash = Xxh3::new();
+    for (name, tree) in state.trees()? {
+        for row in &tree {
+            let (key, value) = row?;
+            for part in [name.as_bytes(), &key, &value] {
+                hash.update(&to_u64(part.len()).to_be_bytes());
+                hash.update(part);
+            }
+        }
+    }
+    Ok(hash.digest())
+}
+
+/// Steps 2 to 4. If one fails, the next startup finishes the swap.
+fn swap_directories(directory: &Directory) -> Result<(), OpenError> {
+    let root = directory.root();
+    let [state, next, old] = compaction_paths(root);
+    rename(&*directory.disk, root, &state, &old)?;
+    rename(&*directory.disk, root, &next, &state)?;
+    fs::remove_dir_all(&old).context("remove", &old)
+}

@@ -1,0 +1,310 @@
+//! Opens, syncs and closes sled, working around the problems of sled 0.34:
+//!
+//! - It needs an fsync before it reuses a segment, but on Linux calls `sync_file_range`. `fsync.c` replaces
+//!   that function with `fdatasync`.
+//! - It never fsyncs `conf`, its directories or `blobs/`, so this module does.
+//! - It deadlocks if all seven of its I/O threads wait for the segment table while the table's holder waits
+//!   for a file truncation queued on the same threads. Writers therefore keep transactions small and call
+//!   `drain` every few megabytes, so that fewer than seven buffers are in flight.
+//!
+//! Invariant: after a failed write or fsync, nothing is written or synced again, not even on close.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::fs::{Advice, FlockOperation};
+use sled::Db;
+
+use crate::directory::{self, Directory};
+use crate::encoding::to_u64;
+use crate::env::Disk;
+use crate::env::tree::Tree;
+use crate::error::{Context, catch_panic};
+use crate::{OpenError, ReadError, StoreOptions};
+
+/// sled releases its file lock shortly after it is closed. Opening polls for it this many times.
+const LOCK_TRIES: u32 = 200;
+const LOCK_WAIT: Duration = Duration::from_millis(10);
+/// The number of polls right after a close, which includes a possibly slow fsync.
+const CLOSE_TRIES: u32 = 500;
+
+/// An open sled database. Only one thread writes to it.
+#[derive(Debug)]
+pub(crate) struct Database {
+    /// `None` after `close`.
+    db: Option<Db>,
+    file: File,
+    path: PathBuf,
+    disk: Arc<dyn Disk>,
+    /// Set while a flush is in progress, and permanently if it fails.
+    failed: AtomicBool,
+    /// Declared last, so that the directory lock outlives sled's own.
+    directory: Arc<Directory>,
+}
+
+impl Database {
+    /// Opens or creates the database in `path`, a subdirectory of `directory`.
+    pub(crate) fn open(
+        directory: Arc<Directory>,
+        path: PathBuf,
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let disk = Arc::clone(&directory.disk);
+        let segment = usize::try_from(directory.sled_segment_bytes).unwrap_or(usize::MAX);
+        let config = sled::Config::new()
+            .path(&path)
+            .cache_capacity(options.sled_cache_bytes)
+            .segment_size(segment)
+            .flush_every_ms(None);
+        remove_unfinished(&path, &directory.journal())?;
+        drop_page_cache(&path)?;
+        verify_sled_files(&path)?;
+        let opened = catch_panic(|| Ok::<_, ReadError>(open_with_retry(&config)?));
+        let db = opened.map_err(|error| open_error(&path, &error))?;
+        let file = File::open(path.join("db")).context("open", &path.join("db"))?;
+        Ok(Self { db: Some(db), file, path, disk, failed: AtomicBool::new(false), directory })
+    }
+
+    /// Opens a tree, creating it if necessary.
+    pub(crate) fn tree(&self, name: &str) -> Result<Tree, OpenError> {
+        let tree = catch_panic(|| Ok::<_, ReadError>(Tree::Sled(self.db()?.open_tree(name)?)));
+        tree.map_err(|error| open_error(&self.path, &error))
+    }
+
+    /// Fsyncs all files and directories that opening may have created.
+    pub(crate) fn sync_after_open(&self) -> Result<(), OpenError> {
+        catch_panic(|| self.persist()).map_err(|error| open_error(&self.path, &error))?;
+        sync_all(&*self.disk, &self.path).context("fsync files of", &self.path)?;
+        directory::sync(&*self.disk, &self.path.join("blobs"))?;
+        directory::sync(&*self.disk, &self.path)
+    }
+
+    /// All trees except sled's internal ones, with their names.
+    pub(crate) fn trees(&self) -> Result<Vec<(String, Tree)>, ReadError> {
+        let mut trees = Vec::new();
+        for name in self.db()?.tree_names() {
+            let text = String::from_utf8_lossy(&name).into_owned();
+            if !text.starts_with("__sled__") {
+                trees.push((text, Tree::Sled(self.db()?.open_tree(name)?)));
+            }
+        }
+        Ok(trees)
+    }
+
+    pub(crate) fn directory(&self) -> Arc<Directory> {
+        Arc::clone(&self.directory)
+    }
+
+    /// See `StateDb::drain`.
+    pub(crate) fn drain(&self) -> Result<(), ReadError> {
+        self.unless_failed(|| Ok(self.db()?.flush().map(drop)?))
+    }
+
+    /// See `StateDb::persist`.
+    pub(crate) fn persist(&self) -> Result<u64, ReadError> {
+        let failed = |what: &str, error: &dyn std::fmt::Display| ReadError::State(format!("{what}: {error}"));
+        self.unless_failed(|| {
+            let blobs = sync_all(&*self.disk, &self.path.join("blobs"));
+            let blobs = blobs.map_err(|error| failed("fsync blobs", &error))?;
+            self.db()?.flush()?;
+            self.file.sync_data().map_err(|error| failed("fdatasync db", &error))?;
+            Ok(blobs)
+        })
+    }
+
+    /// Closes sled. All trees must have been dropped.
+    pub(crate) fn close(&mut self) -> Result<(), OpenError> {
+        if let Err(error) = catch_panic(|| self.persist()) {
+            // Dropping sled would retry the failed fsync, so leak it.
+            std::mem::forget(self.db.take());
+            return Err(open_error(&self.path, &error));
+        }
+        // sled flushes again on drop and panics if that fails.
+        let closed = catch_panic(|| {
+            self.db = None;
+            Ok(())
+        });
+        closed.map_err(|panic: ReadError| {
+            let panic = panic.to_string();
+            let cause = panic.rsplit_once("value: ").map_or(&*panic, |(_, cause)| cause);
+            open_error(&self.path, &ReadError::State(format!("closing failed: {cause}")))
+        })
+    }
+
+    fn db(&self) -> Result<&Db, ReadError> {
+        self.db.as_ref().ok_or_else(|| ReadError::State("already closed".to_owned()))
+    }
+
+    /// Runs `write` unless an earlier one has failed.
+    fn unless_failed<T>(&self, write: impl FnOnce() -> Result<T, ReadError>) -> Result<T, ReadError> {
+        // Set the flag first, because sled may panic.
+        if self.failed.swap(true, Ordering::SeqCst) {
+            return Err(ReadError::State("an earlier write or fsync failed".to_owned()));
+        }
+        let written = write()?;
+        self.failed.store(false, Ordering::SeqCst);
+        Ok(written)
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        if self.db.is_some() {
+            // Every checkpoint was fsynced, so a failure here loses nothing.
+            _ = self.close();
+        }
+    }
+}
+
+/// Waits until sled has released its lock on the database in `state`. Returns false on timeout.
+pub(crate) fn wait_until_closed(state: &Path) -> bool {
+    (0..CLOSE_TRIES).any(|_| {
+        let free = File::open(state.join("db"))
+            .is_ok_and(|db| rustix::fs::flock(&db, FlockOperation::NonBlockingLockExclusive).is_ok());
+        if !free {
+            std::thread::sleep(LOCK_WAIT);
+        }
+        free
+    })
+}
+
+fn open_error(path: &Path, error: &ReadError) -> OpenError {
+    OpenError::State { directory: path.to_owned(), reason: error.to_string() }
+}
+
+/// Evicts the database's files from the page cache. After a failed fsync, Linux marks the unwritten pages
+/// clean and keeps serving them, so recovery could otherwise rely on data that is not on disk.
+fn drop_page_cache(state: &Path) -> Result<(), OpenError> {
+    for entry in fs::read_dir(state).context("list", state)? {
+        let path = entry.context("list", state)?.path();
+        if path.is_file() {
+            let file = File::open(&path).context("open", &path)?;
+            // `DontNeed` does not evict dirty pages.
+            file.sync_all().context("fsync", &path)?;
+            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).context("drop the page cache of", &path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes partial files that would keep sled from opening after a crash.
+///
+/// - `snap.*.generating`: sled mistakes it for its latest snapshot and reports corruption. The finished
+///   snapshots and the log hold the same data.
+/// - `conf`, while `db` or the journal is still empty: it may not have been fsynced. sled recreates it.
+fn remove_unfinished(state: &Path, journal: &Path) -> Result<(), OpenError> {
+    let (conf, db) = (state.join("conf"), state.join("db"));
+    let is_used = fs::read_dir(journal).is_ok_and(|mut files| files.next().is_some());
+    if conf.is_file() && (!is_used || fs::metadata(&db).map_or(0, |db| db.len()) == 0) {
+        fs::remove_file(&conf).context("remove", &conf)?;
+    }
+    for entry in fs::read_dir(state).context("list", state)? {
+        let path = entry.context("list", state)?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if name.starts_with("snap.") && name.ends_with(".generating") {
+            fs::remove_file(&path).context("remove", &path)?;
+        }
+    }
+    Ok(())
+}
+
+fn open_with_retry(config: &sled::Config) -> sled::Result<Db> {
+    let mut tries = 0;
+    loop {
+        match config.open() {
+            // We hold the directory lock, so sled's lock can only belong to an instance that is closing.
+            Err(sled::Error::Io(error))
+                if tries < LOCK_TRIES && error.to_string().contains("acquire lock") =>
+            {
+                tries += 1;
+                std::thread::sleep(LOCK_WAIT);
+            }
+            opened => return opened,
+        }
+    }
+}
+
+/// Fsyncs the files in `path` and, if there are any, the directory. Returns the number of files.
+fn sync_all(disk: &dyn Disk, path: &Path) -> std::io::Result<u64> {
+    let mut files = 0;
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            match File::open(entry.path()) {
+                Ok(file) => file.sync_all()?,
+                // sled deletes its files concurrently.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(error),
+            }
+            files += 1;
+        }
+    }
+    if files > 0 {
+        disk.sync_directory(path)?;
+    }
+    Ok(to_u64(files))
+}
+
+/// Verifies sled's `conf` and latest snapshot before sled opens them. sled itself only warns about a corrupt
+/// `conf`, and does not name a corrupt snapshot.
+///
+/// ```text
+/// conf    | content | CRC-32 of the content u32 |                     little-endian
+/// snap.*  | content | content length u64 | CRC-32 of the content u32 |
+/// ```
+fn verify_sled_files(state: &Path) -> Result<(), OpenError> {
+    let conf = state.join("conf");
+    // sled recreates a shorter one.
+    if let Some(bytes) = read_if_exists(&conf)?.filter(|bytes| bytes.len() > 8) {
+        verify_crc(&conf, &bytes, 4)?;
+    }
+    if let Some(snapshot) = latest_snapshot(state)?
+        && let Some(bytes) = read_if_exists(&snapshot)?
+    {
+        verify_crc(&snapshot, &bytes, 12)?;
+    }
+    Ok(())
+}
+
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, OpenError> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context("read", path),
+    }
+}
+
+/// The snapshot that sled will load.
+fn latest_snapshot(state: &Path) -> Result<Option<PathBuf>, OpenError> {
+    let mut latest = None;
+    for entry in fs::read_dir(state).context("list", state)? {
+        let path = entry.context("list", state)?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if name.starts_with("snap.") {
+            latest = latest.max(Some(path));
+        }
+    }
+    Ok(latest)
+}
+
+/// Verifies the CRC-32 at the end of `bytes`, which covers everything before the last `trailer` bytes.
+fn verify_crc(file: &Path, bytes: &[u8], trailer: usize) -> Result<(), OpenError> {
+    let damaged =
+        |reason: &str| OpenError::Corrupt { file: file.to_owned(), offset: 0, reason: reason.to_owned() };
+    let Some((rest, crc)) = bytes.split_last_chunk() else { return Err(damaged("the file is truncated")) };
+    let Some(content) = bytes.len().checked_sub(trailer).map(|end| &bytes[..end]) else {
+        return Err(damaged("the file is truncated"));
+    };
+    if crc32fast::hash(content) != u32::from_le_bytes(*crc) {
+        return Err(damaged("checksum mismatch"));
+    }
+    // The checksum does not cover a snapshot's length field.
+    let between = &rest[content.len()..];
+    if trailer == 12 && between != to_u64(content.len()).to_le_bytes() {
+        return Err(damaged("length mismatch"));
+    }
+    Ok(())
+}

@@ -1,0 +1,177 @@
+//! The `ids` tree: the deduplication ids of recently published messages.
+//!
+//! ```text
+//! key     | queue u32 | sequence u64 |
+//! value   | id: two u64 | published at u64 |
+//! ```
+//!
+//! Like chunks, rows are written ahead of the checkpoint's transaction, so those at or after the queue's next
+//! sequence are orphans. Rows before its `deduplication_start` have expired and are removed in batches.
+
+use bbq_types::{DeduplicationId, QueueId, QueueRecord, Sequence, Timestamp};
+
+use super::checksums::Checksums;
+use super::recovery::DeduplicationEntry;
+use super::{DRAIN_ROWS, StateDb};
+use crate::ReadError;
+use crate::encoding::{Input, Malformed};
+use crate::env::tree::Tree;
+
+const TREE: &str = "ids";
+/// The number of rows to write between two calls of `StateDb::drain`.
+const ROWS_PER_DRAIN: usize = 16 << 10;
+
+fn key(queue: QueueId, sequence: Sequence) -> [u8; 12] {
+    let mut key = [0; 12];
+    key[..4].copy_from_slice(&queue.0.to_be_bytes());
+    key[4..].copy_from_slice(&sequence.0.to_be_bytes());
+    key
+}
+
+fn encode(id: DeduplicationId, at: Timestamp) -> [u8; 24] {
+    let mut value = [0; 24];
+    for (index, number) in [id.0[0], id.0[1], at.0].into_iter().enumerate() {
+        value[index * 8..index * 8 + 8].copy_from_slice(&number.to_be_bytes());
+    }
+    value
+}
+
+pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<DeduplicationEntry, Malformed> {
+    let mut input = Input::new(key);
+    let (queue, sequence) = (QueueId(input.u32()?), Sequence(input.u64()?));
+    input.finish()?;
+    let mut input = Input::new(value);
+    let id = DeduplicationId([input.u64()?, input.u64()?]);
+    let at = Timestamp(input.u64()?);
+    input.finish()?;
+    Ok((queue, sequence, id, at))
+}
+
+/// Writes new ids ahead of the checkpoint's transaction.
+pub(crate) fn write<'a>(
+    state: &StateDb,
+    ids: impl Iterator<Item = (&'a (QueueId, Sequence), &'a (DeduplicationId, Timestamp))>,
+) -> Result<(), ReadError> {
+    let mut rows = 0;
+    for (&(queue, sequence), &(id, at)) in ids {
+        state.ids.insert(key(queue, sequence), &encode(id, at))?;
+        rows += 1;
+        if rows % ROWS_PER_DRAIN == 0 {
+            state.drain()?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds a checkpoint's new and newly expired ids to `checksums`. Call it after `write`.
+pub(crate) fn update_checksums<'a>(
+    state: &StateDb,
+    ids: impl Iterator<Item = (&'a (QueueId, Sequence), &'a (DeduplicationId, Timestamp))>,
+    records: impl Iterator<Item = &'a QueueRecord>,
+    checksums: &mut Checksums,
+) -> Result<(), ReadError> {
+    for (&(queue, sequence), &(id, at)) in ids {
+        checksums.change(TREE, &key(queue, sequence), None, Some(&encode(id, at)));
+    }
+    if state.ids.is_empty() {
+        return Ok(());
+    }
+    for record in records {
+        let from = state.queue(record.id)?.map_or(Sequence(0), |before| before.deduplication_start);
+        for row in state.ids.range(key(record.id, from)..key(record.id, record.deduplication_start.max(from)))
+        {
+            let (key, value) = row?;
+            checksums.change(TREE, &key, Some(&value), None);
+        }
+    }
+    Ok(())
+}
+
+/// Removes a queue's rows before `until`, in batches. Stops once `max_rows` is reached.
+pub(crate) fn remove_before(
+    state: &StateDb,
+    queue: QueueId,
+    until: Sequence,
+    max_rows: usize,
+) -> Result<(), ReadError> {
+    let mut removed = 0;
+    while removed < max_rows {
+        let range = state.ids.range(key(queue, Sequence(0))..key(queue, until));
+        let count = remove(state, &state.ids, range.keys())?;
+        if count == 0 {
+            break;
+        }
+        removed += count;
+    }
+    Ok(())
+}
+
+/// Removes up to `DRAIN_ROWS` rows and returns their number.
+fn remove(
+    state: &StateDb,
+    tree: &Tree,
+    keys: impl Iterator<Item = sled::Result<sled::IVec>>,
+) -> Result<usize, ReadError> {
+    let keys = keys.take(DRAIN_ROWS).collect::<Result<Vec<_>, _>>()?;
+    let count = keys.len();
+    for key in keys {
+        tree.remove(key)?;
+    }
+    if count > 0 {
+        state.drain()?;
+    }
+    Ok(count)
+}
+
+/// The contents of the `ids` tree.
+#[derive(Default)]
+pub(crate) struct LoadedIds {
+    /// The live ids, ordered by queue and sequence.
+    pub(crate) ids: Vec<DeduplicationEntry>,
+    pub(crate) checksums: Checksums,
+    /// The keys of orphaned and expired rows.
+    orphans: Vec<sled::IVec>,
+}
+
+/// Reads the whole tree.
+pub(crate) fn load(state: &StateDb, queues: &[QueueRecord]) -> Result<LoadedIds, ReadError> {
+    let mut loaded = LoadedIds::default();
+    for row in &state.ids {
+        let (key, value) = row?;
+        let id = decode(&key, &value).map_err(|malformed| ReadError::State(format!("ids: {malformed}")))?;
+        let queue = queues.binary_search_by_key(&id.0, |queue| queue.id).ok().map(|at| &queues[at]);
+        match queue {
+            Some(queue) if (queue.deduplication_start..queue.next_sequence).contains(&id.1) => {
+                loaded.ids.push(id);
+                loaded.checksums.change(TREE, &key, None, Some(&value));
+            }
+            Some(_) | None => loaded.orphans.push(key),
+        }
+    }
+    Ok(loaded)
+}
+
+impl LoadedIds {
+    /// Removes the orphaned and expired rows, and returns the live ids.
+    pub(crate) fn remove_orphans(self, state: &StateDb) -> Result<Vec<DeduplicationEntry>, ReadError> {
+        for keys in self.orphans.chunks(DRAIN_ROWS) {
+            remove(state, &state.ids, keys.iter().cloned().map(Ok))?;
+        }
+        Ok(self.ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_matches_golden_bytes_and_round_trips() {
+        let (key, value) = (key(QueueId(1), Sequence(2)), encode(DeduplicationId([3, 4]), Timestamp(5)));
+        assert_eq!(key, [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(value, [0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5]);
+        let row = (QueueId(1), Sequence(2), DeduplicationId([3, 4]), Timestamp(5));
+        assert_eq!(decode(&key, &value), Ok(row));
+        assert!(decode(&key, &value[1..]).is_err() && decode(&key[1..], &value).is_err());
+    }
+}

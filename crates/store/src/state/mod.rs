@@ -1,0 +1,455 @@
+//! The state database: the last checkpoint, stored in sled trees and blob files.
+//!
+//! `StateDb` opens the trees and offers typed lookups. `crate::encoding` defines the rows, and
+//! `docs/format.md` lists the trees.
+//!
+//! Invariant: there is one writer at a time (the checkpoint thread while the store is open). Readers are
+//! concurrent.
+
+pub(crate) mod blob_writer;
+pub(crate) mod checksums;
+pub(crate) mod compaction;
+mod database;
+pub(crate) mod deduplication;
+pub(crate) mod reader;
+pub(crate) mod recovery;
+pub(crate) mod sweep;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use bbq_types::{EngineRecord, LogId, QueueId, QueueRecord, Sequence, SubQueueId};
+use database::Database;
+use sled::IVec;
+
+use crate::blobs::{self, BlobFiles, Pointer};
+use crate::directory::Directory;
+use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::{Input, Malformed, chunk};
+use crate::env::tree::{TransactionalTree, Tree, Write};
+use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
+use crate::{OpenError, ReadError, StoreOptions};
+
+/// The maximum to write between two calls of `StateDb::drain`. sled amplifies it several times, and the
+/// result must stay below seven segments; see `database.rs`.
+pub(crate) const DRAIN_BYTES: usize = 4 << 20;
+/// The maximum number of rows to remove between two drains. Removing a chunk rewrites its neighbours.
+pub(crate) const DRAIN_ROWS: usize = 256;
+
+/// The open trees and blob files.
+#[derive(Debug)]
+pub(crate) struct StateDb {
+    pub(crate) meta: Tree,
+    pub(crate) queues: Tree,
+    pub(crate) chunks: Tree,
+    pub(crate) records: Tree,
+    pub(crate) parts: Tree,
+    pub(crate) sweeps: Tree,
+    pub(crate) topics: Tree,
+    pub(crate) bindings: Tree,
+    pub(crate) transactions: Tree,
+    pub(crate) producers: Tree,
+    pub(crate) ids: Tree,
+    pub(crate) blobs: BlobFiles,
+    pub(crate) threads: Arc<dyn Threads>,
+    path: PathBuf,
+    /// Declared last, so that the lock outlives the trees.
+    backend: Backend,
+}
+
+/// The storage behind the trees.
+#[derive(Debug)]
+enum Backend {
+    Sled(Database),
+    Custom(Arc<dyn KvStore>),
+}
+
+/// The key and extent of a stored chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ChunkInfo {
+    pub(crate) key: ChunkKey,
+    pub(crate) last: Sequence,
+    pub(crate) parts: u16,
+}
+
+impl StateDb {
+    pub(crate) fn open(directory: Arc<Directory>, options: &StoreOptions) -> Result<Self, OpenError> {
+        let path = directory.state();
+        Self::open_at(directory, &path, options)
+    }
+
+    /// Opens the database in `path` instead of `state/`, with the directory's regular blob files.
+    pub(crate) fn open_at(
+        directory: Arc<Directory>,
+        path: &Path,
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let blobs = directory.blobs();
+        Self::open_with_blobs(directory, (path, blobs), options)
+    }
+
+    /// Opens the database in `path` with the blob files in `blobs`.
+    pub(crate) fn open_with_blobs(
+        directory: Arc<Directory>,
+        (path, blobs): (&Path, PathBuf),
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let blobs = BlobFiles::new(Arc::clone(&directory.disk), blobs);
+        let backend = Backend::Sled(Database::open(directory, path.to_owned(), options)?);
+        let state = Self::new(backend, blobs, Arc::new(OsEnv), path.to_owned())?;
+        if let Backend::Sled(database) = &state.backend {
+            database.sync_after_open()?;
+        }
+        Ok(state)
+    }
+
+    /// Opens the database of a custom environment.
+    pub(crate) fn with_env(env: &Env) -> Result<Self, OpenError> {
+        let backend = Backend::Custom(Arc::clone(&env.kv));
+        let blobs = BlobFiles::new(Arc::clone(&env.disk), env.blobs.clone());
+        Self::new(backend, blobs, Arc::clone(&env.threads), env.journal.clone())
+    }
+
+    /// Closes the database. Unlike dropping it, this reports a failed fsync.
+    pub(crate) fn close(self) -> Result<(), OpenError> {
+        match self.without_trees() {
+            Backend::Sled(mut database) => database.close(),
+            Backend::Custom(_) => Ok(()),
+        }
+    }
+
+    /// Drops the trees, which sled requires before it can close.
+    fn without_trees(self) -> Backend {
+        self.backend
+    }
+
+    fn new(
+        backend: Backend,
+        blobs: BlobFiles,
+        threads: Arc<dyn Threads>,
+        path: PathBuf,
+    ) -> Result<Self, OpenError> {
+        let tree = |name| match &backend {
+            Backend::Sled(database) => database.tree(name),
+            Backend::Custom(rows) => Ok(Tree::Custom(name, Arc::clone(rows))),
+        };
+        Ok(Self {
+            meta: tree("meta")?,
+            queues: tree("queues")?,
+            chunks: tree("chunks")?,
+            records: tree("records")?,
+            parts: tree("parts")?,
+            sweeps: tree("sweeps")?,
+            topics: tree("topics")?,
+            bindings: tree("bindings")?,
+            transactions: tree("transactions")?,
+            producers: tree("producers")?,
+            ids: tree("ids")?,
+            blobs,
+            threads,
+            path,
+            backend,
+        })
+    }
+
+    /// The data directory, or `None` in a custom environment.
+    pub(crate) fn directory(&self) -> Option<Arc<Directory>> {
+        match &self.backend {
+            Backend::Sled(database) => Some(database.directory()),
+            Backend::Custom(_) => None,
+        }
+    }
+
+    /// Opens a sled tree by name, creating it if necessary.
+    pub(crate) fn tree(&self, name: &str) -> Result<Tree, ReadError> {
+        match &self.backend {
+            Backend::Sled(database) => {
+                database.tree(name).map_err(|error| ReadError::State(error.to_string()))
+            }
+            Backend::Custom(_) => Err(ReadError::State(format!("tree {name} is not in sled"))),
+        }
+    }
+
+    /// All trees, sorted by name.
+    pub(crate) fn trees(&self) -> Result<Vec<(String, Tree)>, ReadError> {
+        let mut trees = match &self.backend {
+            Backend::Sled(database) => database.trees()?,
+            Backend::Custom(_) => {
+                self.named_trees().map(|(name, tree)| (name.to_owned(), tree.clone())).to_vec()
+            }
+        };
+        trees.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        Ok(trees)
+    }
+
+    fn named_trees(&self) -> [(&'static str, &Tree); 11] {
+        [
+            ("meta", &self.meta),
+            ("queues", &self.queues),
+            ("chunks", &self.chunks),
+            ("records", &self.records),
+            ("parts", &self.parts),
+            ("sweeps", &self.sweeps),
+            ("topics", &self.topics),
+            ("bindings", &self.bindings),
+            ("transactions", &self.transactions),
+            ("producers", &self.producers),
+            ("ids", &self.ids),
+        ]
+    }
+
+    /// Creates a temporary file in the data directory. It is unlinked immediately, so a crash cannot leak it.
+    pub(crate) fn spool(&self) -> io::Result<Box<dyn Spool>> {
+        if let Backend::Custom(rows) = &self.backend {
+            return rows.spool();
+        }
+        let path = self.path.with_file_name("backup.copy");
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        fs::remove_file(&path)?;
+        Ok(Box::new(file))
+    }
+
+    /// Waits for sled's pending writes. Call it at least once per `DRAIN_BYTES` written, or sled can
+    /// deadlock.
+    pub(crate) fn drain(&self) -> Result<(), ReadError> {
+        match &self.backend {
+            Backend::Sled(database) => database.drain()?,
+            Backend::Custom(rows) => rows.flush().map_err(sled::Error::from)?,
+        }
+        Ok(())
+    }
+
+    /// Makes all writes durable. Returns the number of files in sled's own `blobs/` directory.
+    pub(crate) fn persist(&self) -> Result<u64, ReadError> {
+        match &self.backend {
+            Backend::Sled(database) => database.persist(),
+            Backend::Custom(rows) => {
+                rows.persist().map_err(sled::Error::from)?;
+                Ok(0)
+            }
+        }
+    }
+
+    /// Converts a read error during startup into an `OpenError`.
+    pub(crate) fn open_error(&self, error: &ReadError) -> OpenError {
+        if let ReadError::BlobFile { file, offset, reason } = error {
+            return OpenError::Corrupt { file: file.clone(), offset: *offset, reason: (*reason).to_owned() };
+        }
+        OpenError::State { directory: self.path.clone(), reason: error.to_string() }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The last applied entry and the engine record of the checkpoint, or zeros before the first.
+    pub(crate) fn applied(&self) -> Result<(LogId, EngineRecord), ReadError> {
+        let row = self.meta.get(rows::STATE_KEY)?;
+        let decode =
+            |row: IVec| rows::decode_state(&row).map_err(|error| ReadError::State(format!("meta: {error}")));
+        row.map_or(Ok(Default::default()), decode)
+    }
+
+    pub(crate) fn queue(&self, id: QueueId) -> Result<Option<QueueRecord>, ReadError> {
+        let key = rows::queue_key(id);
+        self.queues.get(key)?.map(|row| queue_record(&key, &row)).transpose()
+    }
+
+    pub(crate) fn queue_records(&self) -> Result<Vec<QueueRecord>, ReadError> {
+        self.queues
+            .iter()
+            .map(|row| row.map_err(ReadError::from).and_then(|(key, row)| queue_record(&key, &row)))
+            .collect()
+    }
+
+    /// `chunks` or `parts`, depending on the length of `key`.
+    pub(crate) fn tree_of(&self, key: &[u8]) -> &Tree {
+        if key.len() == ChunkKey::BYTES { &self.chunks } else { &self.parts }
+    }
+
+    /// Resolves a row of `chunks` or `parts` to its value. Returns `None` if the row was removed
+    /// concurrently.
+    pub(crate) fn value(&self, key: &[u8], row: IVec) -> Result<Option<IVec>, ReadError> {
+        self.blobs.value(self.tree_of(key), key, row)
+    }
+
+    pub(crate) fn part(&self, chunk: ChunkKey, part: u16) -> Result<Option<IVec>, ReadError> {
+        let key = chunk.part(part);
+        self.parts.get(key)?.map_or(Ok(None), |row| self.value(&key, row))
+    }
+
+    /// Removes a row, and counts its value as garbage if it is in a blob file.
+    pub(crate) fn remove(&self, tree: &Tree, key: &[u8]) -> Result<(), ReadError> {
+        self.blobs.release(key, tree.remove(key)?);
+        Ok(())
+    }
+
+    /// Removes a chunk and its parts within a transaction.
+    pub(crate) fn remove_chunk(
+        &self,
+        [chunks, parts]: [&TransactionalTree<'_>; 2],
+        chunk: ChunkInfo,
+    ) -> Write {
+        let key = chunk.key.encode();
+        self.blobs.release(&key, chunks.remove(&key)?);
+        for key in (0..chunk.parts).map(|part| chunk.key.part(part)) {
+            self.blobs.release(&key, parts.remove(&key)?);
+        }
+        Ok(())
+    }
+
+    /// The highest blob file number in use, or 0 if none was ever written.
+    pub(crate) fn last_blob_file(&self) -> Result<u64, ReadError> {
+        let number = self.meta.get(blobs::LAST_FILE_KEY)?.map_or(Ok(0), |row| Input::new(&row).u64());
+        number.map_err(|error| ReadError::State(format!("meta: {error}")))
+    }
+
+    /// The last chunk of a sub-queue whose first sequence is at most `sequence`.
+    pub(crate) fn chunk_before(
+        &self,
+        sub_queue: SubQueueId,
+        sequence: Sequence,
+    ) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
+        let start = ChunkKey::new(sub_queue, Sequence(0)).encode();
+        let end = ChunkKey::new(sub_queue, sequence).encode();
+        let Some(row) = self.chunks.range(start..=end).next_back() else { return Ok(None) };
+        let (key, value) = row?;
+        Ok(Some((chunk_key(&key)?, value)))
+    }
+
+    /// The chunks of a sub-queue whose first sequence is in `from..until`.
+    pub(crate) fn chunks_between(
+        &self,
+        sub_queue: SubQueueId,
+        from: Sequence,
+        until: Sequence,
+    ) -> impl Iterator<Item = Result<(ChunkKey, IVec), ReadError>> {
+        let start = ChunkKey::new(sub_queue, from).encode();
+        let end = ChunkKey::new(sub_queue, until.max(from)).encode();
+        self.chunks.range(start..end).map(|row| {
+            let (key, value) = row?;
+            Ok((chunk_key(&key)?, value))
+        })
+    }
+
+    /// Like `chunks_between`, but only the chunks that have a delivery record.
+    pub(crate) fn recorded_between(
+        &self,
+        sub_queue: SubQueueId,
+        from: Sequence,
+        until: Sequence,
+    ) -> impl Iterator<Item = Result<ChunkInfo, ReadError>> {
+        let start = ChunkKey::new(sub_queue, from).encode();
+        let end = ChunkKey::new(sub_queue, until.max(from)).encode();
+        let first_pieces = self
+            .records
+            .range(start..end)
+            .filter(move |row| row.as_ref().map_or(true, |(key, _)| key.len() == start.len()));
+        first_pieces.filter_map(move |row| {
+            let read = || {
+                let key = chunk_key(&row?.0)?;
+                self.chunks.get(key.encode())?.map(|value| chunk_info(key, &value)).transpose()
+            };
+            read().transpose()
+        })
+    }
+
+    /// A chunk's delivery record and its piece count, which is 0 if there is no record.
+    pub(crate) fn record(&self, key: ChunkKey) -> Result<(DeliveryStates, u16), ReadError> {
+        let mut states = DeliveryStates::new();
+        let Some(value) = self.records.get(key.encode())? else { return Ok((states, 0)) };
+        let damaged = |malformed| corrupt("records", key, malformed);
+        let pieces = record::decode(&value, key, &mut states).map_err(damaged)?;
+        for piece in 1..pieces {
+            let value = self.records.get(key.part(piece))?;
+            let value = value.ok_or(Malformed("a piece is missing")).map_err(damaged)?;
+            record::decode(&value, key, &mut states).map_err(damaged)?;
+        }
+        Ok((states, pieces))
+    }
+}
+
+/// Reads a chunk's header from its row, without touching a blob file.
+pub(crate) fn chunk_info(key: ChunkKey, row: &[u8]) -> Result<ChunkInfo, ReadError> {
+    let pointer = Pointer::decode(&key.encode(), row);
+    let value = pointer.as_ref().map_or(row, |pointer| &pointer.head);
+    let chunk::Extent { last, parts } =
+        chunk::extent(value).map_err(|malformed| corrupt("chunks", key, malformed))?;
+    Ok(ChunkInfo { key, last, parts })
+}
+
+pub(crate) fn corrupt(tree: &'static str, key: ChunkKey, malformed: Malformed) -> ReadError {
+    ReadError::Corrupt { tree, queue: key.sub_queue.queue.0, first: key.first.0, reason: malformed.0 }
+}
+
+pub(crate) fn chunk_key(key: &[u8]) -> Result<ChunkKey, ReadError> {
+    ChunkKey::decode(key).map_err(|error| ReadError::State(format!("invalid key: {error}")))
+}
+
+fn queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {
+    rows::decode_queue(key, row).map_err(|error| ReadError::State(format!("queues: {error}")))
+}
+
+/// How long `replace` waits for readers to finish: the number of polls and their interval.
+const READER_POLLS: u32 = 100;
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The readers' handle to the state database.
+///
+/// A reader holds the `Arc<StateDb>` only for the duration of one read, so compaction can close the database
+/// and swap in a new one.
+#[derive(Debug)]
+pub(crate) struct SharedStateDb {
+    /// An error if reopening after a swap failed, which is fatal for the store.
+    state: RwLock<Result<Arc<StateDb>, String>>,
+    pub(crate) threads: Arc<dyn Threads>,
+    /// Keeps the directory locked during a swap, and after a failed one.
+    _directory: Option<Arc<Directory>>,
+}
+
+impl SharedStateDb {
+    pub(crate) fn new(state: Arc<StateDb>) -> Self {
+        let (threads, directory) = (Arc::clone(&state.threads), state.directory());
+        Self { state: RwLock::new(Ok(state)), threads, _directory: directory }
+    }
+
+    /// Returns the database for one read. Blocks during a swap.
+    pub(crate) fn get(&self) -> Result<Arc<StateDb>, ReadError> {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        state.clone().map_err(ReadError::State)
+    }
+
+    /// Blocks new readers, waits for current ones and replaces the database with the result of `change`.
+    /// Keeps the database unchanged if a reader does not finish in time.
+    pub(crate) fn replace(
+        &self,
+        state: Arc<StateDb>,
+        change: impl FnOnce(StateDb) -> Result<StateDb, OpenError>,
+    ) -> Result<Arc<StateDb>, OpenError> {
+        let mut shared = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        *shared = Err("replacing it was interrupted".to_owned());
+        let changed = match wait_for_readers(state) {
+            Ok(state) => change(state).map(Arc::new),
+            Err(state) => Ok(state),
+        };
+        // Store the error, because a reader may hit it before `StoreEvent::Failed` is handled.
+        *shared = changed.as_ref().map(Arc::clone).map_err(ToString::to_string);
+        changed
+    }
+}
+
+/// Waits until `state` is the only reference and unwraps it. Returns it as the error on timeout.
+fn wait_for_readers(mut state: Arc<StateDb>) -> Result<StateDb, Arc<StateDb>> {
+    for _ in 0..READER_POLLS {
+        match Arc::try_unwrap(state) {
+            Ok(state) => return Ok(state),
+            Err(shared) => state = shared,
+        }
+        std::thread::sleep(READER_POLL_INTERVAL);
+    }
+    Err(state)
+}

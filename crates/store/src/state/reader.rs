@@ -1,0 +1,289 @@
+//! Reads cold messages from the state database and the blob files. All reads block.
+//!
+//! A reader does not consult the memtables or the cursors, so it may return messages that have been settled
+//! since the last checkpoint. A message's content never changes.
+
+use std::sync::Arc;
+
+use bbq_types::{Content, Sequence, StoredMessage, SubQueueId};
+use bytes::Bytes;
+use sled::IVec;
+use tokio::sync::oneshot;
+
+use super::{SharedStateDb, StateDb, chunk_info, corrupt};
+use crate::ReadError;
+use crate::encoding::Malformed;
+use crate::encoding::chunk::{self, ContentLocation, Decoded, Slot};
+use crate::encoding::rows::ChunkKey;
+use crate::error::catch_panic;
+
+/// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
+/// exists.
+#[derive(Clone, Debug)]
+pub struct Reader {
+    shared: Arc<SharedStateDb>,
+}
+
+/// Holds the state database for the duration of one read.
+struct ReadTransaction {
+    state: Arc<StateDb>,
+}
+
+impl Reader {
+    pub(crate) fn new(shared: Arc<SharedStateDb>) -> Self {
+        Self { shared }
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&ReadTransaction) -> Result<T, ReadError>) -> Result<T, ReadError> {
+        let transaction = ReadTransaction { state: self.shared.get()? };
+        catch_panic(|| read(&transaction))
+    }
+
+    /// Runs `job` on a blocking thread. It runs even if the returned future is dropped.
+    pub fn spawn_blocking<T: Send + 'static>(
+        self,
+        job: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> impl Future<Output = Result<T, String>> + Send {
+        let (done, outcome) = oneshot::channel();
+        let threads = Arc::clone(&self.shared.threads);
+        // The caller may have dropped the future.
+        let handle = threads.spawn_blocking(Box::new(move || _ = done.send(job(&self))));
+        async move {
+            handle.await?;
+            outcome.await.map_err(|_| "the blocking read ended without a result".to_owned())
+        }
+    }
+
+    /// Reads a sub-queue's messages in `from..until`, up to `messages_max` messages and `bytes_max` bytes of
+    /// content. The first message is returned whatever its size. `until` must not exceed
+    /// [`Store::cold_end`](crate::Store::cold_end).
+    ///
+    /// # Errors
+    /// Fails if the data is unreadable or corrupt.
+    pub fn scan(
+        &self,
+        sub_queue: impl Into<SubQueueId>,
+        (from, until): (Sequence, Sequence),
+        messages_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredMessage>, ReadError> {
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.scan(sub_queue, (from, until), messages_max, bytes_max))
+    }
+
+    /// Like [`Reader::scan`], but returns only each message's sequence and size.
+    ///
+    /// # Errors
+    /// Fails if the data is unreadable or corrupt.
+    pub fn scan_sizes(
+        &self,
+        sub_queue: impl Into<SubQueueId>,
+        (from, until): (Sequence, Sequence),
+        messages_max: usize,
+    ) -> Result<Vec<(Sequence, u32)>, ReadError> {
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.scan_sizes(sub_queue, (from, until), messages_max))
+    }
+
+    /// Reads the messages with the given sequences, with `None` for each that is not stored. Fastest if
+    /// `sequences` ascends.
+    ///
+    /// # Errors
+    /// Fails if the data is unreadable or corrupt.
+    pub fn get_many(
+        &self,
+        sub_queue: impl Into<SubQueueId>,
+        sequences: &[Sequence],
+    ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
+        let sub_queue = sub_queue.into();
+        self.read(|state| state.get_many(sub_queue, sequences))
+    }
+}
+
+impl ReadTransaction {
+    fn scan(
+        &self,
+        sub_queue: SubQueueId,
+        (from, until): (Sequence, Sequence),
+        messages_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredMessage>, ReadError> {
+        let (mut found, mut bytes, mut next) = (Vec::new(), 0, from);
+        while let Some((key, value)) = self.chunk_from(sub_queue, next, until)? {
+            let decoded = decode(key, &value)?;
+            let slots = &decoded.slots;
+            let begin = slots.partition_point(|slot| slot.sequence < next);
+            let selected = slots.iter().skip(begin).take_while(|slot| slot.sequence < until);
+            let selected = selected.take(messages_max - found.len()).take_while(|slot| {
+                let size = content_length(slot);
+                let fits = (bytes == 0 && found.is_empty()) || bytes + size <= bytes_max;
+                bytes += size;
+                fits
+            });
+            let end = begin + selected.count();
+            let Some(messages) = self.contents(key, decoded.data(&value), &slots[begin..end])? else { break };
+            found.extend(messages);
+            if end < slots.len() || found.len() >= messages_max {
+                break;
+            }
+            next = slots.last().map_or(next, |slot| slot.sequence).next();
+        }
+        Ok(found)
+    }
+
+    fn scan_sizes(
+        &self,
+        sub_queue: SubQueueId,
+        (from, until): (Sequence, Sequence),
+        messages_max: usize,
+    ) -> Result<Vec<(Sequence, u32)>, ReadError> {
+        let (mut found, mut next) = (Vec::new(), from);
+        while found.len() < messages_max
+            && let Some((key, value)) = self.chunk_from(sub_queue, next, until)?
+        {
+            let slots = decode(key, &value)?.slots;
+            let wanted = slots.iter().filter(|slot| (next..until).contains(&slot.sequence));
+            let size = |slot: &Slot| u32::try_from(content_length(slot)).unwrap_or(u32::MAX);
+            let fits = messages_max - found.len();
+            found.extend(wanted.take(fits).map(|slot| (slot.sequence, size(slot))));
+            next = slots.last().map_or(next, |slot| slot.sequence).next();
+        }
+        Ok(found)
+    }
+
+    /// The chunk that holds the first message in `from..until`.
+    fn chunk_from(
+        &self,
+        sub_queue: SubQueueId,
+        from: Sequence,
+        until: Sequence,
+    ) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
+        if from >= until {
+            return Ok(None);
+        }
+        if let Some((key, row)) = self.state.chunk_before(sub_queue, from)?
+            && chunk_info(key, &row)?.last >= from
+            && let Some(chunk) = self.load((key, row))?
+        {
+            return Ok(Some(chunk));
+        }
+        let mut rows = self.state.chunks_between(sub_queue, from, until);
+        rows.find_map(|row| row.and_then(|row| self.load(row)).transpose()).transpose()
+    }
+
+    /// Resolves a row to its chunk. Returns `None` if the chunk was removed concurrently.
+    fn load(&self, (key, row): (ChunkKey, IVec)) -> Result<Option<(ChunkKey, IVec)>, ReadError> {
+        Ok(self.state.value(&key.encode(), row)?.map(|value| (key, value)))
+    }
+
+    fn get_many(
+        &self,
+        sub_queue: SubQueueId,
+        sequences: &[Sequence],
+    ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
+        let mut chunk: Option<(ChunkKey, IVec, Decoded)> = None;
+        let mut found = Vec::with_capacity(sequences.len());
+        for &sequence in sequences {
+            let contains = |(key, _, decoded): &(ChunkKey, IVec, Decoded)| {
+                let last = decoded.slots.last().map_or(key.first, |slot| slot.sequence);
+                (key.first..=last).contains(&sequence)
+            };
+            if !chunk.as_ref().is_some_and(contains) {
+                let located =
+                    self.state.chunk_before(sub_queue, sequence)?.map_or(Ok(None), |row| self.load(row))?;
+                let decoded = |(key, value): (ChunkKey, IVec)| {
+                    let messages = decode(key, &value)?;
+                    Ok::<_, ReadError>((key, value, messages))
+                };
+                chunk = located.map(decoded).transpose()?;
+            }
+            let message = match &chunk {
+                Some((key, value, decoded)) => {
+                    let slots = &decoded.slots;
+                    let at = slots.binary_search_by_key(&sequence, |slot| slot.sequence);
+                    let slot = at.map_or(&[][..], |at| &slots[at..=at]);
+                    self.contents(*key, decoded.data(value), slot)?.and_then(|mut messages| messages.pop())
+                }
+                None => None,
+            };
+            found.push(message);
+        }
+        Ok(found)
+    }
+
+    /// Copies the messages of consecutive slots into one allocation. Returns `None` if the chunk was removed
+    /// concurrently.
+    fn contents(
+        &self,
+        key: ChunkKey,
+        data: &[u8],
+        slots: &[Slot],
+    ) -> Result<Option<Vec<StoredMessage>>, ReadError> {
+        let mut ranges = slots.iter().filter_map(|slot| match &slot.location {
+            ContentLocation::Inline(range) => Some(range),
+            ContentLocation::Parts { .. } => None,
+        });
+        let (begin, first_end) = ranges.next().map_or((0, 0), |range| (range.start, range.end));
+        let end = ranges.next_back().map_or(first_end, |range| range.end);
+        let shared = Bytes::copy_from_slice(&data[begin..end]);
+        let mut messages = Vec::with_capacity(slots.len());
+        for slot in slots {
+            let content = match &slot.location {
+                ContentLocation::Inline(range) => shared.slice(range.start - begin..range.end - begin),
+                ContentLocation::Parts { length, checksum, count } => {
+                    match self.join(key, *length, *checksum, *count)? {
+                        Some(content) => content,
+                        None => return Ok(None),
+                    }
+                }
+            };
+            let Slot { sequence, published_at, .. } = *slot;
+            messages.push(StoredMessage { sequence, published_at, content: Content(content) });
+        }
+        Ok(Some(messages))
+    }
+
+    fn join(
+        &self,
+        key: ChunkKey,
+        length: u64,
+        checksum: u64,
+        count: u16,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let mut parts = Vec::with_capacity(usize::from(count));
+        for part in 0..count {
+            match self.state.part(key, part)? {
+                Some(value) => parts.push(Bytes::from_owner(value)),
+                // Parts are never removed before their chunk, so this is corruption.
+                None if self.state.chunks.contains_key(key.encode())? => {
+                    return Err(corrupt("parts", key, Malformed("a part is missing")));
+                }
+                None => return Ok(None),
+            }
+        }
+        let joined = chunk::join_parts(&parts, length, checksum, key.first);
+        joined.map(Some).map_err(|malformed| corrupt("parts", key, malformed))
+    }
+}
+
+fn decode(key: ChunkKey, value: &[u8]) -> Result<Decoded, ReadError> {
+    chunk::decode(value, key.first).map_err(|malformed| corrupt("chunks", key, malformed))
+}
+
+fn content_length(slot: &Slot) -> usize {
+    match &slot.location {
+        ContentLocation::Inline(range) => range.len(),
+        ContentLocation::Parts { length, .. } => crate::encoding::to_usize(*length),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_is_send_sync_and_clone() {
+        fn check<T: Send + Sync + Clone>() {}
+        check::<Reader>();
+    }
+}

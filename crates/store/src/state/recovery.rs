@@ -1,0 +1,179 @@
+//! Loads the last checkpoint, at startup and on a rollback.
+//!
+//! An interrupted checkpoint leaves orphans: chunks written ahead of a transaction that never committed. They
+//! lie at or after their queue's next sequence, or belong to no queue, and must be removed because their
+//! sequences will be reused. Live chunks are not read, so the size of the backlog does not affect startup
+//! time.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bbq_types::{
+    Binding, BindingKey, DeduplicationId, DeliveryState, EngineRecord, LogId, Producer, ProducerName,
+    QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, Timestamp, TopicName, Transaction,
+};
+
+use super::sweep::{Sweep, load_sweeps};
+use super::{DRAIN_ROWS, StateDb, checksums, chunk_info, chunk_key, corrupt, deduplication};
+use crate::ReadError;
+use crate::encoding::record::{self, DeliveryStates};
+use crate::encoding::rows::{self, ChunkKey};
+use crate::encoding::{Malformed, producer, to_u64, topic, transaction};
+use crate::env::tree::Tree;
+
+/// A deduplication id with its message's queue and sequence, and the time of publishing.
+pub type DeduplicationEntry = (QueueId, Sequence, DeduplicationId, Timestamp);
+
+/// The state in a checkpoint, from which the engine is rebuilt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The last entry that it covers, or zero before the first checkpoint.
+    pub applied: LogId,
+    pub engine: EngineRecord,
+    /// All queues, by id.
+    pub queues: Vec<QueueRecord>,
+    /// The delivery states of all tracked messages, ordered by queue and sequence.
+    pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
+    /// All topics, by name, with the time when each was created.
+    pub topics: Vec<(TopicName, Timestamp)>,
+    pub bindings: Vec<(BindingKey, Binding)>,
+    /// The transactions whose results are retained for retries.
+    pub transactions: Vec<(u64, Transaction)>,
+    /// The producers whose request results are retained for retries.
+    pub producers: Vec<(ProducerName, Producer)>,
+    /// The unexpired deduplication ids, ordered by queue and sequence.
+    pub deduplication_ids: Vec<DeduplicationEntry>,
+}
+
+/// A reloaded checkpoint, as delivered by `StoreEvent::RolledBack`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovered {
+    pub snapshot: Snapshot,
+    /// See `Store::cold_end`.
+    pub(crate) cold: BTreeMap<SubQueueId, Sequence>,
+}
+
+/// Loads the checkpoint and removes orphans. Also returns the pending sweeps.
+pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadError> {
+    let snapshot = snapshot(state)?;
+    state.blobs.verify_complete(&state.meta)?;
+    let (_, sweeps) = remove_orphans(state, &snapshot.queues)?;
+    let cold = cold_ends(state, &snapshot.queues)?;
+    Ok((Recovered { snapshot, cold }, sweeps))
+}
+
+/// Loads and verifies the checkpoint, without touching chunks.
+pub(crate) fn snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
+    let (applied, engine) = state.applied()?;
+    let queues = state.queue_records()?;
+    let ids = deduplication::load(state, &queues)?;
+    checksums::verify(state, &queues, &ids.checksums)?;
+    let mut tracked = Vec::new();
+    for row in &state.records {
+        let (key, value) = row?;
+        let key = chunk_key(&key)?;
+        // A sweep removes the records of a deleted queue later.
+        if queues.binary_search_by_key(&key.sub_queue.queue, |queue| queue.id).is_err() {
+            continue;
+        }
+        let mut states = DeliveryStates::new();
+        record::decode(&value, key, &mut states).map_err(|malformed| corrupt("records", key, malformed))?;
+        tracked.extend(
+            states
+                .into_iter()
+                .map(|(sequence, delivery_state)| (key.sub_queue.queue, sequence, delivery_state)),
+        );
+    }
+    let ids = ids.remove_orphans(state)?;
+    let topics = decode_rows(&state.topics, "topics", topic::decode_topic)?;
+    let bindings = decode_rows(&state.bindings, "bindings", topic::decode_binding)?;
+    let transactions = decode_rows(&state.transactions, "transactions", transaction::decode)?;
+    let producers = producer::join_pages(decode_rows(&state.producers, "producers", producer::decode_page)?)
+        .map_err(|malformed| ReadError::State(format!("producers: {malformed}")))?;
+    Ok(Snapshot {
+        applied,
+        engine,
+        queues,
+        tracked,
+        topics,
+        bindings,
+        transactions,
+        producers,
+        deduplication_ids: ids,
+    })
+}
+
+/// Decodes all rows of a tree.
+fn decode_rows<T>(
+    tree: &Tree,
+    name: &str,
+    decode: impl Fn(&[u8], &[u8]) -> Result<T, Malformed>,
+) -> Result<Vec<T>, ReadError> {
+    let row = |row: Result<(sled::IVec, sled::IVec), sled::Error>| {
+        let (key, value) = row?;
+        decode(&key, &value).map_err(|malformed| ReadError::State(format!("{name}: {malformed}")))
+    };
+    tree.iter().map(row).collect()
+}
+
+/// Removes orphaned chunks and parts. Returns the number of rows removed and the pending sweeps.
+fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<(u64, Vec<Sweep>), ReadError> {
+    let sweeps = load_sweeps(state)?;
+    let mut removed = 0;
+    for tree in [&state.chunks, &state.parts] {
+        let mut from = Vec::new();
+        while let Some(row) = tree.range(from.clone()..).next() {
+            let sub_queue = chunk_key(&row?.0)?.sub_queue;
+            let queue = sub_queue.queue;
+            let known =
+                queues.binary_search_by_key(&queue, |record| record.id).map(|at| queues[at].next_sequence);
+            let orphans = match known {
+                Ok(next) => Some(next),
+                Err(_) if sweeps.iter().any(|sweep| sweep.is_all_of(queue)) => None,
+                Err(_) => Some(Sequence(0)),
+            };
+            if let Some(orphans) = orphans {
+                removed += remove_from(state, tree, sub_queue, orphans)?;
+            }
+            from = rows::end_key(sub_queue).to_vec();
+        }
+    }
+    Ok((removed, sweeps))
+}
+
+fn remove_from(
+    state: &StateDb,
+    tree: &Tree,
+    sub_queue: SubQueueId,
+    from: Sequence,
+) -> Result<u64, ReadError> {
+    let start = ChunkKey::new(sub_queue, from).encode().to_vec();
+    let end = ChunkKey::new(sub_queue, Sequence(u64::MAX)).part(u16::MAX).to_vec();
+    let mut removed = 0;
+    loop {
+        let range = (Bound::Included(start.clone()), Bound::Included(end.clone()));
+        let keys = tree.range(range).keys().take(DRAIN_ROWS).collect::<Result<Vec<_>, _>>()?;
+        if keys.is_empty() {
+            return Ok(removed);
+        }
+        removed += to_u64(keys.len());
+        for key in keys {
+            state.remove(tree, &key)?;
+        }
+        state.drain()?;
+    }
+}
+
+/// For each sub-queue that has chunks, the sequence after its last stored message.
+fn cold_ends(state: &StateDb, queues: &[QueueRecord]) -> Result<BTreeMap<SubQueueId, Sequence>, ReadError> {
+    let mut ends = BTreeMap::new();
+    for queue in queues {
+        for sub_queue in SubQueue::all() {
+            let sub_queue = SubQueueId::new(queue.id, sub_queue);
+            if let Some((key, value)) = state.chunk_before(sub_queue, Sequence(u64::MAX))? {
+                ends.insert(sub_queue, chunk_info(key, &value)?.last.next());
+            }
+        }
+    }
+    Ok(ends)
+}

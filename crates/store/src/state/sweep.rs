@@ -1,0 +1,135 @@
+//! Sweeps: incremental background removal of large numbers of dead chunks, resumed after a restart.
+//!
+//! A sweep covers a range of a sub-queue before its cursor and skips chunks that have a delivery record, so
+//! it is idempotent and safe at any time. A sweep of a whole queue follows the queue's deletion.
+//!
+//! Invariant: a sweep's row in the `sweeps` tree is removed only after its removals are durable.
+
+use bbq_types::{QueueId, Sequence, SubQueueId};
+use sled::transaction::TransactionError;
+
+use super::{ChunkInfo, DRAIN_ROWS, StateDb, chunk_info};
+use crate::ReadError;
+use crate::encoding::rows::{self, ChunkKey};
+use crate::env::tree;
+
+const END: Sequence = Sequence(u64::MAX);
+
+/// A range of a sub-queue to remove. If `until` is `END`, the whole queue is removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Sweep {
+    sub_queue: SubQueueId,
+    from: Sequence,
+    until: Sequence,
+    /// Where the next step resumes. Not persisted.
+    at: Sequence,
+}
+
+impl Sweep {
+    pub(crate) fn new(sub_queue: SubQueueId, from: Sequence, until: Sequence) -> Self {
+        Self { sub_queue, from, until, at: from }
+    }
+
+    pub(crate) fn all_of(queue: QueueId) -> Self {
+        Self::new(queue.into(), Sequence(0), END)
+    }
+
+    pub(crate) fn is_all_of(&self, queue: QueueId) -> bool {
+        self.sub_queue.queue == queue && self.until == END
+    }
+
+    /// Its row in the `sweeps` tree.
+    pub(crate) fn row(&self) -> (Vec<u8>, Vec<u8>) {
+        (rows::sweep_key(self.sub_queue, self.from).to_vec(), rows::encode_until(self.until).to_vec())
+    }
+}
+
+/// Loads the pending sweeps.
+pub(crate) fn load_sweeps(state: &StateDb) -> Result<Vec<Sweep>, ReadError> {
+    let mut sweeps = Vec::new();
+    for row in &state.sweeps {
+        let (key, value) = row?;
+        let damaged = |malformed| ReadError::State(format!("sweeps: {malformed}"));
+        let (sub_queue, from) = rows::decode_sweep_key(&key).map_err(damaged)?;
+        sweeps.push(Sweep::new(sub_queue, from, rows::decode_until(&value).map_err(damaged)?));
+    }
+    Ok(sweeps)
+}
+
+/// Adds a sweep. One with the same key is extended instead, because they would share a row.
+pub(crate) fn add(sweeps: &mut Vec<Sweep>, new: Sweep) {
+    match sweeps.iter_mut().find(|sweep| (sweep.sub_queue, sweep.from) == (new.sub_queue, new.from)) {
+        Some(known) => *known = Sweep::new(new.sub_queue, new.from, known.until.max(new.until)),
+        None => sweeps.push(new),
+    }
+}
+
+/// Adds one sweep per sub-queue to cover `dead`, which must be sorted by key.
+pub(crate) fn add_covering(sweeps: &mut Vec<Sweep>, dead: &[ChunkInfo]) {
+    for chunks in dead.chunk_by(|a, b| a.key.sub_queue == b.key.sub_queue) {
+        if let (Some(first), Some(last)) = (chunks.first(), chunks.last()) {
+            add(sweeps, Sweep::new(first.key.sub_queue, first.key.first, last.last.next()));
+        }
+    }
+}
+
+/// Removes a batch of chunks. Returns true once the sweep is complete and durable.
+pub(crate) fn step(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
+    let more = if sweep.until == END {
+        step_queue(state, sweep.sub_queue.queue)?
+    } else {
+        step_range(state, sweep)?
+    };
+    if more {
+        return Ok(false);
+    }
+    state.persist()?;
+    state.sweeps.remove(sweep.row().0)?;
+    Ok(true)
+}
+
+fn step_range(state: &StateDb, sweep: &mut Sweep) -> Result<bool, ReadError> {
+    let mut rows = 0;
+    for row in state.chunks_between(sweep.sub_queue, sweep.at, sweep.until) {
+        let (key, value) = row?;
+        let chunk = chunk_info(key, &value)?;
+        sweep.at = key.first.next();
+        if chunk.last < sweep.until && !state.records.contains_key(key.encode())? {
+            remove(state, chunk)?;
+            rows += 1 + usize::from(chunk.parts);
+        }
+        if rows >= DRAIN_ROWS {
+            state.drain()?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Removes a chunk and its parts atomically, because no sweep would find parts without a chunk.
+fn remove(state: &StateDb, chunk: ChunkInfo) -> Result<(), ReadError> {
+    if chunk.parts == 0 {
+        return state.remove(&state.chunks, &chunk.key.encode());
+    }
+    let removed = tree::transaction([&state.chunks, &state.parts], |[chunks, parts]| {
+        state.remove_chunk([&chunks, &parts], chunk)
+    });
+    removed.map_err(|error: TransactionError<()>| ReadError::State(format!("sweeping: {error:?}")))
+}
+
+fn step_queue(state: &StateDb, queue: QueueId) -> Result<bool, ReadError> {
+    let start = ChunkKey::new(queue, Sequence(0)).encode().to_vec();
+    let end = [&queue.0.to_be_bytes()[..], &[u8::MAX]].concat();
+    for tree in [&state.chunks, &state.records, &state.parts] {
+        let keys: Vec<_> =
+            tree.range(start.clone()..=end.clone()).keys().take(DRAIN_ROWS).collect::<Result<_, _>>()?;
+        if !keys.is_empty() {
+            for key in keys {
+                state.remove(tree, &key)?;
+            }
+            state.drain()?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

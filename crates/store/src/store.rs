@@ -1,0 +1,520 @@
+//! `Store`, the owner's handle to the message state, and the functions that open a data directory.
+//!
+//! `Store` holds the memtables and decides when a checkpoint is due and when clients must wait. It never
+//! applies entries itself: the caller applies them to the engine and passes the changes to `Store::apply`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bbq_types::{
+    Change, DirtyRecords, EngineRecord, LogId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::Instant;
+
+use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
+use crate::encoding::to_u64;
+use crate::env::{Disk, Env, OsEnv};
+use crate::error::{self, Context};
+use crate::memtable::{Found, Memtable, drop_in_background};
+use crate::state::recovery::{self, Recovered};
+use crate::state::{SharedStateDb, StateDb, compaction};
+use crate::{
+    BackupRequest, Compacted, DiskSpace, Journal, OpenError, Reader, Replay, Snapshot, StoreEvent,
+    StoreOptions, directory, journal, space,
+};
+
+/// The message state: the last checkpoint plus the memtables. It has a single owner, and no method blocks.
+///
+/// Dropping it waits for a running checkpoint, which may be waiting for the journal, so drop the [`Journal`]
+/// first.
+#[derive(Debug)]
+pub struct Store {
+    progress: journal::Progress,
+    checkpointer: Checkpointer,
+    space: space::SpaceTracker,
+    pub(crate) shared: Arc<SharedStateDb>,
+    compacted: Option<Compacted>,
+    options: StoreOptions,
+    active: Memtable,
+    /// The memtable that the running checkpoint is flushing, and when it started.
+    frozen: Option<(Arc<Memtable>, Instant)>,
+    /// The number of pending rollbacks.
+    pending_rollbacks: u32,
+    /// For each sub-queue with messages in the state database, the sequence after the last of them.
+    cold: BTreeMap<SubQueueId, Sequence>,
+    /// A backup to start after the next checkpoint.
+    backup_request: Option<BackupRequest>,
+    growth: JournalGrowth,
+}
+
+/// The result of [`Store::lookup`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The message is in a memtable.
+    Hot(StoredMessage),
+    /// The message was settled, purged or deleted.
+    Gone,
+    /// The message is in the state database if it exists. Fetch it with a [`Reader`].
+    Cold,
+}
+
+/// Which operations must wait until a checkpoint has freed memory. Acks and nacks never wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pressure {
+    None,
+    /// Publishes wait.
+    Publishers,
+    /// Publishes and new leases wait.
+    Leases,
+}
+
+impl Store {
+    /// Accounts for an entry of `bytes` bytes that was appended to the journal.
+    pub fn record_append(&mut self, bytes: u64) {
+        self.growth.record_append(bytes);
+        self.space.record_write(bytes);
+    }
+
+    /// Records the changes that applying an entry made to messages.
+    pub fn apply(&mut self, changes: impl IntoIterator<Item = Change>) {
+        for change in changes {
+            self.growth.record_change(&change);
+            self.active.apply(change);
+        }
+    }
+
+    /// Looks a message up in the memtables.
+    #[must_use]
+    pub fn lookup(&self, sub_queue: impl Into<SubQueueId>, sequence: Sequence) -> Lookup {
+        let sub_queue = sub_queue.into();
+        let memtables = [Some(&self.active), self.frozen_memtable()];
+        for memtable in memtables.into_iter().flatten() {
+            match memtable.find(sub_queue, sequence) {
+                Found::Present(message) => return Lookup::Hot(message),
+                Found::Gone => return Lookup::Gone,
+                Found::Unknown => {}
+            }
+        }
+        Lookup::Cold
+    }
+
+    /// The sequence after the last message of a sub-queue that a checkpoint has stored, or 0 if there is
+    /// none.
+    #[must_use]
+    pub fn cold_end(&self, sub_queue: SubQueueId) -> Sequence {
+        self.cold.get(&sub_queue).copied().unwrap_or_default()
+    }
+
+    /// The sub-queue's messages in the memtables, in order, starting at `from`.
+    pub fn hot_from(&self, sub_queue: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+        let frozen = self
+            .frozen_memtable()
+            .into_iter()
+            .flat_map(move |memtable| memtable.messages_from(sub_queue, from));
+        // No filtering is needed: the active memtable only removes frozen messages before the cursor, and
+        // callers start at or after it.
+        frozen.chain(self.active.messages_from(sub_queue, from))
+    }
+
+    /// A handle for reading cold messages on a blocking thread.
+    #[must_use]
+    pub fn reader(&self) -> Reader {
+        Reader::new(Arc::clone(&self.shared))
+    }
+
+    /// Whether a size threshold or a backup request calls for a checkpoint now. The owner also starts one
+    /// every [`StoreOptions::checkpoint_interval_ms`] if anything has changed.
+    #[must_use]
+    pub fn checkpoint_due(&self) -> bool {
+        let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
+        let disk = (self.space.free(), self.space.journal_max());
+        !self.checkpoint_running()
+            && (self.backup_request.is_some()
+                || !self.active.is_empty() && self.space.needs_checkpoint(self.memtable_bytes())
+                || self.growth.is_due(&self.options, self.active.bytes(), disk)
+                || self.active.tracked() >= memtable_tracked_max
+                || self.active.bytes() >= memtable_publish_bytes_max / 4)
+    }
+
+    /// Requests a backup of the next checkpoint, which becomes due immediately. Replaces an earlier request
+    /// whose checkpoint has not started.
+    pub fn request_backup(&mut self, request: BackupRequest) {
+        self.backup_request = Some(request);
+    }
+
+    /// Starts a backup of the last completed checkpoint. Works even while the next one waits for a commit.
+    pub fn back_up_last_checkpoint(&mut self, request: BackupRequest) {
+        self.checkpointer.back_up(request);
+    }
+
+    /// Whether a backup is waiting for the next checkpoint.
+    #[must_use]
+    pub fn backup_requested(&self) -> bool {
+        self.backup_request.is_some()
+    }
+
+    /// Whether a checkpoint or a rollback is in progress.
+    #[must_use]
+    pub fn checkpoint_running(&self) -> bool {
+        self.frozen.is_some() || self.pending_rollbacks > 0
+    }
+
+    /// Discards everything since the last checkpoint, after a journal truncation. Once
+    /// [`StoreEvent::RolledBack`] arrives, the caller replays the remaining entries. A running checkpoint is
+    /// abandoned unless it was already past its wait for the journal.
+    pub fn roll_back(&mut self) {
+        drop_in_background(std::mem::take(&mut self.active));
+        drop_in_background(self.frozen.take());
+        (self.growth, self.backup_request) = (JournalGrowth::default(), None);
+        self.pending_rollbacks += 1;
+        self.checkpointer.roll_back();
+    }
+
+    /// Whether a rollback is in progress.
+    #[must_use]
+    pub fn is_rolling_back(&self) -> bool {
+        self.pending_rollbacks > 0
+    }
+
+    /// How long the running checkpoint has taken so far. After minutes it is presumably stuck on a failed
+    /// disk or a sled deadlock; the owner should then exit the process without dropping the store.
+    #[must_use]
+    pub fn checkpoint_running_for(&self) -> Option<Duration> {
+        self.frozen.as_ref().map(|(_, started)| started.elapsed())
+    }
+
+    fn frozen_memtable(&self) -> Option<&Memtable> {
+        self.frozen.as_ref().map(|(memtable, _)| &**memtable)
+    }
+
+    /// Freezes the memtable and starts a checkpoint of the state after entry `applied`. `dirty` holds
+    /// everything except messages that changed since the previous checkpoint; deleted queues come from
+    /// `Change::Deleted`.
+    ///
+    /// # Panics
+    /// If a checkpoint is already running.
+    pub fn begin_checkpoint(&mut self, applied: LogId, engine: EngineRecord, dirty: DirtyRecords) {
+        assert!(!self.checkpoint_running(), "one checkpoint at a time");
+        let memtable = Arc::new(std::mem::take(&mut self.active));
+        self.frozen = Some((memtable.clone(), Instant::now()));
+        self.growth.freeze();
+        let (truncations, backup) = (self.progress.truncations(), self.backup_request.take());
+        self.checkpointer.begin(CheckpointJob { applied, truncations, engine, memtable, dirty, backup });
+    }
+
+    /// Processes an event from a background thread.
+    pub fn handle(&mut self, event: &StoreEvent) {
+        match event {
+            StoreEvent::Checkpointed { bytes, .. } => {
+                self.space.record_write(bytes.saturating_mul(2));
+                if let Some((memtable, _)) = self.frozen.take() {
+                    self.finish_flush(&memtable);
+                    drop_in_background(memtable);
+                }
+                self.growth.finish_flush();
+            }
+            // `roll_back` has already cleared the memtables.
+            StoreEvent::RolledBack(recovered) => {
+                self.cold.clone_from(&recovered.cold);
+                self.pending_rollbacks = self.pending_rollbacks.saturating_sub(1);
+            }
+            StoreEvent::DiskChecked(check) => self.space.record_check(*check),
+            StoreEvent::Written { .. }
+            | StoreEvent::Durable { .. }
+            | StoreEvent::Truncated { .. }
+            | StoreEvent::Failed { .. }
+            | StoreEvent::Compacted(_) => {}
+        }
+    }
+
+    /// Updates `cold` for a memtable that a checkpoint has flushed.
+    fn finish_flush(&mut self, memtable: &Memtable) {
+        for queue in &memtable.deleted {
+            for sub_queue in SubQueue::all() {
+                self.cold.remove(&SubQueueId::new(*queue, sub_queue));
+            }
+        }
+        for (&sub_queue, changes) in &memtable.sub_queues {
+            if let Some(last) = changes.stored_last {
+                self.cold.insert(sub_queue, last.next());
+            }
+        }
+    }
+
+    /// The current backpressure, based on the size of the memtables.
+    #[must_use]
+    pub fn pressure(&self) -> Pressure {
+        let bytes = self.memtable_bytes();
+        if bytes > self.options.memtable_lease_bytes_max || self.tracked() > self.tracked_limit() {
+            Pressure::Leases
+        } else if bytes > self.options.memtable_publish_bytes_max {
+            Pressure::Publishers
+        } else {
+            Pressure::None
+        }
+    }
+
+    /// Whether `queue` may lease messages now. Above the tracked-message threshold, a queue must wait if it
+    /// accounts for more than three times the remaining budget, which leaves some for other queues.
+    #[must_use]
+    pub fn may_lease(&self, queue: QueueId) -> bool {
+        let tracked = self.tracked();
+        if tracked <= self.options.memtable_tracked_max {
+            return true;
+        }
+        let queue_share = self.active.tracked_of(queue)
+            + self.frozen_memtable().map_or(0, |memtable| memtable.tracked_of(queue));
+        queue_share / 3 <= self.tracked_limit().saturating_sub(tracked)
+    }
+
+    /// The number of messages whose delivery state changed since the last completed checkpoint.
+    fn tracked(&self) -> u64 {
+        self.active.tracked() + self.frozen_memtable().map_or(0, Memtable::tracked)
+    }
+
+    fn tracked_limit(&self) -> u64 {
+        self.options.memtable_tracked_max.saturating_mul(2)
+    }
+
+    /// Whether background work should pause until a checkpoint finishes, leaving the remaining budget to
+    /// clients.
+    #[must_use]
+    pub fn is_checkpoint_lagging(&self) -> bool {
+        let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
+        self.memtable_bytes() > memtable_publish_bytes_max
+            || self.tracked() > memtable_tracked_max.saturating_add(memtable_tracked_max / 2)
+    }
+
+    /// Whether the disk has enough space for more messages.
+    #[must_use]
+    pub fn disk_space(&self) -> DiskSpace {
+        self.space.status(self.memtable_bytes())
+    }
+
+    /// Requests a free-space check if recent writes may have reached the reserve. Call it after each entry.
+    pub fn check_disk_if_due(&mut self) {
+        self.space.check_if_due();
+    }
+
+    /// The free bytes on the disk at the last check.
+    #[must_use]
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.space.free()
+    }
+
+    /// The bytes of journal that a restart would replay.
+    #[must_use]
+    pub fn journal_bytes(&self) -> u64 {
+        self.growth.bytes()
+    }
+
+    /// The approximate memory usage of both memtables.
+    #[must_use]
+    pub fn memtable_bytes(&self) -> u64 {
+        self.active.bytes() + self.frozen_memtable().map_or(0, Memtable::bytes)
+    }
+
+    /// The result of the compaction at startup, if there was one.
+    #[must_use]
+    pub fn compacted(&self) -> Option<Compacted> {
+        self.compacted
+    }
+
+    #[must_use]
+    pub fn options(&self) -> &StoreOptions {
+        &self.options
+    }
+}
+
+/// The mean message size from which messages count as large.
+const LARGE_BYTES: u64 = 16 << 10;
+/// With large, mostly acked messages, the journal may grow this many times larger before a checkpoint.
+/// Otherwise checkpoints would be so frequent that every message is flushed before it can be acked.
+const LARGE_MESSAGE_FACTOR: u64 = 8;
+/// The larger threshold is capped at the free disk space divided by this.
+const FREE_SPACE_DIVISOR: u64 = 8;
+
+/// Tracks how much of the journal no checkpoint covers yet, to decide when the next one is due.
+#[derive(Debug, Default)]
+pub(crate) struct JournalGrowth {
+    bytes: u64,
+    messages: u64,
+    /// The journal bytes that the running checkpoint will cover.
+    frozen: u64,
+}
+
+impl JournalGrowth {
+    pub(crate) fn new(bytes: u64) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
+    pub(crate) fn record_append(&mut self, bytes: u64) {
+        self.bytes += bytes;
+    }
+
+    pub(crate) fn record_change(&mut self, change: &Change) {
+        if let Change::Stored { messages, .. } = change {
+            self.messages += to_u64(messages.len());
+        }
+    }
+
+    /// Whether anything was appended since the last checkpoint started.
+    pub(crate) fn has_new_entries(&self) -> bool {
+        self.bytes > 0
+    }
+
+    /// Whether the journal has grown enough for a checkpoint. `live_bytes` is the size of the active
+    /// memtable, `free` the free disk space, and `max_bytes` an overriding limit on the journal size.
+    pub(crate) fn is_due(
+        &self,
+        options: &StoreOptions,
+        live_bytes: u64,
+        (free, max_bytes): (u64, u64),
+    ) -> bool {
+        let threshold = options.checkpoint_journal_bytes;
+        let is_large = self.bytes / self.messages.max(1) >= LARGE_BYTES;
+        let large_threshold =
+            threshold.saturating_mul(LARGE_MESSAGE_FACTOR).min(free / FREE_SPACE_DIVISOR).max(threshold);
+        // Wait only if the checkpoint stays small, because another process may fill the disk meanwhile.
+        let use_large_threshold = is_large && live_bytes < threshold;
+        self.bytes >= if use_large_threshold { large_threshold } else { threshold }.min(max_bytes)
+    }
+
+    pub(crate) fn freeze(&mut self) {
+        *self = Self { frozen: self.bytes, ..Self::default() };
+    }
+
+    pub(crate) fn finish_flush(&mut self) {
+        self.frozen = 0;
+    }
+
+    /// Journal bytes after the last completed checkpoint.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes + self.frozen
+    }
+}
+
+/// The result of opening a data directory.
+#[derive(Debug)]
+pub struct Opened {
+    pub journal: Journal,
+    pub store: Store,
+    /// The state in the last checkpoint.
+    pub snapshot: Snapshot,
+    /// The entries after the checkpoint. Apply them all, passing the changes to [`Store::apply`], before
+    /// appending.
+    pub replay: Replay,
+    /// Events from the store's background threads.
+    pub events: UnboundedReceiver<StoreEvent>,
+}
+
+/// Opens a data directory, creating it if necessary. Blocking.
+///
+/// # Errors
+/// See [`OpenError`].
+pub fn open(path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
+    open_with_disk(Arc::new(OsEnv), path, options)
+}
+
+/// Like [`open`], but routes the journal and blob file operations through `disk`, for fault injection.
+pub fn open_with_disk(disk: Arc<dyn Disk>, path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
+    options.validate()?;
+    let directory = directory::Directory::open(Arc::clone(&disk), path, options.sled_segment_bytes)?;
+    let journal = directory.journal();
+    let (state, compacted) = compaction::at_startup(StateDb::open(directory, options)?, options)?;
+    let mut opened = open_state(state, (disk, journal), options)?;
+    opened.store.compacted = compacted;
+    Ok(opened)
+}
+
+/// Creates the data directory if necessary and verifies that this process can lock it. Blocking.
+pub fn init_directory(path: &Path, options: &StoreOptions) -> Result<(), OpenError> {
+    options.validate()?;
+    directory::Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes).map(drop)
+}
+
+/// Whether the data directory belongs to a cluster node. Blocking.
+#[must_use]
+pub fn has_cluster_config(path: &Path) -> bool {
+    journal::raft_state::has_cluster_config(&OsEnv, &path.join("journal")).unwrap_or(false)
+}
+
+/// Like [`open`], but in a custom environment.
+pub fn open_with_env(env: &Env, options: &StoreOptions) -> Result<Opened, OpenError> {
+    options.validate()?;
+    open_state(StateDb::with_env(env)?, (Arc::clone(&env.disk), env.journal.clone()), options)
+}
+
+fn open_state(
+    state: StateDb,
+    (disk, journal): (Arc<dyn Disk>, PathBuf),
+    options: &StoreOptions,
+) -> Result<Opened, OpenError> {
+    let state = Arc::new(state);
+    let recovered =
+        error::catch_panic(|| recovery::recover(&state)).map_err(|error| state.open_error(&error))?;
+    let (Recovered { snapshot, cold }, sweeps) = recovered;
+    let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)));
+    let (sender, events) = unbounded_channel();
+    let env = (&disk, &shared.threads);
+    let opened = journal::open(env, &journal, options, snapshot.applied, sender.clone())?;
+    let journal::OpenedJournal { journal: log, replay, bytes } = opened;
+    let progress = log.progress.clone();
+    let path = state.path().to_owned();
+    let root = state.directory().map(|directory| directory.root().to_owned());
+    // A custom environment has no spare file.
+    let spare = root.as_ref().map(|root| root.join(space::SPARE_FILE));
+    let paths = (root.as_deref().unwrap_or(&journal), spare.as_deref());
+    let space =
+        space::SpaceTracker::open((Arc::clone(&disk), &shared.threads), paths, options, sender.clone())
+            .context("start the disk monitor thread for", &path)?;
+    let recycler = SegmentRecycler::new(disk, journal, &log);
+    let checkpointer =
+        Checkpointer::start(state, &shared, recycler, (sweeps, options), progress.clone(), sender)
+            .context("start the checkpoint thread for", &path)?;
+    let store = Store {
+        progress,
+        checkpointer,
+        space,
+        shared,
+        compacted: None,
+        options: options.clone(),
+        active: Memtable::default(),
+        frozen: None,
+        pending_rollbacks: 0,
+        cold,
+        backup_request: None,
+        growth: JournalGrowth::new(bytes),
+    };
+    Ok(Opened { journal: log, store, snapshot, replay, events })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_threshold_is_higher_for_large_messages() {
+        let options = StoreOptions::default();
+        let due_after = |size: u64, live_bytes: u64, free: u64| {
+            let mut growth = JournalGrowth::default();
+            while !growth.is_due(&options, live_bytes, (free, u64::MAX)) {
+                growth.record_append(size * 128);
+                growth.messages += 128;
+            }
+            growth.bytes().next_multiple_of(64 << 20)
+        };
+        assert_eq!(due_after(1 << 10, 0, u64::MAX), 64 << 20);
+        assert_eq!(due_after(64 << 10, 0, u64::MAX), 512 << 20);
+        assert_eq!(due_after(64 << 10, 64 << 20, u64::MAX), 64 << 20, "the messages are still live");
+        assert_eq!(due_after(64 << 10, 0, 1 << 30), 128 << 20);
+        assert_eq!(due_after(64 << 10, 0, 100 << 20), 64 << 20, "no extra delay on a small disk");
+        let mut full = JournalGrowth::new(1 << 20);
+        assert!(full.is_due(&options, 0, (0, 1 << 20)));
+        full.freeze();
+        assert!(!full.has_new_entries());
+    }
+}
