@@ -1,7 +1,7 @@
-//! Compiles `proto/` into server stubs and the descriptor set that reflection serves.
+//! Compiles `proto/` into the server stubs, and into the descriptor set for reflection.
 //!
-//! Where a message is only passed through, the server keeps it encoded: in the stubs, and only there, the fields
-//! named by `OPAQUE` are bytes. On the wire an embedded message and bytes are the same.
+//! The server stores and delivers messages without re-encoding them, so its stubs declare the fields in
+//! `OPAQUE` as `bytes`. That is wire-compatible, because an embedded message is encoded like a bytes field.
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -24,7 +24,7 @@ const OPAQUE: [(&str, &str); 3] =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    // Its files are in the binary.
+    // The web page's files are embedded in the binary.
     println!("cargo:rerun-if-changed=web");
     let out = PathBuf::from(env::var("OUT_DIR")?);
     println!("cargo:rerun-if-changed=src/service/autoscaler.proto");
@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("bbq.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .build_client(false)
-        .codec_path("crate::service::codec::BoundedCodec")
+        .codec_path("crate::service::validate::BoundedCodec")
         .bytes(".bbq.v1")
         .btree_map(".bbq.v1.Message.attributes")
         .compile_fds(opaque(descriptors))?;

@@ -1,10 +1,15 @@
-//! The one wrapper around the body of a request or a response.
+//! Wraps request and response bodies, so that layers can observe frames and tie guards to a call's lifetime.
+//!
+//! A streaming call outlives its response future, so anything that must last as long as the call (a permit,
+//! a timer, a span) has to move into the body.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use pin_project_lite::pin_project;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -15,9 +20,9 @@ struct Wrapped<F> {
     poll: F,
 }
 
-/// A body whose frames come from `poll`. To end early, `poll` puts an empty body in the place of `inner`.
+/// Returns a body whose frames come from `poll`. To end early, `poll` replaces `inner` with an empty body.
 ///
-/// Everything that `poll` owns is dropped with the body, after `inner`. An empty body drops it at once.
+/// The closure is dropped after `inner`, or immediately if `inner` is already empty.
 pub(crate) fn wrap(
     inner: Body,
     poll: impl FnMut(&mut Body, &mut Context<'_>) -> Polled + Send + Unpin + 'static,
@@ -29,22 +34,22 @@ pub(crate) fn poll(body: &mut Body, context: &mut Context<'_>) -> Polled {
     Pin::new(body).poll_frame(context)
 }
 
-/// A body that keeps `held` until its last frame, or until it is dropped.
-pub(crate) fn holding(inner: Body, held: impl Send + Unpin + 'static) -> Body {
-    let mut held = Some(held);
+/// Keeps `guard` alive until the body's last frame, or until the body is dropped.
+pub(crate) fn guard_until_end(inner: Body, guard: impl Send + Unpin + 'static) -> Body {
+    let mut guard = Some(guard);
     wrap(inner, move |inner, context| {
         let polled = poll(inner, context);
         if inner.is_end_stream() || matches!(polled, Poll::Ready(None | Some(Err(_)))) {
-            held.take();
+            guard.take();
         }
         polled
     })
 }
 
-/// A body that keeps `kept` until the transport drops it.
-pub(crate) fn keeping(inner: Body, kept: impl Send + Unpin + 'static) -> Body {
+/// Keeps `guard` alive until the transport drops the body, even after its last frame.
+pub(crate) fn keeping(inner: Body, guard: impl Send + Unpin + 'static) -> Body {
     wrap(inner, move |inner, context| {
-        let _kept = &kept;
+        let _guard = &guard;
         poll(inner, context)
     })
 }
@@ -64,5 +69,36 @@ impl<F: FnMut(&mut Body, &mut Context<'_>) -> Polled + Unpin> HttpBody for Wrapp
 
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
+    }
+}
+
+pin_project! {
+    /// A response future that keeps a guard, such as a permit, alive until the response ends or is dropped.
+    pub struct Guarded<F, T> {
+        #[pin]
+        future: F,
+        guard: Option<T>,
+    }
+}
+
+impl<F, T> Guarded<F, T> {
+    pub fn new(future: F, guard: Option<T>) -> Self {
+        Self { future, guard }
+    }
+}
+
+impl<F, T, E> Future for Guarded<F, T>
+where
+    F: Future<Output = Result<Response<Body>, E>>,
+    T: Send + Unpin + 'static,
+{
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        this.future.poll(context).map(|result| {
+            let Some(guard) = this.guard.take() else { return result };
+            result.map(|response| response.map(|inner| guard_until_end(inner, guard)))
+        })
     }
 }

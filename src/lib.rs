@@ -13,6 +13,7 @@ pub mod fuzzing;
 pub mod limits;
 pub mod middleware;
 pub mod raft;
+pub mod reason;
 pub mod server;
 pub mod service;
 pub mod telemetry;

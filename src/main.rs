@@ -1,7 +1,7 @@
-//! The `bbq` binary: parse, run, and say how it ended.
+//! The `bbq` binary.
 //!
-//! Exit code 0 is success, also when whoever read the output had enough; 1 is a failure, told in one line on standard
-//! error; 2 is a command line that makes no sense; 3 is a dry run that found something to change.
+//! Exit codes: 0 for success, including a closed output pipe; 1 for a failure, reported in one line on
+//! standard error; 2 for a usage error; 3 for a dry run that found changes.
 
 use std::io;
 use std::process::ExitCode;
@@ -11,12 +11,14 @@ use clap::Parser as _;
 use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
 
-/// The most threads for what blocks: reads of the state files, pieces of a backup, the token table, a command's files. What finds none
-/// waits in line, and no such job waits for another one, so a few are enough to get on. 16 reads at once keep a disk and the
-/// processors busy; without a bound, each queue whose backlog went cold could have a thread of its own, up to 512, and they last.
+/// The size of the blocking pool, which serves store reads, backups, token writes and CLI file I/O.
+///
+/// These jobs never wait for each other, so a small pool cannot deadlock, and 16 concurrent reads saturate a
+/// disk. With tokio's default, many queues with cold backlogs could start up to 512 threads.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// It gives memory back some seconds after it was freed. The system's own allocator keeps most of what was once needed.
+/// jemalloc returns freed memory to the OS within seconds, whereas the system allocator keeps most of its
+/// peak.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
@@ -24,10 +26,10 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return report(&anyhow::Error::new(error).context("the runtime can't start")),
+        Err(error) => return report(&anyhow::Error::new(error).context("cannot start the runtime")),
     };
     let outcome = runtime.block_on(cli.run());
-    // A read of standard input that nobody waits for any more must not hold the process.
+    // Do not wait for a blocked read of standard input.
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

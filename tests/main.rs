@@ -9,6 +9,7 @@ mod corpora;
 mod hostile;
 mod kills;
 mod links;
+mod migration_guide;
 mod powerloss;
 mod server;
 mod simulation;

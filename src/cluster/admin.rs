@@ -44,9 +44,9 @@ impl ClusterAdmin {
         if config.cluster_id != 0 {
             return self.update_address(&config).await;
         }
-        let failed = |error: &dyn std::fmt::Display| ClusterError::NotNow(error.to_string());
+        let failed = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         if !cluster.data_dir().join("ca.key").exists() {
-            return Err(ClusterError::NotNow(
+            return Err(ClusterError::NotReady(
                 "this server has no ca.key, so it cannot issue certificates for other nodes. If it was \
                  restored from a backup, copy ca.key from the old server. Otherwise move ca.pem, server.pem \
                  and server.key away, restart it, and give clients the new ca.pem"
@@ -71,7 +71,7 @@ impl ClusterAdmin {
                     tokio::task::spawn_blocking(move || membership.mark_initialized(&directory)).await;
                 marked.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
             }
-            Ok(Err(reason)) => Err(ClusterError::NotNow(reason)),
+            Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
             Err(_) => Err(ClusterError::Unavailable("the server is shutting down".into())),
         }
     }
@@ -79,7 +79,7 @@ impl ClusterAdmin {
     /// Updates the address of a cluster's only node, which may have moved since the cluster was created.
     async fn update_address(&self, config: &ClusterConfig) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        let address = cluster.context.address().map_err(|error| ClusterError::NotNow(error.to_string()))?;
+        let address = cluster.context.address().map_err(|error| ClusterError::NotReady(error.to_string()))?;
         match &config.nodes[..] {
             [node] if node.address != address => {
                 let node = raft::Node { id: node.id, address };
@@ -92,7 +92,7 @@ impl ClusterAdmin {
     async fn create_join_token(&self) -> Result<proto::InviteNodeResponse, ClusterError> {
         let cluster = &self.0;
         self.bootstrap().await?;
-        let failed = |error: &dyn std::fmt::Display| ClusterError::NotNow(error.to_string());
+        let failed = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         let (tokens, now) =
             (Arc::clone(&cluster.authenticator.table), std::time::SystemTime::UNIX_EPOCH + unix_time());
         let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };
@@ -140,20 +140,20 @@ impl ClusterAdmin {
         let _guard = cluster.joins.mutex.lock().await;
         let config = cluster.config();
         if config.cluster_id == 0 {
-            return Err(ClusterError::NotNow(
+            return Err(ClusterError::NotReady(
                 "this server is not in a cluster; `bbq cluster invite` creates one".into(),
             ));
         }
         if let Some(peer) = config.nodes.iter().find(|node| node.address == address) {
             let id = peer.id;
-            return Err(ClusterError::NotNow(format!(
+            return Err(ClusterError::NotReady(format!(
                 "node {id} already has the address {address}; if it is permanently gone, remove it first \
                  (`bbq cluster remove {id}`)"
             )));
         }
         let names: Vec<_> = [host.trim_matches(['[', ']']).to_owned()].into_iter().chain(names).collect();
         let created = tls::issue(&cluster.data_dir(), &names)
-            .map_err(|error| ClusterError::NotNow(error.to_string()))?;
+            .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         let id = config.next_node_id;
         let node = raft::Node { id, address };
         cluster.propose(&ConfChange::Members(vec![(node, Some(Role::Learner))])).await?;
@@ -176,7 +176,7 @@ impl ClusterAdmin {
             return Err(ClusterError::NoNode(to));
         }
         if config.voters.len() < 2 || to != 0 && !config.voters.contains(&to) {
-            return Err(ClusterError::NotNow(
+            return Err(ClusterError::NotReady(
                 "leadership can only be transferred to another voter; see `bbq cluster status`".into(),
             ));
         }
@@ -212,14 +212,14 @@ impl ClusterAdmin {
         };
         if *leader == Some(id) {
             let reason = format!("node {id} is the leader; run `bbq cluster transfer-leader` first");
-            return Err(ClusterError::NotNow(reason));
+            return Err(ClusterError::NotReady(reason));
         }
         let is_reachable = |node: u64| status.node(node).is_some_and(|node| node.is_reachable);
         let remaining: Vec<u64> = config.voters.iter().copied().filter(|&voter| voter != id).collect();
         let reachable =
             remaining.iter().filter(|node| *leader == Some(**node) || is_reachable(**node)).count();
         if reachable * 2 <= remaining.len() {
-            return Err(ClusterError::NotNow(format!(
+            return Err(ClusterError::NotReady(format!(
                 "removing node {id} would leave {} voters, of which only {reachable} can be reached, so the \
                  cluster would lose its quorum; bring the other nodes back first",
                 remaining.len()

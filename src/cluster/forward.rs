@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use crate::body;
-use crate::middleware::authenticator::Authenticator;
+use crate::middleware::auth::Authenticator;
 use crate::service::status::{leader_lost, no_leader};
 use crate::transport::nodes::Dialer;
 use crate::transport::{PeerInfo, origin};
@@ -164,7 +164,7 @@ struct LeaderPool(Mutex<HashMap<ForwardedCaller, (ConnectionSlot, Instant)>>);
 async fn caller(authenticator: &Authenticator, head: &Parts) -> ForwardedCaller {
     let peer = head.extensions.get::<PeerInfo>()?;
     let caller = authenticator.caller(&head.headers, peer.certificate.as_ref()).ok()?;
-    Some(authenticator.check(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
+    Some(authenticator.verify(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())
 }
 
 impl LeaderPool {

@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::broker::{ExitRole, Handle, Leadership, NodeHandle, Stopped, wall_clock};
-use crate::middleware::authenticator::Authenticator;
+use crate::middleware::auth::Authenticator;
 use crate::middleware::tokens::Replicate;
 use crate::raft::{self, ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
 use crate::service::ClusterError;
@@ -102,7 +102,7 @@ impl Cluster {
             joins: JoinState::default(),
         });
         let weak = Arc::downgrade(&cluster);
-        cluster.authenticator.table.share(Replicate(Box::new(move |contents| {
+        cluster.authenticator.table.set_replication(Replicate(Box::new(move |contents| {
             let Some(cluster) = weak.upgrade().filter(|cluster| cluster.config().cluster_id != 0) else {
                 return Ok(());
             };

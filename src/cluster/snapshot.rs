@@ -71,7 +71,7 @@ pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> an
         reply,
     }));
     let Ok(exported) = exported.await else { return Ok(()) };
-    let mut pieces = Box::pin(service::pieces(exported?, || ()));
+    let mut pieces = Box::pin(service::backup_chunks(exported?, || ()));
     // Read after the checkpoint was taken, so it includes every configuration change up to that point.
     let cluster_config = cluster.status().await?.config;
     frames.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;

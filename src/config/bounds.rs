@@ -1,17 +1,19 @@
-//! The bounds of every number in the configuration, but for the store's, which knows its own.
+//! The allowed range of every numeric setting, except those in `[store]`, which the store checks itself.
+//!
+//! A test fails if a numeric setting is missing from the table.
 
 use toml::{Table, Value};
 
-use super::{Config, Fault};
+use super::{Config, InvalidSetting};
 
-/// A key, and the least and the most that it may be.
+/// A key with its minimum and maximum, both inclusive.
 type Bound = (&'static str, i64, i64);
 
 const KIB: i64 = 1 << 10;
 const MIB: i64 = 1 << 20;
 const GIB: i64 = 1 << 30;
 const HOUR_MS: i64 = 3_600_000;
-/// More of anything that costs memory for each is a mistake.
+/// A generous upper bound for counts of things that each use memory.
 const MANY: i64 = 1_000_000;
 /// The largest QUIC or HTTP/2 window.
 const WINDOW: i64 = (2 << 30) - 1;
@@ -82,42 +84,43 @@ const BOUNDS: &[Bound] = &[
     ("operations.connection_timeout_ms", 100, HOUR_MS),
 ];
 
-/// The first number that is out of its bounds.
-pub(super) fn check(config: &Config) -> Result<(), Fault> {
+/// Returns the first setting that is out of range or conflicts with another.
+pub(super) fn check(config: &Config) -> Result<(), InvalidSetting> {
     let values = table(config)?;
-    for &(key, least, most) in BOUNDS {
+    for &(key, min, max) in BOUNDS {
         match number(&values, key) {
-            Some(value) if (least..=most).contains(&value) => {}
+            Some(value) if (min..=max).contains(&value) => {}
             Some(value) => {
-                return Err(Fault { key, reason: format!("is {value}, it must be {least} to {most}") });
+                return Err(InvalidSetting { key, reason: format!("is {value}, it must be {min} to {max}") });
             }
-            None => return Err(Fault { key, reason: "is not a number".to_owned() }),
+            None => return Err(InvalidSetting { key, reason: "is not a number".to_owned() }),
         }
     }
-    // The request around a message needs some bytes of its own.
+    // Leave 1 KiB for the other fields of the request.
     let (message, largest) = (config.limits.message_bytes, config.limits.request_bytes - 1024);
     if message > largest {
         let reason = format!(
-            "is {message}, which does not fit into a request; use at most {largest}, or raise limits.request_bytes"
-        );
-        return Err(Fault { key: "limits.message_bytes", reason });
-    }
-    // A single caller gets half.
-    let (uploads, least) = (config.limits.upload_bytes, config.limits.request_bytes.saturating_mul(2));
-    if uploads < least {
-        let reason = format!(
-            "is {uploads}, of which a caller may have half, and that is less than a request; use at least {least}, or lower \
+            "is {message}, which does not fit into a request; use at most {largest}, or raise \
              limits.request_bytes"
         );
-        return Err(Fault { key: "limits.upload_bytes", reason });
+        return Err(InvalidSetting { key: "limits.message_bytes", reason });
+    }
+    // A single caller's fair share is half of the limit, and must fit the largest request.
+    let (uploads, min) = (config.limits.upload_bytes, config.limits.request_bytes.saturating_mul(2));
+    if uploads < min {
+        let reason = format!(
+            "is {uploads}, but one caller can use only half, which is less than one request; use at least \
+             {min}, or lower limits.request_bytes"
+        );
+        return Err(InvalidSetting { key: "limits.upload_bytes", reason });
     }
     Ok(())
 }
 
-/// The configuration by its keys. A number that TOML can't hold is out of every bound.
-fn table(config: &Config) -> Result<Table, Fault> {
+/// Converts the configuration to a table. Fails for a number above `i64::MAX`, which TOML cannot represent.
+fn table(config: &Config) -> Result<Table, InvalidSetting> {
     Table::try_from(config)
-        .map_err(|error| Fault { key: "a number", reason: format!("is too large: {error}") })
+        .map_err(|error| InvalidSetting { key: "a number", reason: format!("is too large: {error}") })
 }
 
 fn number(values: &Table, key: &str) -> Option<i64> {
@@ -156,9 +159,9 @@ mod tests {
     fn a_number_out_of_its_bounds_is_named() {
         let mut config = Config::default();
         config.broker.entries_in_flight = 0;
-        let fault = check(&config).unwrap_err();
+        let invalid = check(&config).unwrap_err();
         assert_eq!(
-            (fault.key, fault.reason.as_str()),
+            (invalid.key, invalid.reason.as_str()),
             ("broker.entries_in_flight", "is 0, it must be 1 to 1000")
         );
     }

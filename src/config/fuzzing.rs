@@ -1,4 +1,4 @@
-//! A configuration file: what is taken is the same again when it is written down and read.
+//! A fuzz target: any configuration that parses must survive a round trip through `to_toml`.
 
 use super::load::combine;
 use super::{Config, ConfigError};
@@ -7,7 +7,7 @@ fn text(toml: &str) -> Result<Config, ConfigError> {
     combine(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[])
 }
 
-/// The text of a `bbq.toml`.
+/// The input is the text of a `bbq.toml`.
 pub fn config(bytes: &[u8]) {
     let Ok(toml) = std::str::from_utf8(bytes) else { return };
     let Ok(config) = text(toml) else { return };

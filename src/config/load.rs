@@ -1,11 +1,11 @@
-//! Where a configuration comes from: flags over `BBQ_*` environment over file over defaults.
+//! Loads the configuration. Flags override `BBQ_*` variables, which override the file and then the defaults.
 //!
-//! `BBQ_LIMITS__CALLS` sets `limits.calls`. A key that nobody knows is an error that names where it stands and what it may
-//! have meant. Sources are read one at a time first, so that an error belongs to one of them.
+//! `BBQ_LIMITS__CALLS` sets `limits.calls`. An unknown key is an error that names its source and suggests a
+//! correction. An unknown variable is an error only if it resembles a setting, because other programs use the
+//! prefix too: Kubernetes sets `BBQ_PORT` for a service named `bbq`.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use figment::error::Kind;
 use figment::providers::{Format as _, Serialized, Toml};
@@ -13,11 +13,12 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::trust::{self, FileOrigin, Untrusted};
-use super::variables::ConfigKeys;
-use super::{Config, Fault};
+use super::trust::{FileOrigin, Untrusted};
+use super::{Config, InvalidSetting, Tls, trust};
+use crate::middleware::jwt::JwtSettings;
+use crate::telemetry::audit;
 
-/// The file that is read, if it is there, when none is named.
+/// The default configuration file. It is optional.
 const FILE: &str = "bbq.toml";
 
 /// One key given on the command line or in the environment.
@@ -30,12 +31,12 @@ pub struct Override {
     origin: String,
 }
 
-/// Why there is no configuration.
+/// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("configuration {} can't be read: {error}", path.display())]
+    #[error("cannot read the configuration {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },
-    /// The file may be somebody else's work.
+    /// Another user could have written the file.
     #[error(transparent)]
     Untrusted(#[from] Untrusted),
     #[error("{origin}: {reason}")]
@@ -45,13 +46,13 @@ pub enum ConfigError {
         /// The problem, and how to fix it.
         reason: String,
     },
-    #[error("{origin}: {} {}", fault.key, fault.reason)]
+    #[error("{origin}: {} {}", invalid.key, invalid.reason)]
     Value {
-        /// Where the value comes from.
+        /// The file, variable or flag that set the value.
         origin: String,
-        fault: Fault,
+        invalid: InvalidSetting,
     },
-    #[error("--set {0:?}: give KEY=VALUE, such as limits.calls=1000")]
+    #[error("--set {0:?}: expected KEY=VALUE, such as limits.calls=1000")]
     Pair(String),
 }
 
@@ -62,7 +63,8 @@ impl Override {
         Self { key: key.to_owned(), value: Value::from(value), origin: flag.to_owned() }
     }
 
-    /// Parses `--set KEY=VALUE`. The value is read as in the environment: numbers, true, false, [lists], else text.
+    /// Parses `--set KEY=VALUE`. As in the environment, the value can be a number, boolean, `[list]` or
+    /// string.
     pub fn set(pair: &str) -> Result<Self, ConfigError> {
         let (key, value) = pair.split_once('=').ok_or_else(|| ConfigError::Pair(pair.to_owned()))?;
         if key.is_empty() || key.split('.').any(str::is_empty) {
@@ -75,8 +77,8 @@ impl Override {
     fn variable(keys: &ConfigKeys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
         match keys.of(&name) {
             Ok(key) => Ok(key.map(|key| Self { key, value: parsed(&value), origin: name })),
-            Err(meant) => {
-                let reason = format!("there is no such setting; did you mean {meant}?");
+            Err(suggestion) => {
+                let reason = format!("there is no such setting; did you mean {suggestion}?");
                 Err(ConfigError::Source { origin: name, reason })
             }
         }
@@ -101,15 +103,15 @@ impl Provider for Override {
     }
 }
 
-/// Reads the configuration: from `file`, else from `bbq.toml` in this directory if it is there, then from the
-/// environment and from `overrides`, a later one over an earlier. Blocks.
+/// Loads and validates the configuration from `file` (default: `./bbq.toml`), the environment and
+/// `overrides`. Later sources win. Blocks.
 pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, ConfigError> {
     let text = |text: std::ffi::OsString| text.into_string().ok();
     let variables = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?)));
     combine(read(file)?, variables, overrides)
 }
 
-/// Reads a file of some other kind, with errors like those of the configuration. Blocks.
+/// Reads any TOML file, with the same error messages as the configuration. Blocks.
 pub fn read_toml<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let read = fs::read_to_string(path);
     let text = read.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
@@ -127,13 +129,13 @@ fn read(file: Option<&Path>) -> Result<Option<(String, String)>, ConfigError> {
     }
 }
 
-/// One source, and how errors name it.
+/// One source of settings, and its name for error messages.
 struct ConfigSource {
     name: String,
     data: Figment,
 }
 
-/// Combines the file's name and text, variables and flags over the defaults.
+/// Merges the sources over the defaults. `file` is the file's name and text.
 pub(super) fn combine(
     file: Option<(String, String)>,
     variables: impl Iterator<Item = (String, String)>,
@@ -150,6 +152,7 @@ pub(super) fn combine(
         sources.push(ConfigSource { name: one.origin.clone(), data: Figment::from(one) });
     }
 
+    // Check each source separately first, so that an error can name it.
     let mut all = Figment::from(Serialized::defaults(Config::default()));
     for source in &sources {
         let alone = Figment::from(Serialized::defaults(Config::default())).merge(&source.data);
@@ -158,9 +161,9 @@ pub(super) fn combine(
     }
     let together = ConfigSource { name: "configuration".to_owned(), data: all };
     let config: Config = together.data.extract().map_err(|error| explain(&together, &error))?;
-    config.check().map_err(|fault| {
-        let giver = sources.iter().rev().find(|source| source.data.contains(fault.key));
-        ConfigError::Value { origin: giver.unwrap_or(&together).name.clone(), fault }
+    config.check().map_err(|invalid| {
+        let source_of_key = sources.iter().rev().find(|source| source.data.contains(invalid.key));
+        ConfigError::Value { origin: source_of_key.unwrap_or(&together).name.clone(), invalid }
     })?;
     Ok(config)
 }
@@ -197,9 +200,90 @@ fn unknown(key: &str, field: &str, known: &[&str]) -> String {
     }
 }
 
-/// A parser's message without the drawing of the line it is about.
+/// Flattens a TOML parse error to one line, dropping its source excerpt.
 fn one_line(text: &str) -> String {
     let is_drawing = |line: &&str| line.contains(" | ") || line.trim_end().ends_with('|');
     let lines = text.lines().filter(|line| !is_drawing(line)).map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join(": ")
+}
+
+const PREFIX: &str = "BBQ_";
+/// Variables that correspond to CLI flags instead of settings.
+const NOT_KEYS: [&str; 6] = ["profile", "config", "token", "token_file", "join", "join_file"];
+/// The shortest name that is treated as a truncated key.
+const TRUNCATED_LEN_MIN: usize = 3;
+
+/// All keys, sections joined by dots.
+struct ConfigKeys(Vec<String>);
+
+impl ConfigKeys {
+    fn all() -> Self {
+        let path = || Some(PathBuf::new());
+        // TOML leaves out keys that are unset by default, so give them a value.
+        let tls =
+            Tls { certificate: path(), key: path(), client_ca: path(), client_crl: path(), ..Tls::default() };
+        let audit = audit::AuditSettings { file: path() };
+        let jwt = JwtSettings { ca: path(), ..JwtSettings::default() };
+        let all = toml::Table::try_from(Config { tls, jwt, audit, ..Config::default() }).unwrap_or_default();
+        let keys = all.into_iter().flat_map(|(name, value)| match value {
+            toml::Value::Table(section) => section.keys().map(|key| format!("{name}.{key}")).collect(),
+            _ => vec![name],
+        });
+        Self(keys.collect())
+    }
+
+    /// Returns the key that `variable` sets, if any. A name with `__` is returned even if no such key exists.
+    ///
+    /// # Errors
+    /// The suggested variable name, if `variable` looks like a misspelled setting.
+    fn of(&self, variable: &str) -> Result<Option<String>, String> {
+        let Some(name) = variable.strip_prefix(PREFIX).map(str::to_lowercase) else { return Ok(None) };
+        if NOT_KEYS.contains(&name.as_str()) {
+            return Ok(None);
+        }
+        if name.contains("__") || self.0.contains(&name) {
+            return Ok(Some(name.replace("__", ".")));
+        }
+        let distance = |key: &String| {
+            let key = key.replace('.', "_");
+            let begins = name.len() >= TRUNCATED_LEN_MIN && key.starts_with(&name);
+            if begins { 0 } else { strsim::damerau_levenshtein(&name, &key) }
+        };
+        match self.0.iter().min_by_key(|key| distance(key)) {
+            Some(key) if distance(key) <= (name.len() / 5).max(1) => {
+                Err(format!("{PREFIX}{}", key.replace('.', "__").to_uppercase()))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_variable_that_resembles_a_setting_is_an_error_and_others_are_ignored() {
+        let keys = ConfigKeys::all();
+        for (variable, suggestion) in [
+            ("BBQ_LISEN", "BBQ_LISTEN"),
+            ("BBQ_DATA", "BBQ_DATA_DIR"),
+            ("BBQ_LOG_LEVEL", "BBQ_LOG__LEVEL"),
+            ("BBQ_LIMITS_MESAGE_BYTES", "BBQ_LIMITS__MESSAGE_BYTES"),
+            ("BBQ_TLS_CERT", "BBQ_TLS__CERTIFICATE"),
+        ] {
+            assert_eq!(keys.of(variable), Err(suggestion.to_owned()));
+        }
+        let of_make = ["TOOLS", "NOTICES", "TEST_BUF", "CLIENTS", "CLIENTS_TARGET"];
+        let of_exec = ["QUEUE", "SEQUENCE", "ATTEMPT", "PUBLISHED_AT", "ORDERING_KEY", "PRIORITY", "ATTR_A"];
+        let of_services = ["PORT", "SERVICE_HOST", "SERVICE_PORT", "PORT_6789_TCP", "PORT_6789_TCP_ADDR"];
+        for name in [&of_make[..], &of_exec, &of_services].concat() {
+            // A service for metrics may be called `bbq-operations`.
+            for variable in [format!("BBQ_{name}"), format!("BBQ_OPERATIONS_{name}")] {
+                assert_eq!(keys.of(&variable), Ok(None), "{variable}");
+            }
+        }
+        assert_eq!(keys.of("BBQ_OPERATIONS_LISTEN"), Ok(Some("operations_listen".to_owned())));
+        assert_eq!(keys.of("BBQ_LOG__LEVLE"), Ok(Some("log.levle".to_owned())), "it has a section");
+    }
 }

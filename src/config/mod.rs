@@ -1,17 +1,15 @@
-//! The configuration of a server: what can be set, its defaults and its bounds.
+//! The server's configuration: its sections, defaults and validation.
 //!
-//! One struct a section, each with safe defaults; a field says what raising it costs. [`load`] takes it from flags,
-//! environment and file. What exists has been checked: every value is within its bounds.
+//! Each section is one struct. A section that belongs to a single module is defined there and listed in
+//! [`Config`], which makes its keys available in the file, the environment and `--set`.
 //!
-//! A section that belongs to one module is defined there and listed in [`Config`] and in [`Config::check`]; its keys then
-//! work in every source.
+//! Invariants: a configuration returned by [`load`] has passed [`Config::check`].
 
 mod bounds;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod load;
 pub mod trust;
-mod variables;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,33 +32,34 @@ use crate::transport::origin::Proxy;
 use crate::transport::quic::QuicSettings;
 use crate::transport::tls::ClientAuth;
 
-/// Everything that can be set.
+/// The complete server configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where calls come in: HTTP/3 over UDP, HTTP/2 over TCP, on the same port.
+    /// The gRPC address, for both HTTP/3 (UDP) and HTTP/2 (TCP). Default: `127.0.0.1:6789`.
     pub listen: SocketAddr,
-    /// Where clients and the other nodes of a cluster reach this server, as `host:port`; empty if that is `listen`.
+    /// The `host:port` at which clients and other nodes reach this server. Empty, the default, means
+    /// `listen`.
     pub advertise: String,
-    /// Where health and metrics are shown over plain HTTP; empty for nowhere.
+    /// The plain HTTP address for health and metrics. Default: `127.0.0.1:6790`. Empty or `off` disables it.
     pub operations_listen: Listen<SocketAddr>,
-    /// Where everything is kept. One server at a time uses it.
+    /// The data directory, which only one server can use at a time. Default: `bbq-data`.
     pub data_dir: PathBuf,
-    /// How long a stopping server waits for calls in flight, in milliseconds. Raising it delays every restart.
+    /// How long shutdown waits for calls in flight, in milliseconds. Default: 10 s.
     pub drain_timeout_ms: u64,
     /// The TLS certificates.
     pub tls: Tls,
     /// Tokens and proxies.
     pub auth: AuthSettings,
-    /// Tokens that an issuer signs.
+    /// JWTs from an external issuer.
     pub jwt: JwtSettings,
-    /// Limits of single namespaces and token names.
+    /// Per-namespace and per-token limits.
     pub quotas: Quotas,
     /// HTTP/2 without TLS.
     pub plaintext: Plaintext,
-    /// The page for browsers, and calls as JSON.
+    /// The web page and the JSON API.
     pub web: WebSection,
-    /// Bounds on what callers may ask for.
+    /// Limits on requests and concurrent calls.
     pub limits: RequestLimits,
     /// The level and format of the logs.
     pub log: logs::LogSettings,
@@ -68,39 +67,39 @@ pub struct Config {
     pub tracing: traces::TraceSettings,
     /// The audit log.
     pub audit: audit::AuditSettings,
-    /// The broker's bounds.
+    /// The broker's limits.
     pub broker: broker::BrokerSettings,
     /// The journal and the checkpoints.
     pub store: StoreOptions,
     /// QUIC connections.
     pub quic: QuicSettings,
-    /// HTTP/3 on them.
+    /// The HTTP/3 listener.
     pub http3: H3Settings,
-    /// HTTP/2.
+    /// The HTTP/2 listeners.
     pub http2: H2Settings,
     /// The listener for health and metrics.
     pub operations: Http1Settings,
 }
 
-/// The `[tls]` section. With neither certificate nor key the server makes its own on its first start.
+/// The `[tls]` section. Without `certificate` and `key`, the server generates its own on the first start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// The server's certificate chain, PEM.
+    /// A PEM file with the server's certificate chain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<PathBuf>,
-    /// The key of that certificate, PEM.
+    /// A PEM file with the private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
-    /// The authorities that sign client certificates, PEM. Without it, the server asks for none.
+    /// A PEM file with the CAs for client certificates. If unset, the server does not request one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
-    /// Their revocation lists, PEM.
+    /// A PEM file with certificate revocation lists for `client_ca`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_crl: Option<PathBuf>,
-    /// Whether clients show a certificate.
+    /// Whether a client certificate is optional or required.
     pub client_auth: ClientAuth,
-    /// Names and addresses, besides the local ones, that the server's own certificate is for.
+    /// Host names and IP addresses to include in the generated certificate, besides the local ones.
     pub names: Vec<String>,
 }
 
@@ -108,19 +107,19 @@ pub struct Tls {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuthSettings {
-    /// How long a new secret may last, in milliseconds; 0 for ever.
+    /// The maximum lifetime of a new token with a secret, in milliseconds. Default: 0, which means no limit.
     pub token_ttl_max_ms: u64,
-    /// Proxies whose `x-forwarded-client-cert` counts. Each can act as any client with a certificate.
+    /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity.
     pub proxies: Vec<Proxy>,
 }
 
-/// The `[quotas]` section. The entry `*` holds for each name without one of its own.
+/// The `[quotas]` section. The entry `*` applies to every name that has no entry of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quotas {
-    /// By the part of a queue's name before the `/`.
+    /// Keyed by namespace, the part of a queue name before `/`.
     pub namespaces: BTreeMap<String, NamespaceQuota>,
-    /// By the name of a token.
+    /// Keyed by token name.
     pub tokens: BTreeMap<String, TokenQuota>,
 }
 
@@ -128,7 +127,7 @@ pub struct Quotas {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Plaintext {
-    /// A loopback address or `unix:/path`; empty for nowhere. Tokens and messages cross it unencrypted.
+    /// A loopback address or `unix:/path`. Traffic is not encrypted. Empty, the default, disables it.
     pub listen: Listen<PlaintextAddress>,
 }
 
@@ -136,14 +135,15 @@ pub struct Plaintext {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebSection {
-    /// Where browsers come in; empty or `off` for nowhere. On loopback without TLS, elsewhere with the server's certificate.
+    /// The web address. Default: `127.0.0.1:6791`. Empty or `off` disables it. It uses TLS except on
+    /// loopback.
     pub listen: Listen<SocketAddr>,
-    /// Connections that may stand at once; one more ends one that has shown no token yet. Each may hold a request of
-    /// `limits.request_bytes` in memory.
+    /// The maximum number of connections. Default: 64. At the limit, a new connection evicts an
+    /// unauthenticated one. Each can buffer a request of `limits.request_bytes`.
     pub connections_max: usize,
 }
 
-/// An address to listen on, or none; written as an empty text.
+/// An optional listen address. `None` is written as an empty string or `off`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     try_from = "String",
@@ -152,24 +152,20 @@ pub struct WebSection {
 )]
 pub struct Listen<A>(pub Option<A>);
 
-/// Where plaintext is safe enough to be had.
+/// An address whose traffic stays on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaintextAddress {
-    /// On the loopback interface.
     Loopback(SocketAddr),
-    /// A socket in the file system.
     Unix(PathBuf),
 }
 
-/// Why plaintext is not had there.
+/// The reason a string is not a valid [`PlaintextAddress`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaintextAddressError {
-    /// It is no address.
     #[error("{0:?} is neither an address such as 127.0.0.1:6788 nor unix:/path")]
     Malformed(String),
-    /// Others could listen in.
     #[error(
-        "{0} is not a loopback address, and plaintext shows tokens to the network; use `listen`, which has TLS"
+        "{0} is not a loopback address, so tokens would cross the network unencrypted; use `listen` instead"
     )]
     NotLoopback(SocketAddr),
 }
@@ -208,9 +204,9 @@ impl Default for WebSection {
     }
 }
 
-/// A value that can't be had.
+/// A setting with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct InvalidSetting {
     /// The key, sections joined by dots.
     pub key: &'static str,
     /// The problem with its value, and how to fix it.
@@ -218,59 +214,60 @@ pub struct Fault {
 }
 
 impl Config {
-    /// The configuration as the file that would give it.
+    /// Serializes the configuration as a `bbq.toml`.
     ///
     /// # Panics
-    /// Never: every value has a form in TOML.
+    /// If a value cannot be represented in TOML, which [`Self::check`] rules out.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        toml::to_string_pretty(self).expect("every value has a form in TOML")
+        toml::to_string_pretty(self).expect("a checked configuration is valid TOML")
     }
 
-    /// The first value that is out of bounds.
-    pub fn check(&self) -> Result<(), Fault> {
+    /// Returns the first invalid setting.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
         bounds::check(self)?;
         if self.data_dir.as_os_str().is_empty() {
-            return Err(Fault {
+            return Err(InvalidSetting {
                 key: "data_dir",
                 reason: "is empty; name a directory, or `.` for this one".into(),
             });
         }
         self.tls.check()?;
         self.quotas.check()?;
-        self.jwt.check().map_err(|(key, reason)| Fault { key, reason: reason.to_owned() })?;
-        self.tracing.check().map_err(|reason| Fault { key: "tracing.otlp_endpoint", reason })?;
+        self.jwt.check().map_err(|(key, reason)| InvalidSetting { key, reason: reason.to_owned() })?;
+        self.tracing.check().map_err(|reason| InvalidSetting { key: "tracing.otlp_endpoint", reason })?;
         self.log.check().map_err(|error| {
             let text = error.to_string();
-            Fault { key: "log.level", reason: text.trim_start_matches("log.level ").to_owned() }
+            InvalidSetting { key: "log.level", reason: text.trim_start_matches("log.level ").to_owned() }
         })
     }
 }
 
 impl Quotas {
-    fn check(&self) -> Result<(), Fault> {
+    fn check(&self) -> Result<(), InvalidSetting> {
         let is_namespace = |name: &str| {
             ["", DEFAULT_QUOTA_KEY].contains(&name) || format!("{name}/a").parse::<QueueName>().is_ok()
         };
         let Some(name) = self.namespaces.keys().find(|name| !is_namespace(name)) else { return Ok(()) };
         let reason =
-            format!("has {name:?}; give the part of a queue's name before the `/`, or `*` for all others");
-        Err(Fault { key: "quotas.namespaces", reason })
+            format!("has {name:?}; use the part of a queue name before the `/`, or `*` for all others");
+        Err(InvalidSetting { key: "quotas.namespaces", reason })
     }
 }
 
 impl Tls {
-    fn check(&self) -> Result<(), Fault> {
+    fn check(&self) -> Result<(), InvalidSetting> {
         if self.client_ca.is_none() && (self.client_auth == ClientAuth::Required || self.client_crl.is_some())
         {
-            let reason = "is missing; name the authorities that sign client certificates".into();
-            return Err(Fault { key: "tls.client_ca", reason });
+            let reason = "is missing; set it to the CAs that sign client certificates".into();
+            return Err(InvalidSetting { key: "tls.client_ca", reason });
         }
         match (&self.certificate, &self.key) {
-            (Some(_), None) => {
-                Err(Fault { key: "tls.key", reason: "is missing; tls.certificate needs its key".into() })
-            }
-            (None, Some(_)) => Err(Fault {
+            (Some(_), None) => Err(InvalidSetting {
+                key: "tls.key",
+                reason: "is missing; tls.certificate needs its key".into(),
+            }),
+            (None, Some(_)) => Err(InvalidSetting {
                 key: "tls.certificate",
                 reason: "is missing; tls.key needs its certificate".into(),
             }),

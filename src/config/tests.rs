@@ -1,7 +1,7 @@
 use super::load::combine;
 use super::*;
 
-/// Loads from this `bbq.toml`, these variables and these `--set`.
+/// Loads a configuration from the text of a `bbq.toml`, variables and `--set` arguments.
 fn loaded(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> Result<Config, String> {
     let file = (!file.is_empty()).then(|| ("bbq.toml".to_owned(), file.to_owned()));
     let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
@@ -9,12 +9,12 @@ fn loaded(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> Result<Confi
     overrides.and_then(|overrides| combine(file, variables, &overrides)).map_err(|error| error.to_string())
 }
 
-fn refused(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> String {
-    loaded(file, variables, sets).expect_err("it was taken")
+fn rejected(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> String {
+    loaded(file, variables, sets).expect_err("the configuration was accepted")
 }
 
 #[test]
-fn with_nothing_set_the_defaults_hold() {
+fn no_sources_give_the_defaults() {
     assert_eq!(loaded("", &[], &[]), Ok(Config::default()));
 }
 
@@ -58,23 +58,23 @@ fn every_kind_of_value_comes_from_the_environment() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_place_and_what_was_meant() {
+fn an_unknown_key_is_reported_with_its_source_and_a_suggestion() {
     for (error, expected) in [
-        (refused("lisen = \"a\"", &[], &[]), "bbq.toml: unknown key `lisen`; did you mean `listen`?"),
+        (rejected("lisen = \"a\"", &[], &[]), "bbq.toml: unknown key `lisen`; did you mean `listen`?"),
         (
-            refused("[limits]\ncals = 1", &[], &[]),
+            rejected("[limits]\ncals = 1", &[], &[]),
             "bbq.toml: unknown key `limits.cals`; did you mean `limits.calls`?",
         ),
         (
-            refused("", &[("BBQ_LIMITS__CALL", "1")], &[]),
+            rejected("", &[("BBQ_LIMITS__CALL", "1")], &[]),
             "BBQ_LIMITS__CALL: unknown key `limits.call`; did you mean `limits.calls`?",
         ),
         (
-            refused("", &[], &["log.levle=info"]),
+            rejected("", &[], &["log.levle=info"]),
             "--set log.levle: unknown key `log.levle`; did you mean `log.level`?",
         ),
         (
-            refused("[log]\ncolour = 1", &[], &[]),
+            rejected("[log]\ncolour = 1", &[], &[]),
             "bbq.toml: unknown key `log.colour`; there are level, format",
         ),
     ] {
@@ -83,29 +83,29 @@ fn an_unknown_key_is_named_with_its_place_and_what_was_meant() {
 }
 
 #[test]
-fn a_value_that_cannot_be_had_is_named_with_its_place() {
+fn an_invalid_value_is_reported_with_its_source() {
     for (error, parts) in [
-        (refused("[limits]\ncalls = 0", &[], &[]), vec!["bbq.toml: limits.calls is 0", "1 to 1000000"]),
-        (refused("", &[("BBQ_LIMITS__CALLS", "0")], &[]), vec!["BBQ_LIMITS__CALLS: limits.calls is 0"]),
-        (refused("", &[], &["limits.calls=many"]), vec!["--set limits.calls: limits.calls", "many"]),
-        (refused("listen = \"here\"", &[], &[]), vec!["bbq.toml: listen is \"here\": "]),
+        (rejected("[limits]\ncalls = 0", &[], &[]), vec!["bbq.toml: limits.calls is 0", "1 to 1000000"]),
+        (rejected("", &[("BBQ_LIMITS__CALLS", "0")], &[]), vec!["BBQ_LIMITS__CALLS: limits.calls is 0"]),
+        (rejected("", &[], &["limits.calls=many"]), vec!["--set limits.calls: limits.calls", "many"]),
+        (rejected("listen = \"here\"", &[], &[]), vec!["bbq.toml: listen is \"here\": "]),
         (
-            refused("plaintext.listen = \"0.0.0.0:1\"", &[], &[]),
+            rejected("plaintext.listen = \"0.0.0.0:1\"", &[], &[]),
             vec!["bbq.toml: plaintext.listen", "0.0.0.0:1 is not a loopback"],
         ),
-        (refused("tls.key = \"k.pem\"", &[], &[]), vec!["tls.certificate is missing"]),
+        (rejected("tls.key = \"k.pem\"", &[], &[]), vec!["tls.certificate is missing"]),
         (
-            refused("log.level = \"loud\"", &[], &[]),
+            rejected("log.level = \"loud\"", &[], &[]),
             vec!["bbq.toml: log.level is \"loud\": \"loud\" is not a level"],
         ),
         (
-            refused("limits.message_bytes = 20000000", &[], &[]),
+            rejected("limits.message_bytes = 20000000", &[], &[]),
             vec!["limits.message_bytes is 20000000", "limits.request_bytes"],
         ),
-        (refused("data_dir = \"\"", &[], &[]), vec!["data_dir is empty"]),
-        (refused("listen = ", &[], &[]), vec!["bbq.toml: TOML parse error at line 1"]),
-        (refused("", &[], &["limits"]), vec!["KEY=VALUE"]),
-        (refused("limits = 3", &[], &[]), vec!["bbq.toml: limits"]),
+        (rejected("data_dir = \"\"", &[], &[]), vec!["data_dir is empty"]),
+        (rejected("listen = ", &[], &[]), vec!["bbq.toml: TOML parse error at line 1"]),
+        (rejected("", &[], &["limits"]), vec!["KEY=VALUE"]),
+        (rejected("limits = 3", &[], &[]), vec!["bbq.toml: limits"]),
     ] {
         assert!(parts.iter().all(|part| error.contains(part)), "{error:?} does not say {parts:?}");
         assert!(!error.contains('\n'), "{error}");
@@ -113,13 +113,13 @@ fn a_value_that_cannot_be_had_is_named_with_its_place() {
 }
 
 #[test]
-fn a_named_file_must_be_there() {
+fn an_explicit_file_must_exist() {
     let error = load(Some("nowhere/at/all.toml".as_ref()), &[]).unwrap_err().to_string();
-    assert!(error.starts_with("configuration nowhere/at/all.toml can't be read"), "{error}");
+    assert!(error.starts_with("cannot read the configuration nowhere/at/all.toml"), "{error}");
 }
 
 #[test]
-fn what_is_printed_reads_back_the_same() {
+fn the_printed_configuration_round_trips() {
     let mut config = Config::default();
     assert_eq!(loaded(&config.to_toml(), &[], &[]), Ok(config.clone()));
     config.operations_listen = Listen(None);
@@ -137,11 +137,11 @@ fn plaintext_stays_on_this_machine() {
         assert_eq!(good.parse::<PlaintextAddress>().expect(good).to_string(), good);
     }
     for bad in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1", "localhost:1", "unix:", "127.0.0.1"] {
-        assert!(bad.parse::<PlaintextAddress>().is_err(), "{bad} was taken");
+        assert!(bad.parse::<PlaintextAddress>().is_err(), "{bad} was accepted");
     }
 }
 
-/// A bound of nothing would stop the server, or panic.
+/// A limit of zero would stall the server or panic.
 #[test]
 fn the_brokers_bounds_are_checked() {
     let broken = [

@@ -1,28 +1,33 @@
-//! Authentication: who makes a call.
+//! Authentication by bearer secret, JWT or client certificate.
 //!
-//! It puts an [`Identity`] into the request or refuses. It never decides what the bearer may do: that needs the
-//! queue's name, which only the service knows. Every path needs a token, but those that begin with an open prefix.
+//! The layer adds an [`Identity`] to the request or rejects the call. An `authorization` header takes
+//! precedence over a certificate. Authorization needs the queue name, so it happens in the service.
+//!
+//! Invariants: every path requires credentials unless it starts with a public prefix, and the `authorization`
+//! header never reaches the inner service.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
-use bbq_types::Owner;
+use bbq_types::{CertificateNames, Owner};
 use futures_util::future::{BoxFuture, Either};
 use http::header::AUTHORIZATION;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
-use super::authenticator::{Authenticator, Recognised};
 use super::identity::Identity;
+use super::jwt::JwtVerifier;
 use super::peer::Peer;
-use super::refusal::Refusable;
+use super::rejection::{MaybeRejected, Rejection};
+use super::tokens::TokenTable;
 
-/// Lets in only calls with a valid token.
+/// Rejects calls without valid credentials.
 #[derive(Clone)]
 pub struct AuthLayer {
     authenticator: Arc<Authenticator>,
-    open_prefixes: Arc<[&'static str]>,
+    public_prefixes: Arc<[&'static str]>,
 }
 
 #[derive(Clone)]
@@ -31,10 +36,10 @@ pub struct Auth<S> {
     layer: AuthLayer,
 }
 
-/// Asks `authenticator` about every call whose path begins with none of `open_prefixes`.
+/// Authenticates every call whose path does not start with one of `public_prefixes`.
 #[must_use]
-pub fn layer(authenticator: Arc<Authenticator>, open_prefixes: &[&'static str]) -> AuthLayer {
-    AuthLayer { authenticator, open_prefixes: open_prefixes.into() }
+pub fn layer(authenticator: Arc<Authenticator>, public_prefixes: &[&'static str]) -> AuthLayer {
+    AuthLayer { authenticator, public_prefixes: public_prefixes.into() }
 }
 
 impl<S> Layer<S> for AuthLayer {
@@ -45,7 +50,7 @@ impl<S> Layer<S> for AuthLayer {
     }
 }
 
-/// The secret has done its work; nothing further in can log it.
+/// Attaches the identity, and removes the secret so that inner layers cannot log it.
 fn identified(mut request: Request<Body>, identity: Option<Arc<Identity>>) -> Request<Body> {
     request.headers_mut().remove(AUTHORIZATION);
     if let Some(identity) = identity {
@@ -60,15 +65,15 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<Refusable<S::Future>, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+    type Future = Either<MaybeRejected<S::Future>, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if self.layer.open_prefixes.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
-            return Either::Left(Refusable::passed(self.inner.call(identified(request, None))));
+        if self.layer.public_prefixes.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
+            return Either::Left(MaybeRejected::forwarded(self.inner.call(identified(request, None))));
         }
         let peer = request.extensions().get::<Peer>();
         match self
@@ -76,22 +81,94 @@ where
             .authenticator
             .caller(request.headers(), peer.and_then(|peer| peer.certificate.as_ref()))
         {
-            Ok(Recognised::As(identity)) => {
-                Either::Left(Refusable::passed(self.inner.call(identified(request, Some(identity)))))
+            Ok(Credentials::Known(identity)) => {
+                Either::Left(MaybeRejected::forwarded(self.inner.call(identified(request, Some(identity)))))
             }
-            Ok(unchecked @ Recognised::NewJwt(_)) => {
+            Ok(unchecked @ Credentials::UnverifiedJwt(_)) => {
                 let Self { inner, layer } = self.clone();
                 let from = peer.map_or(Owner::from_address(None), |peer| peer.owner.clone());
                 Either::Right(Box::pin(async move {
-                    match layer.authenticator.check(unchecked, &from).await {
+                    match layer.authenticator.verify(unchecked, &from).await {
                         Ok(identity) => inner.oneshot(identified(request, Some(identity))).await,
-                        Err(refusal) => Ok(refusal.response()),
+                        Err(rejection) => Ok(rejection.response()),
                     }
                 }))
             }
-            Err(refusal) => Either::Left(Refusable::refused(refusal)),
+            Err(rejection) => Either::Left(MaybeRejected::rejected(rejection)),
         }
     }
+}
+
+/// Resolves credentials to an [`Identity`]. Only the first use of a JWT has to wait.
+pub struct Authenticator {
+    /// The tokens that this server issued.
+    pub table: Arc<TokenTable>,
+    /// The verifier for an external issuer's JWTs, if one is configured.
+    pub jwts: Option<JwtVerifier>,
+    /// The wall clock.
+    pub clock: fn() -> SystemTime,
+}
+
+/// The result of the synchronous part of authentication.
+pub enum Credentials {
+    Known(Arc<Identity>),
+    /// A JWT that is not cached, and must be passed to [`Authenticator::verify`].
+    UnverifiedJwt(String),
+}
+
+impl Authenticator {
+    /// Identifies the caller from the headers or from the verified client certificate.
+    pub fn caller(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&CertificateNames>,
+    ) -> Result<Credentials, Rejection> {
+        if headers.contains_key(AUTHORIZATION) {
+            return self.bearer(bearer(headers).ok_or(Rejection::NoToken)?);
+        }
+        let names = certificate.ok_or(Rejection::NoToken)?;
+        let known = self.table.authenticate_certificate(names, (self.clock)());
+        known.map(Credentials::Known).ok_or_else(|| Rejection::UnknownCertificate(names.clone()))
+    }
+
+    /// Identifies the caller from a secret or a JWT.
+    pub fn bearer(&self, token: &str) -> Result<Credentials, Rejection> {
+        let now = (self.clock)();
+        // JWTs contain dots, and secrets never do.
+        match self.jwts.as_ref().filter(|_| token.contains('.')) {
+            Some(jwts) => Ok(jwts
+                .cached(token, now)
+                .map_or_else(|| Credentials::UnverifiedJwt(token.to_owned()), Credentials::Known)),
+            None => self.table.authenticate(token, now).map(Credentials::Known).ok_or(Rejection::BadToken),
+        }
+    }
+
+    /// Completes authentication. A pending JWT verification counts against the fair share of `from`.
+    pub async fn verify(&self, caller: Credentials, from: &Owner) -> Result<Arc<Identity>, Rejection> {
+        match caller {
+            Credentials::Known(identity) => Ok(identity),
+            Credentials::UnverifiedJwt(jwt) => {
+                self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, from, self.clock).await
+            }
+        }
+    }
+
+    /// Aborts the streams of expired tokens. Must be called periodically.
+    pub fn abort_expired(&self) {
+        self.table.abort_expired((self.clock)());
+        if let Some(jwts) = &self.jwts {
+            jwts.abort_expired((self.clock)());
+        }
+    }
+}
+
+/// Extracts the token if there is exactly one `authorization` header. The scheme is case-insensitive.
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let (Some(value), None) = (values.next(), values.next()) else { return None };
+    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+    let token = token.trim();
+    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
 }
 
 #[cfg(test)]
@@ -101,11 +178,11 @@ mod tests {
     use tonic::Code;
 
     use super::super::identity::{Grant, Permission, QueuePattern};
-    use super::super::testing::{answering, call, ok, read};
+    use super::super::testing::{call, ok, read, responding};
     use super::super::tokens::TokenTable;
     use super::*;
 
-    /// `secret` stands for that of a valid token.
+    /// In `authorization`, the word `secret` is replaced with a valid secret.
     async fn outcome(path: &str, authorization: &[&str]) -> Code {
         let directory = tempfile::tempdir().unwrap();
         let table = Arc::new(TokenTable::open(&directory.path().join("tokens.json")).unwrap());
@@ -113,11 +190,14 @@ mod tests {
         let (_, secret) = table.create("one", grants, None, SystemTime::UNIX_EPOCH).unwrap();
         let authenticator = Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH };
         let service =
-            layer(Arc::new(authenticator), &["/grpc.health.v1.Health/"]).layer(answering(|request| {
+            layer(Arc::new(authenticator), &["/grpc.health.v1.Health/"]).layer(responding(|request| {
                 let identity = request.extensions().get::<Arc<Identity>>();
                 let open = request.uri().path().starts_with("/grpc.health");
-                assert_eq!(identity.is_none(), open, "an identity belongs to a call with a token");
-                assert!(!request.headers().contains_key(AUTHORIZATION), "the secret went further in");
+                assert_eq!(identity.is_none(), open, "only authenticated calls have an identity");
+                assert!(
+                    !request.headers().contains_key(AUTHORIZATION),
+                    "the secret reached the inner service"
+                );
                 ok()
             }));
         let request = authorization
@@ -128,25 +208,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_valid_token_comes_in() {
+    async fn only_a_valid_token_is_accepted() {
         for good in ["Bearer secret", "bearer secret", "BEARER  secret "] {
             assert_eq!(outcome("/bbq.v1.QueueService/Ack", &[good]).await, Code::Ok, "{good}");
         }
         for bad in ["Bearer other", "Bearer ", "Bearer", "secret", "Basic secret", ""] {
             let code = outcome("/bbq.v1.QueueService/Ack", &[bad]).await;
-            assert_eq!(code, Code::Unauthenticated, "{bad:?} came in");
+            assert_eq!(code, Code::Unauthenticated, "{bad:?} was accepted");
         }
         assert_eq!(outcome("/bbq.v1.QueueService/Ack", &[]).await, Code::Unauthenticated);
     }
 
     #[tokio::test]
-    async fn two_tokens_are_none() {
+    async fn two_authorization_headers_are_rejected() {
         let code = outcome("/bbq.v1.QueueService/Ack", &["Bearer secret", "Bearer secret"]).await;
         assert_eq!(code, Code::Unauthenticated);
     }
 
     #[tokio::test]
-    async fn an_open_path_needs_no_token() {
+    async fn a_public_path_needs_no_token() {
         assert_eq!(outcome("/grpc.health.v1.Health/Check", &[]).await, Code::Ok);
         assert_eq!(outcome("/grpc.health.v1.HealthX/Check", &[]).await, Code::Unauthenticated);
     }

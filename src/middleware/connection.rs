@@ -1,7 +1,7 @@
-//! Connections belong to the caller from its first call with a token on.
+//! Charges each connection to the first token that is used on it.
 //!
-//! The transport keeps the places of its connections; a closure given to [`layer`] tells it whose they are, so that neither has to
-//! know the other.
+//! The transport owns the connection slots. The server passes [`layer`] a closure that claims a slot for an
+//! identity, so the middleware and the transport do not depend on each other.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,45 +11,46 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::identity::Identity;
-use super::refusal::{Refusable, Refusal};
+use super::rejection::{MaybeRejected, Rejection};
 
-/// Tells the transport whose its connections are.
+/// Enforces each caller's fair share of connections.
 #[derive(Clone, Debug)]
 pub struct ConnectionLayer<K> {
-    keep: K,
+    claim: K,
 }
 
 #[derive(Clone, Debug)]
-pub struct Connected<S, K> {
+pub struct WithConnection<S, K> {
     inner: S,
-    keep: K,
+    claim: K,
 }
 
-/// Calls `keep` for each call with a token; it refuses if the bearer has as many connections as it may. Admins are served all the
-/// same: who closes the connections of others needs one.
-pub fn layer<K>(keep: K) -> ConnectionLayer<K>
+/// Calls `claim` for every authenticated call, and rejects the call if it fails.
+///
+/// Admins are exempt, because they need a connection to revoke the tokens that use up the others.
+pub fn layer<K>(claim: K) -> ConnectionLayer<K>
 where
-    K: Fn(&mut Request<Body>, &Identity) -> Result<(), Refusal> + Clone,
+    K: Fn(&mut Request<Body>, &Identity) -> Result<(), Rejection> + Clone,
 {
-    ConnectionLayer { keep }
+    ConnectionLayer { claim }
 }
 
 impl<S, K: Clone> Layer<S> for ConnectionLayer<K> {
-    type Service = Connected<S, K>;
+    type Service = WithConnection<S, K>;
 
-    fn layer(&self, inner: S) -> Connected<S, K> {
-        Connected { inner, keep: self.keep.clone() }
+    fn layer(&self, inner: S) -> WithConnection<S, K> {
+        WithConnection { inner, claim: self.claim.clone() }
     }
 }
 
-impl<S, K> Service<Request<Body>> for Connected<S, K>
+impl<S, K> Service<Request<Body>> for WithConnection<S, K>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
-    K: Fn(&mut Request<Body>, &Identity) -> Result<(), Refusal>,
+    K: Fn(&mut Request<Body>, &Identity) -> Result<(), Rejection>,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<S::Future>;
+    type Future = MaybeRejected<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -57,12 +58,12 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(identity) = request.extensions().get::<Arc<Identity>>().cloned()
-            && let Err(refusal) = (self.keep)(&mut request, &identity)
+            && let Err(rejection) = (self.claim)(&mut request, &identity)
             && !identity.is_admin()
         {
-            return Refusable::refused(refusal);
+            return MaybeRejected::rejected(rejection);
         }
-        Refusable::passed(self.inner.call(request))
+        MaybeRejected::forwarded(self.inner.call(request))
     }
 }
 
@@ -71,19 +72,22 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::{Admin, Publish};
-    use super::super::testing::{answering, bearer, call, ok};
+    use super::super::testing::{bearer, call, ok, responding};
     use super::*;
 
     #[tokio::test]
-    async fn whoever_has_too_many_connections_is_refused_unless_it_is_an_admin() {
+    async fn only_an_admin_may_exceed_the_connection_limit() {
         let service =
-            layer(|_: &mut Request<Body>, _: &Identity| Err(Refusal::NoToken)).layer(answering(|_| ok()));
+            layer(|_: &mut Request<Body>, _: &Identity| Err(Rejection::NoToken)).layer(responding(|_| ok()));
         for (permission, served) in [(Publish, false), (Admin, true)] {
             let request = call("/a/B").extension(bearer("a", permission)).body(Body::empty()).unwrap();
             let response = service.clone().oneshot(request).await.unwrap();
             assert_eq!(!response.headers().contains_key("grpc-status"), served, "{permission:?}");
         }
         let open = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(!open.headers().contains_key("grpc-status"), "whoever has no token has no name to count for");
+        assert!(
+            !open.headers().contains_key("unauthenticated calls are not charged"),
+            "whoever has no token has no name to count for"
+        );
     }
 }

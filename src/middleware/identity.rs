@@ -1,7 +1,7 @@
-//! The caller's identity and permissions.
+//! An authenticated caller's identity and grants.
 //!
-//! Pure: it decides from grants alone. A grant with MANAGE covers PUBLISH and CONSUME on its queues; a grant with ADMIN
-//! covers everything everywhere, whatever its pattern.
+//! Permission checks depend only on the grants. MANAGE includes PUBLISH and CONSUME on the same queues. ADMIN
+//! includes everything on every queue, regardless of its pattern.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,41 +10,37 @@ use bbq_types::Owner;
 pub use bbq_types::Permission;
 use serde::{Deserialize, Serialize};
 
-use super::ending::EndNotice;
-use super::refusal::Refusal;
+use super::abort::AbortSignal;
+use super::rejection::Rejection;
 
 /// The queues that a grant applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum QueuePattern {
-    /// Every queue; written as nothing.
+    /// Every queue. Written as an empty string or `*`.
     All,
-    /// The queue of this name.
     Exact(String),
-    /// Queues whose name begins so; written with `*` after it.
+    /// Queues whose name starts with the prefix. Written as `prefix*`.
     Prefix(String),
 }
 
-/// Why a text is not a pattern.
+/// The reason a string is not a valid [`QueuePattern`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     #[error("queue pattern is {length} bytes, the limit is {}", QueuePattern::BYTES_MAX)]
-    Long {
-        /// Its length in bytes.
-        length: usize,
-    },
+    TooLong { length: usize },
     #[error(
-        "queue pattern {pattern:?}: {character:?} is not allowed here; give a queue's name, or its beginning \
-         and a `*` at the end"
+        "queue pattern {pattern:?}: {character:?} is not allowed; use a queue name, or a prefix followed \
+         by `*`"
     )]
-    Character {
+    InvalidCharacter {
         pattern: String,
-        /// The first character that is wrong.
+        /// The first invalid character.
         character: char,
     },
 }
 
-/// One permission on some queues.
+/// A permission on a set of queues.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
@@ -52,25 +48,24 @@ pub struct Grant {
     pub queues: QueuePattern,
 }
 
-/// The bearer of a valid token.
+/// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The token's id; not secret.
+    /// The token ID. It is not secret.
     pub token_id: String,
-    /// The name that its creator gave it.
+    /// The token name.
     pub name: String,
     pub grants: Vec<Grant>,
-    /// Whom its calls count for: all tokens of this name.
+    /// The fair-share owner of this caller's calls. Tokens with the same name have the same owner.
     pub owner: Owner,
-    /// Given when the token is revoked or expires.
-    pub ended: EndNotice,
+    /// Fires when the token is revoked or expires.
+    pub abort_signal: AbortSignal,
 }
 
 impl QueuePattern {
-    /// Two parts of a queue name, the `/` between them, and a `*`.
+    /// The longest pattern: a namespace and a name of 128 bytes each, `/` and `*`.
     pub const BYTES_MAX: usize = 258;
 
-    /// Whether the queue of this name is meant.
     #[must_use]
     pub fn matches(&self, queue: &str) -> bool {
         match self {
@@ -86,12 +81,12 @@ impl FromStr for QueuePattern {
 
     fn from_str(text: &str) -> Result<Self, PatternError> {
         if text.len() > Self::BYTES_MAX {
-            return Err(PatternError::Long { length: text.len() });
+            return Err(PatternError::TooLong { length: text.len() });
         }
         let (name, is_prefix) = text.strip_suffix('*').map_or((text, false), |prefix| (prefix, true));
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
         if let Some(character) = name.chars().find(|&c| !allowed(c)) {
-            return Err(PatternError::Character { pattern: text.to_owned(), character });
+            return Err(PatternError::InvalidCharacter { pattern: text.to_owned(), character });
         }
         Ok(match (name, is_prefix) {
             ("", _) => Self::All,
@@ -126,30 +121,29 @@ impl From<QueuePattern> for String {
 }
 
 impl Identity {
-    /// The bearer of a token.
     #[must_use]
     pub fn new(token_id: String, name: String, grants: Vec<Grant>) -> Self {
         let owner = Owner::Token(name.as_str().into());
-        Self { token_id, name, grants, owner, ended: EndNotice::default() }
+        Self { token_id, name, grants, owner, abort_signal: AbortSignal::default() }
     }
 
-    /// Ends its streams for good.
+    /// Aborts the identity's streams with UNAUTHENTICATED.
     pub(super) fn revoke(&self) {
-        self.ended.give(Refusal::TokenRevoked { name: self.name.clone() });
+        self.abort_signal.abort(Rejection::TokenRevoked { name: self.name.clone() });
     }
 
-    /// Ends its streams. Their consumers may come back with the next token.
+    /// Aborts the identity's streams with UNAVAILABLE, so that consumers reconnect with a fresh token.
     pub(super) fn expire(&self) {
-        self.ended.give(Refusal::TokenExpired { name: self.name.clone() });
+        self.abort_signal.abort(Rejection::TokenExpired { name: self.name.clone() });
     }
 
-    /// Whether its streams were ended because its time is over.
+    /// Whether the streams were aborted because the token expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
-        matches!(self.ended.why(), Refusal::TokenExpired { .. })
+        matches!(self.abort_signal.reason(), Rejection::TokenExpired { .. })
     }
 
-    /// Whether the bearer may do this on the queue of this name.
+    /// Whether the identity has `permission` on `queue`.
     #[must_use]
     pub fn allows(&self, permission: Permission, queue: &str) -> bool {
         self.is_admin()
@@ -159,13 +153,12 @@ impl Identity {
                 .any(|grant| grant.permission.covers(permission) && grant.queues.matches(queue))
     }
 
-    /// Whether the bearer may do this on any queue.
+    /// Whether the identity has `permission` on at least one queue.
     #[must_use]
     pub fn has(&self, permission: Permission) -> bool {
         self.grants.iter().any(|grant| grant.permission.covers(permission))
     }
 
-    /// Whether the bearer may do everything.
     #[must_use]
     pub fn is_admin(&self) -> bool {
         self.grants.iter().any(|grant| grant.permission == Permission::Admin)
@@ -185,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_covers_itself_and_what_is_below_it() {
+    fn stronger_permissions_include_weaker_ones() {
         use Permission::{Admin, Consume, Manage, Publish};
         let all = [Publish, Consume, Manage, Admin];
         for (held, allowed) in [
@@ -201,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_for_its_queues_alone() {
+    fn a_grant_applies_only_to_matching_queues() {
         let identity = bearer(&[(Permission::Publish, "orders*"), (Permission::Consume, "team/jobs")]);
         assert!(identity.allows(Permission::Publish, "orders"));
         assert!(identity.allows(Permission::Publish, "orders.eu"));
@@ -213,18 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn an_admin_is_one_everywhere() {
+    fn an_admin_grant_ignores_its_pattern() {
         assert!(bearer(&[(Permission::Admin, "a")]).allows(Permission::Publish, "b"));
     }
 
     #[test]
-    fn a_pattern_prints_as_it_was_read() {
+    fn patterns_round_trip() {
         for text in ["", "a", "a*", "team/*"] {
             assert_eq!(text.parse::<QueuePattern>().unwrap().to_string(), text);
         }
         assert_eq!("*".parse(), Ok(QueuePattern::All));
         for bad in ["a*b", "**", "a b", "ä", &"x".repeat(300)] {
-            assert!(bad.parse::<QueuePattern>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<QueuePattern>().is_err(), "{bad:?} was accepted");
         }
     }
 }

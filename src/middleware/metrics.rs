@@ -1,5 +1,4 @@
-//! Call metrics: how many calls there were, how they ended, how long they took, how many are open.
-//! The layer also reports each call to tracing.
+//! Per-call metrics. The layer also notifies observers, which provide tracing and the audit log.
 //!
 //! | metric | labels |
 //! |---|---|
@@ -7,70 +6,71 @@
 //! | `bbq_calls_in_flight` | method, transport |
 //! | `bbq_call_duration_seconds` | method, transport |
 //!
-//! The labels come from closed lists, so that no caller can make the server remember what it was asked: a path that is
-//! not on the list counts as `other`. A stream is open, and its time runs, until its body ends. The recorder must be
-//! installed before [`layer`] is called.
+//! A stream is in flight until its body ends. The recorder must be installed before [`layer`] is called.
+//!
+//! Invariants: label values come from fixed lists, so callers cannot create series. Unknown paths are
+//! `other`.
 
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use pin_project_lite::pin_project;
 use tokio::time::Instant;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use super::outcome::CallOutcome;
 use super::peer::Peer;
 use crate::body;
 
-/// The histogram that needs buckets.
+/// The name of the call duration histogram, for configuring its buckets.
 pub const DURATION: &str = "bbq_call_duration_seconds";
 
 const OTHER: &str = "other";
 const TRANSPORTS: [&str; 5] = ["h3", "h2", "h2c", "web", OTHER];
 
-/// Is told of each call that begins, and may add something to its extensions. If it returns something, that is told how the call ended.
-pub type Follow = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<OnEnd> + Send + Sync>;
-/// See [`Follow`].
+/// Called with the method and request when a call starts. It may return a callback for the call's outcome.
+pub type CallObserver = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<OnEnd> + Send + Sync>;
+/// Called once, when the call ends.
 pub type OnEnd = Box<dyn FnOnce(CallOutcome) + Send>;
 
-/// Counts calls.
+/// Records the call metrics.
 #[derive(Clone)]
 pub struct MetricsLayer {
     methods: Arc<Methods>,
-    follow: Arc<[Follow]>,
+    observers: Arc<[CallObserver]>,
 }
 
 #[derive(Clone)]
 pub struct Metrics<S> {
     inner: S,
     methods: Arc<Methods>,
-    follow: Arc<[Follow]>,
+    observers: Arc<[CallObserver]>,
 }
 
-/// Counts calls; those whose path is in `known_paths` each under their own path.
+/// Creates the layer. Each of `known_paths` gets its own `method` label.
 #[must_use]
 pub fn layer(known_paths: &[&'static str]) -> MetricsLayer {
-    ::metrics::describe_counter!("bbq_calls_total", "Calls that have ended, by how they ended");
-    ::metrics::describe_gauge!("bbq_calls_in_flight", "Calls that have not ended, streams included");
-    ::metrics::describe_histogram!(DURATION, ::metrics::Unit::Seconds, "From the head of a call to its end");
+    ::metrics::describe_counter!("bbq_calls_total", "Completed calls, by status code");
+    ::metrics::describe_gauge!("bbq_calls_in_flight", "Calls in flight, including streams");
+    ::metrics::describe_histogram!(DURATION, ::metrics::Unit::Seconds, "Duration of calls");
     let known = known_paths.iter().map(|&path| (path, ByTransport::new(path))).collect();
     MetricsLayer {
         methods: Arc::new(Methods { known, other: ByTransport::new(OTHER) }),
-        follow: Arc::default(),
+        observers: Arc::default(),
     }
 }
 
 impl MetricsLayer {
-    /// Tells others of the calls.
+    /// Sets the observers to notify of every call.
     #[must_use]
-    pub fn followed_by(self, follow: Vec<Follow>) -> Self {
-        Self { follow: follow.into(), ..self }
+    pub fn with_observers(self, observers: Vec<CallObserver>) -> Self {
+        Self { observers: observers.into(), ..self }
     }
 }
 
@@ -81,7 +81,7 @@ struct Methods {
 
 struct ByTransport([Arc<Series>; TRANSPORTS.len()]);
 
-/// The metrics of one method on one transport, registered when first needed: most pairs never meet.
+/// The metrics of one method on one transport. They are registered lazily, because most pairs never occur.
 struct Series {
     method: &'static str,
     transport: &'static str,
@@ -126,10 +126,10 @@ impl Series {
     }
 }
 
-/// One open call. Its end is counted when this is dropped, wherever that happens.
+/// A call in flight. Dropping it records the outcome, so every way of ending is counted.
 struct OpenCall {
     series: Arc<Series>,
-    begun: Instant,
+    start: Instant,
     outcome: CallOutcome,
     ended: Vec<OnEnd>,
 }
@@ -138,7 +138,7 @@ impl OpenCall {
     fn new(series: &Arc<Series>, ended: Vec<OnEnd>) -> Self {
         series.live().0.increment(1.0);
         // A call that is dropped before its end counts as cancelled.
-        Self { series: Arc::clone(series), begun: Instant::now(), outcome: CallOutcome::CANCELLED, ended }
+        Self { series: Arc::clone(series), start: Instant::now(), outcome: CallOutcome::CANCELLED, ended }
     }
 }
 
@@ -146,7 +146,7 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let (in_flight, duration) = self.series.live();
         in_flight.decrement(1.0);
-        duration.record(self.begun.elapsed().as_secs_f64());
+        duration.record(self.start.elapsed().as_secs_f64());
         if let Some(counter) = self.series.ended(self.outcome) {
             counter.increment(1);
         }
@@ -160,7 +160,7 @@ impl<S> Layer<S> for MetricsLayer {
     type Service = Metrics<S>;
 
     fn layer(&self, inner: S) -> Metrics<S> {
-        Metrics { inner, methods: Arc::clone(&self.methods), follow: Arc::clone(&self.follow) }
+        Metrics { inner, methods: Arc::clone(&self.methods), observers: Arc::clone(&self.observers) }
     }
 }
 
@@ -178,14 +178,15 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let series = self.methods.series(&request);
-        let ended = self.follow.iter().filter_map(|follow| follow(series.method, &mut request)).collect();
+        let ended =
+            self.observers.iter().filter_map(|observers| observers(series.method, &mut request)).collect();
         let open = OpenCall::new(series, ended);
         Measured { future: self.inner.call(request), open: Some(open) }
     }
 }
 
 pin_project! {
-    /// A call whose end will be counted.
+    /// A response future that records the call's outcome.
     pub struct Measured<F> {
         #[pin]
         future: F,
@@ -201,12 +202,12 @@ where
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        this.future.poll(context).map(|answer| {
+        this.future.poll(context).map(|response| {
             let mut open = this.open.take();
-            let response = answer.inspect_err(|_| settle(&mut open, CallOutcome::UNKNOWN))?;
+            let response = response.inspect_err(|_| record(&mut open, CallOutcome::UNKNOWN))?;
             let outcome = CallOutcome::of_headers(response.headers());
             if response.body().is_end_stream() || outcome.is_some() {
-                settle(&mut open, outcome.unwrap_or(CallOutcome::UNKNOWN));
+                record(&mut open, outcome.unwrap_or(CallOutcome::UNKNOWN));
                 return Ok(response);
             }
             Ok(response.map(|inner| counted(inner, open)))
@@ -214,8 +215,8 @@ where
     }
 }
 
-/// Counts the call as ended so, unless its end was counted before.
-fn settle(open: &mut Option<OpenCall>, outcome: CallOutcome) {
+/// Records `outcome`, unless the call has already been recorded.
+fn record(open: &mut Option<OpenCall>, outcome: CallOutcome) {
     if let Some(mut call) = open.take() {
         call.outcome = outcome;
     }
@@ -227,14 +228,51 @@ fn counted(response: Body, mut open: Option<OpenCall>) -> Body {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    settle(&mut open, CallOutcome::of_headers(trailers).unwrap_or(CallOutcome::UNKNOWN));
+                    record(&mut open, CallOutcome::of_headers(trailers).unwrap_or(CallOutcome::UNKNOWN));
                 }
             }
-            Some(Err(error)) => settle(&mut open, CallOutcome::of_error(error)),
-            None => settle(&mut open, CallOutcome::UNKNOWN),
+            Some(Err(error)) => record(&mut open, CallOutcome::of_error(error)),
+            None => record(&mut open, CallOutcome::UNKNOWN),
         }
         Poll::Ready(frame)
     })
+}
+
+/// The gRPC status code that a call ended with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallOutcome(Code);
+
+impl CallOutcome {
+    /// The caller disconnected or cancelled before the response ended.
+    pub const CANCELLED: Self = Self(Code::Cancelled);
+    /// The response ended without a status.
+    pub const UNKNOWN: Self = Self(Code::Unknown);
+    /// The number of gRPC status codes.
+    pub const COUNT: usize = 17;
+
+    /// Reads the outcome from headers or trailers. `None` if they hold no status.
+    #[must_use]
+    pub fn of_headers(headers: &HeaderMap) -> Option<Self> {
+        headers.get(Status::GRPC_STATUS).map(|code| Self(Code::from_bytes(code.as_bytes())))
+    }
+
+    /// The outcome of a body that failed.
+    #[must_use]
+    pub fn of_error(error: &Status) -> Self {
+        Self(error.code())
+    }
+
+    /// The numeric code, which is below [`Self::COUNT`].
+    #[must_use]
+    pub fn index(self) -> usize {
+        usize::try_from(i32::from(self.0)).unwrap_or_default()
+    }
+
+    /// The code's name in the gRPC specification.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        crate::reason::code_name(self.0)
+    }
 }
 
 #[cfg(test)]
@@ -242,8 +280,8 @@ mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tower::ServiceExt as _;
 
-    use super::super::refusal::Refusal;
-    use super::super::testing::{answering, call, endless, ok, peer_at, read};
+    use super::super::rejection::Rejection;
+    use super::super::testing::{call, endless, ok, peer_at, read, responding};
     use super::*;
 
     const KNOWN: &str = "/bbq.v1.QueueService/Ack";
@@ -252,7 +290,7 @@ mod tests {
         call(path).extension(peer_at("192.0.2.1:5", "h3")).body(Body::empty()).unwrap()
     }
 
-    /// The exported lines that hold `part`, without the histogram's buckets.
+    /// The exported lines that contain `part`, without comments and quantiles.
     fn lines(exported: &str, part: &str) -> Vec<String> {
         let wanted =
             |line: &&str| line.contains(part) && !line.starts_with('#') && !line.contains("quantile");
@@ -260,12 +298,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_are_counted_by_how_they_ended() {
+    async fn calls_are_counted_by_status_code() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _guard = ::metrics::set_default_local_recorder(&recorder);
-        let service = layer(&[KNOWN]).layer(answering(|request| match request.uri().query() {
+        let service = layer(&[KNOWN]).layer(responding(|request| match request.uri().query() {
             None => ok(),
-            Some("refused") => Refusal::NoToken.response(),
+            Some("refused") => Rejection::NoToken.response(),
             Some(_) => endless(),
         }));
         read(service.clone().oneshot(request(KNOWN)).await.unwrap()).await;
@@ -291,7 +329,7 @@ mod tests {
     async fn a_stream_is_in_flight_until_it_ends() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _guard = ::metrics::set_default_local_recorder(&recorder);
-        let service = layer(&[KNOWN]).layer(answering(|_| endless()));
+        let service = layer(&[KNOWN]).layer(responding(|_| endless()));
         let in_flight = || lines(&recorder.handle().render(), "bbq_calls_in_flight").concat();
         let stream = service.oneshot(request(KNOWN)).await.unwrap();
         assert!(in_flight().ends_with(" 1"), "{}", in_flight());
@@ -299,5 +337,12 @@ mod tests {
         assert!(in_flight().ends_with(" 0"), "{}", in_flight());
         let counted = lines(&recorder.handle().render(), &format!("{DURATION}_count")).concat();
         assert!(counted.ends_with(" 1"), "{counted}");
+    }
+
+    #[test]
+    fn every_code_has_a_distinct_index() {
+        let places = (0..=16).map(|code| CallOutcome(Code::from(code)).index()).collect::<Vec<_>>();
+        assert_eq!(places, (0..CallOutcome::COUNT).collect::<Vec<_>>());
+        assert_eq!(CallOutcome(Code::Unauthenticated).name(), "UNAUTHENTICATED");
     }
 }

@@ -1,27 +1,24 @@
-//! The tower layers that every call passes through before it reaches a service, one per file.
+//! The tower layers that every call passes through before it reaches a service.
 //!
-//! A layer knows nothing of queues, of RPCs, or of the transport below it. It refuses by answering: every refusal is
-//! made in [`refusal`], so nothing outside has to map an error. What a layer holds for a call (a permit, a gauge, a
-//! timer) travels in the response's body, so that a stream counts until it ends.
+//! The order, outermost first, is [`peer`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
+//! [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`], [`shed`] and [`upload`]. The layers
+//! know nothing about queues or transports.
 //!
-//! Meant to be stacked, outermost first: [`peer`] (names the caller), [`metrics`] (counts refusals too), [`deadline`],
-//! [`auth`], [`revocation`], [`connection`], [`permission`], [`quota`], [`unauthenticated_calls`] (what has no token), [`shed`] (what has one), [`upload`].
+//! Invariants: a layer rejects a call by responding with a [`rejection::Rejection`], never with a service
+//! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
+//! streams.
 
+pub mod abort;
 pub mod auth;
-pub mod authenticator;
 pub mod connection;
-mod cut_short;
 pub mod deadline;
-pub mod ending;
-pub mod held;
 pub mod identity;
 pub mod jwt;
 pub mod metrics;
-pub mod outcome;
 pub mod peer;
 pub mod permission;
 pub mod quota;
-pub mod refusal;
+pub mod rejection;
 pub mod revocation;
 pub mod shed;
 pub mod tokens;
@@ -41,15 +38,12 @@ mod tests {
     use tower::{ServiceBuilder, ServiceExt as _};
 
     use super::identity::{Grant, Permission, QueuePattern};
-    use super::testing::{answering, call, ok, read};
+    use super::testing::{call, ok, read, responding};
     use super::tokens::TokenTable;
-    use super::{
-        auth, authenticator, deadline, metrics, peer, permission, shed, unauthenticated_calls, upload,
-    };
+    use super::{auth, deadline, metrics, peer, permission, shed, unauthenticated_calls, upload};
 
-    /// The whole stack, as a server would build it, and a call through all of it.
     #[tokio::test]
-    async fn the_layers_stack() {
+    async fn the_layers_compose() {
         let directory = tempfile::tempdir().unwrap();
         let table = Arc::new(TokenTable::open(&directory.path().join("tokens.json")).unwrap());
         let grant = Grant { permission: Permission::Publish, queues: QueuePattern::All };
@@ -59,23 +53,19 @@ mod tests {
             .layer(metrics::layer(&["/a/B"]))
             .layer(deadline::layer())
             .layer(auth::layer(
-                Arc::new(authenticator::Authenticator {
-                    table,
-                    jwts: None,
-                    clock: || SystemTime::UNIX_EPOCH,
-                }),
+                Arc::new(auth::Authenticator { table, jwts: None, clock: || SystemTime::UNIX_EPOCH }),
                 &[],
             ))
             .layer(permission::layer(&[("/a/B", &[Permission::Publish])]))
             .layer(unauthenticated_calls::layer(10))
             .layer(shed::layer(10, 0))
             .layer(upload::layer(10, Duration::from_secs(1)))
-            .service(answering(|_| ok()));
+            .service(responding(|_| ok()));
         let request = call("/a/B").header("grpc-timeout", "1H");
         let authorized = request.header("authorization", format!("Bearer {}", secret.expose()));
         let response = stack.clone().oneshot(authorized.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(&read(response).await.0[..], b"hello");
-        let refused = stack.oneshot(call("/a/B").body(Body::empty()).unwrap()).await.unwrap();
-        assert_eq!(refused.headers()["grpc-status"], "16");
+        let rejected = stack.oneshot(call("/a/B").body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(rejected.headers()["grpc-status"], "16");
     }
 }

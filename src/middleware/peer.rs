@@ -1,8 +1,8 @@
-//! The other end of the connection, and the span for everything logged during a call.
+//! Identifies the remote end of each call, and opens the call's tracing span.
 //!
-//! The transport keeps what it knows of a connection in a type of its own; a closure given to [`layer`] translates it, so
-//! that neither has to know the other. The span covers the body too. It has the level `debug`, because its fields are
-//! formatted for each call, whether anything is logged or not.
+//! The server passes [`layer`] a closure that converts the transport's connection data to a [`Peer`], so the
+//! middleware does not depend on the transport. The span also covers the response body. It has level `debug`
+//! because an enabled span formats its fields for every call, even if nothing is logged.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,20 +16,20 @@ use tracing::Span;
 
 use crate::body;
 
-/// The other end of a connection.
+/// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Its address as text: `192.0.2.1:50000`, or the socket's path.
     pub address: String,
     /// `h3`, `h2`, `h2c` or `web`.
     pub transport: &'static str,
-    /// Whom its calls count for while it shows no token.
+    /// The fair-share owner of the peer's unauthenticated calls.
     pub owner: Owner,
-    /// The names in its verified client certificate, if it showed one.
+    /// The names in the verified client certificate, if there is one.
     pub certificate: Option<CertificateNames>,
 }
 
-/// Names the peer of every call.
+/// Adds a [`Peer`] to every request.
 #[derive(Clone, Debug)]
 pub struct PeerLayer<P> {
     peer_of: P,
@@ -41,7 +41,7 @@ pub struct WithPeer<S, P> {
     peer_of: P,
 }
 
-/// Puts what `peer_of` says of a request into its extensions as a [`Peer`].
+/// Stores the result of `peer_of` in the request extensions.
 pub fn layer<P>(peer_of: P) -> PeerLayer<P>
 where
     P: Fn(&Request<Body>) -> Option<Peer> + Clone,
@@ -87,7 +87,7 @@ where
 }
 
 pin_project! {
-    /// A call inside its span.
+    /// A response future that runs inside the call's span.
     pub struct Traced<F> {
         #[pin]
         future: F,
@@ -125,14 +125,14 @@ mod tests {
     use tower::ServiceExt as _;
     use tracing_subscriber::fmt::MakeWriter;
 
-    use super::super::testing::{answering, call, ok, peer_at, read};
+    use super::super::testing::{call, ok, peer_at, read, responding};
     use super::*;
 
     #[tokio::test]
-    async fn a_call_knows_its_peer() {
+    async fn the_peer_is_added_to_the_request() {
         let peer = peer_at("192.0.2.1:5", "h3");
         let expected = peer.clone();
-        let service = layer(move |_: &Request<Body>| Some(peer.clone())).layer(answering(move |request| {
+        let service = layer(move |_: &Request<Body>| Some(peer.clone())).layer(responding(move |request| {
             assert_eq!(request.extensions().get::<Peer>(), Some(&expected));
             ok()
         }));
@@ -165,7 +165,7 @@ mod tests {
 
     /// A stream may log long after its headers. Those lines must still name the caller.
     #[tokio::test]
-    async fn what_a_body_logs_names_the_peer() {
+    async fn logs_from_a_response_body_include_the_peer() {
         let lines = Lines::default();
         let subscriber = tracing_subscriber::fmt()
             .with_max_level(tracing::Level::DEBUG)
@@ -174,7 +174,7 @@ mod tests {
             .finish();
         let _guard = tracing::subscriber::set_default(subscriber);
         let peer = |_: &Request<Body>| Some(peer_at("192.0.2.9:1", "h2"));
-        let service = layer(peer).layer(answering(|_| {
+        let service = layer(peer).layer(responding(|_| {
             let frames = futures_util::stream::once(async {
                 tracing::warn!("from the body");
                 Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"x")))

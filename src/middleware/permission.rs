@@ -1,7 +1,7 @@
-//! Permission, as far as it can be known before a request is read.
+//! A coarse permission check that runs before the request body is read.
 //!
-//! A caller who may do a thing nowhere is refused before the body is read. Only the service knows which queue or topic the call
-//! is about, and asks again.
+//! It rejects a caller that lacks the RPC's permission on every queue, so that such a caller cannot make the
+//! server buffer a large request. The service checks again once it knows the queue or topic.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::identity::{Identity, Permission};
-use super::refusal::{Refusable, Refusal};
+use super::rejection::{MaybeRejected, Rejection};
 
-/// A path, and permissions of which one is needed; none if every bearer may call it.
-pub type Need = (&'static str, &'static [Permission]);
+/// An RPC path and its permissions, any one of which suffices. An empty list allows every caller.
+pub type RequiredPermissions = (&'static str, &'static [Permission]);
 
-/// Refuses calls that their caller may make on no queue.
+/// Rejects calls that the caller is not allowed to make on any queue.
 #[derive(Clone, Debug)]
 pub struct PermissionLayer {
-    needs: Arc<HashMap<&'static str, &'static [Permission]>>,
+    required: Arc<HashMap<&'static str, &'static [Permission]>>,
 }
 
 #[derive(Clone, Debug)]
@@ -29,18 +29,18 @@ pub struct WithPermission<S> {
     layer: PermissionLayer,
 }
 
-/// Looks at each call to one of the paths in `needs`. Goes beneath authentication.
+/// Checks calls to the listed paths, and passes all others. Must be inside the authentication layer.
 #[must_use]
-pub fn layer(needs: &[Need]) -> PermissionLayer {
-    PermissionLayer { needs: Arc::new(needs.iter().copied().collect()) }
+pub fn layer(required: &[RequiredPermissions]) -> PermissionLayer {
+    PermissionLayer { required: Arc::new(required.iter().copied().collect()) }
 }
 
 impl PermissionLayer {
-    fn refusal(&self, request: &Request<Body>) -> Option<Refusal> {
+    fn rejection(&self, request: &Request<Body>) -> Option<Rejection> {
         let identity = request.extensions().get::<Arc<Identity>>()?;
-        let any_of = *self.needs.get(request.uri().path())?;
-        let may = any_of.is_empty() || any_of.iter().any(|&permission| identity.has(permission));
-        (!may).then(|| Refusal::NoPermission { name: identity.name.clone(), any_of })
+        let any_of = *self.required.get(request.uri().path())?;
+        let allowed = any_of.is_empty() || any_of.iter().any(|&permission| identity.has(permission));
+        (!allowed).then(|| Rejection::NoPermission { name: identity.name.clone(), any_of })
     }
 }
 
@@ -58,16 +58,16 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<S::Future>;
+    type Future = MaybeRejected<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match self.layer.refusal(&request) {
-            None => Refusable::passed(self.inner.call(request)),
-            Some(refusal) => Refusable::refused(refusal),
+        match self.layer.rejection(&request) {
+            None => MaybeRejected::forwarded(self.inner.call(request)),
+            Some(rejection) => MaybeRejected::rejected(rejection),
         }
     }
 }
@@ -78,14 +78,14 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::{Admin, Consume, Manage, Publish};
-    use super::super::testing::{answering, bearer, call, ok};
+    use super::super::testing::{bearer, call, ok, responding};
     use super::*;
 
     #[tokio::test]
-    async fn whoever_may_do_it_nowhere_is_refused_by_the_head_of_the_call() {
-        let needs: [Need; 3] =
+    async fn a_caller_without_the_permission_on_any_queue_is_rejected() {
+        let required: [RequiredPermissions; 3] =
             [("/a/Publish", &[Publish]), ("/a/Either", &[Publish, Consume]), ("/a/Any", &[])];
-        let service = layer(&needs).layer(answering(|_| ok()));
+        let service = layer(&required).layer(responding(|_| ok()));
         for (path, held, served) in [
             ("/a/Publish", Publish, true),
             ("/a/Publish", Manage, true),
@@ -97,9 +97,9 @@ mod tests {
         ] {
             let request = call(path).extension(bearer("shop", held)).body(Body::empty()).unwrap();
             let response = service.clone().oneshot(request).await.unwrap();
-            let refusal = Status::from_header_map(response.headers());
-            assert_eq!(refusal.is_none(), served, "{path} with {held:?}");
-            if let Some(status) = refusal {
+            let rejection = Status::from_header_map(response.headers());
+            assert_eq!(rejection.is_none(), served, "{path} with {held:?}");
+            if let Some(status) = rejection {
                 assert_eq!(status.code(), Code::PermissionDenied);
                 assert!(status.message().contains("token shop lacks the permission publish"), "{status}");
             }

@@ -1,6 +1,7 @@
-//! Quotas of token names: how many calls and how many streams each may have open.
+//! Enforces `[quotas.tokens]`: the number of concurrent calls and streams per token name.
 //!
-//! Streams count apart from other calls, so that a worker with all its subscriptions can still ack. Admins have no quota.
+//! Streams and unary calls are counted separately, so that a worker at its stream quota can still ack. Admins
+//! are exempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +12,19 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::held::Held;
 use super::identity::Identity;
-use super::refusal::{Refusable, Refusal};
+use super::rejection::{MaybeRejected, Rejection};
+use crate::body::Guarded;
 use crate::limits::{FairSemaphore, Permit};
 
-/// Refuses calls beyond their caller's quota.
+/// Rejects calls that exceed the caller's quota.
 #[derive(Clone, Debug)]
 pub struct QuotaLayer(Arc<Counts>);
 
 #[derive(Debug)]
 struct Counts {
     quotas: BTreeMap<String, TokenQuota>,
-    lasting: &'static [&'static str],
+    streaming_paths: &'static [&'static str],
     calls: FairSemaphore<Owner>,
     streams: FairSemaphore<Owner>,
 }
@@ -34,25 +35,25 @@ pub struct WithQuota<S> {
     counts: Arc<Counts>,
 }
 
-/// Calls to the paths in `lasting` are streams. Goes beneath authentication.
+/// Calls to `streaming_paths` count as streams. Must be inside the authentication layer.
 #[must_use]
-pub fn layer(quotas: BTreeMap<String, TokenQuota>, lasting: &'static [&'static str]) -> QuotaLayer {
+pub fn layer(quotas: BTreeMap<String, TokenQuota>, streaming_paths: &'static [&'static str]) -> QuotaLayer {
     let pool = || FairSemaphore::new(FairShare::default());
-    QuotaLayer(Arc::new(Counts { quotas, lasting, calls: pool(), streams: pool() }))
+    QuotaLayer(Arc::new(Counts { quotas, streaming_paths, calls: pool(), streams: pool() }))
 }
 
 impl Counts {
-    /// None if no quota holds for the call.
-    fn take(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Refusal>> {
+    /// Returns `None` if no quota applies to the call.
+    fn take(&self, request: &Request<Body>) -> Option<Result<Permit<Owner>, Rejection>> {
         let identity = request.extensions().get::<Arc<Identity>>().filter(|identity| !identity.is_admin())?;
         let quota = self.quotas.get(&identity.name).or_else(|| self.quotas.get(DEFAULT_QUOTA_KEY))?;
-        let (things, pool, limit) = if self.lasting.contains(&request.uri().path()) {
+        let (resource, pool, limit) = if self.streaming_paths.contains(&request.uri().path()) {
             ("streams", &self.streams, quota.streams?)
         } else {
             ("calls", &self.calls, quota.calls?)
         };
-        let refusal = || Refusal::OverQuota { name: identity.name.clone(), things, limit };
-        Some(pool.try_acquire_capped(&identity.owner, limit).ok_or_else(refusal))
+        let rejection = || Rejection::OverQuota { name: identity.name.clone(), resource, limit };
+        Some(pool.try_acquire_capped(&identity.owner, limit).ok_or_else(rejection))
     }
 }
 
@@ -70,7 +71,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<S::Future, Permit<Owner>>>;
+    type Future = MaybeRejected<Guarded<S::Future, Permit<Owner>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -78,8 +79,8 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match self.counts.take(&request).transpose() {
-            Ok(share) => Refusable::passed(Held::new(self.inner.call(request), share)),
-            Err(refusal) => Refusable::refused(refusal),
+            Ok(share) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), share)),
+            Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
 }
@@ -89,15 +90,15 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::{Admin, Consume};
-    use super::super::testing::{answering, bearer, call, endless};
+    use super::super::testing::{bearer, call, endless, responding};
     use super::*;
 
     #[tokio::test]
     async fn each_name_has_its_own_quota_of_calls_and_of_streams() {
         let quotas = [("shop", Some(3), None), (DEFAULT_QUOTA_KEY, Some(2), Some(1))];
         let quotas = quotas.map(|(name, calls, streams)| (name.to_owned(), TokenQuota { calls, streams }));
-        let service = layer(quotas.into(), &["/a/Stream"]).layer(answering(|_| endless()));
-        // The second time, the calls of the first have ended.
+        let service = layer(quotas.into(), &["/a/Stream"]).layer(responding(|_| endless()));
+        // The second round checks that the first released its permits.
         for _ in 0..2 {
             let mut open = Vec::new();
             for (name, permission, expected) in [

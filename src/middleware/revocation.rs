@@ -1,7 +1,7 @@
-//! Streams end with their token.
+//! Aborts streams when their token is revoked or expires.
 //!
-//! A call is authenticated once, when it begins. One that may last for days ends when its token is revoked or expires; calls that
-//! are over in a moment are carried out, because their caller must know what became of them.
+//! A call is authenticated only when it starts, but a stream can last for days. Short calls are allowed to
+//! finish, because aborting them would leave the caller unsure of the outcome.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -10,13 +10,13 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::ending::Ending;
+use super::abort::Abortable;
 use super::identity::Identity;
 
-/// Ends calls whose token has ended.
+/// Aborts long-lived calls whose token is no longer valid.
 #[derive(Clone, Debug)]
 pub struct RevocationLayer {
-    lasting: Arc<[&'static str]>,
+    streaming_paths: Arc<[&'static str]>,
 }
 
 #[derive(Clone, Debug)]
@@ -25,10 +25,11 @@ pub struct Revocable<S> {
     layer: RevocationLayer,
 }
 
-/// Looks after the calls to these paths. Goes beneath authentication, and above all that such a call holds.
+/// Applies to `streaming_paths`. Must be inside the authentication layer and outside the layers that hold
+/// permits, so that an abort releases them.
 #[must_use]
-pub fn layer(lasting: &[&'static str]) -> RevocationLayer {
-    RevocationLayer { lasting: lasting.into() }
+pub fn layer(streaming_paths: &[&'static str]) -> RevocationLayer {
+    RevocationLayer { streaming_paths: streaming_paths.into() }
 }
 
 impl<S> Layer<S> for RevocationLayer {
@@ -45,17 +46,17 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Ending<S::Future>;
+    type Future = Abortable<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let lasts = self.layer.lasting.contains(&request.uri().path());
-        let identity = request.extensions().get::<Arc<Identity>>().filter(|_| lasts);
-        let notice = identity.map(|identity| identity.ended.clone());
-        Ending::new(self.inner.call(request), notice)
+        let is_streaming = self.layer.streaming_paths.contains(&request.uri().path());
+        let identity = request.extensions().get::<Arc<Identity>>().filter(|_| is_streaming);
+        let signal = identity.map(|identity| identity.abort_signal.clone());
+        Abortable::new(self.inner.call(request), signal)
     }
 }
 
@@ -65,12 +66,12 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::Consume;
-    use super::super::testing::{answering, bearer, call, endless, ok, read};
+    use super::super::testing::{bearer, call, endless, ok, read, responding};
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_ends_with_its_token_and_a_short_call_is_answered() {
-        let service = layer(&["/a/Stream"]).layer(answering(|request| match request.uri().path() {
+    async fn revocation_aborts_a_stream_but_not_a_short_call() {
+        let service = layer(&["/a/Stream"]).layer(responding(|request| match request.uri().path() {
             "/a/Stream" => endless(),
             _ => ok(),
         }));

@@ -1,10 +1,8 @@
-//! Load shedding: how many calls each caller may have in flight at once.
+//! Load shedding: limits each token name to a fair share of the calls in flight.
 //!
-//! A call beyond its caller's share is answered at once and costs nothing further in. Nothing ever waits here: a queue of calls
-//! in front of a message queue only hides that the server is behind. A stream counts until it ends.
-//!
-//! It stands beneath authentication, because callers share by the names of their tokens. What has no token passes: see
-//! [`unauthenticated_calls`](super::unauthenticated_calls).
+//! Excess calls are rejected immediately instead of being queued, which would only hide the overload. A
+//! stream counts until it ends. The layer must be inside the authentication layer; calls without a token are
+//! limited by [`unauthenticated_calls`](super::unauthenticated_calls) instead.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,16 +12,16 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::held::Held;
 use super::identity::Identity;
-use super::refusal::{Refusable, Refusal, SharedLimit};
+use super::rejection::{MaybeRejected, Rejection, SharedLimit};
+use crate::body::Guarded;
 use crate::limits::{FairSemaphore, Permit};
 
-/// Bounds the calls in flight over all services and connections made through it.
+/// Limits the calls in flight across all services and connections.
 #[derive(Clone, Debug)]
 pub struct ShedLayer {
     calls: FairSemaphore<Owner>,
-    /// Calls with which an admin helps the others, by the beginning of their path.
+    /// A path prefix, and the reserve for admins' calls to it.
     admin: Option<(&'static str, FairSemaphore<Owner>)>,
 }
 
@@ -33,41 +31,41 @@ pub struct Shed<S> {
     layer: ShedLayer,
 }
 
-/// At most `limit` calls in flight, of which each caller may have a share, and `least` whatever others do. Tokens are few, and all
-/// of them are known.
+/// Shares `limit` calls between token names. Each name is guaranteed `minimum` calls even beyond the limit,
+/// which is safe because only authenticated callers have a name.
 #[must_use]
-pub fn layer(limit: usize, least: u64) -> ShedLayer {
-    ShedLayer { calls: pool(limit, least), admin: None }
+pub fn layer(limit: usize, minimum: u64) -> ShedLayer {
+    ShedLayer { calls: pool(limit, minimum), admin: None }
 }
 
-fn pool(limit: usize, least: u64) -> FairSemaphore<Owner> {
-    FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX)).with_minimum(least))
+fn pool(limit: usize, minimum: u64) -> FairSemaphore<Owner> {
+    FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX)).with_minimum(minimum))
 }
 
 impl ShedLayer {
-    /// Besides, `limit` calls of admins whose path begins with `prefix` get through when there is no room: whoever ends what takes
-    /// it must not be kept out by it.
+    /// Reserves `limit` extra calls for admins on paths that start with `prefix`, so that an overload cannot
+    /// lock out the operator who is trying to fix it.
     #[must_use]
-    pub fn admin_lane(self, prefix: &'static str, limit: usize) -> Self {
+    pub fn with_admin_reserve(self, prefix: &'static str, limit: usize) -> Self {
         Self { admin: Some((prefix, pool(limit, 0))), ..self }
     }
 
-    /// A share for the call; none if it has no token.
-    fn share(&self, request: &Request<Body>) -> Result<Option<Permit<Owner>>, Refusal> {
+    /// Acquires a permit for the call. Returns `None` for an unauthenticated call.
+    fn share(&self, request: &Request<Body>) -> Result<Option<Permit<Owner>>, Rejection> {
         let Some(identity) = request.extensions().get::<Arc<Identity>>() else { return Ok(None) };
         let owner = &identity.owner;
-        let room = match self.calls.try_acquire(owner, 1) {
+        let usage = match self.calls.try_acquire(owner, 1) {
             Ok(share) => return Ok(Some(share)),
-            Err(room) => room,
+            Err(usage) => usage,
         };
-        if let Some((prefix, lane)) = &self.admin
+        if let Some((prefix, reserve)) = &self.admin
             && request.uri().path().starts_with(prefix)
             && identity.is_admin()
-            && let Ok(share) = lane.try_acquire(owner, 1)
+            && let Ok(share) = reserve.try_acquire(owner, 1)
         {
             return Ok(Some(share));
         }
-        Err(Refusal::NoShare { of: SharedLimit::CALLS, owner: owner.clone(), room })
+        Err(Rejection::ShareExceeded { limit: SharedLimit::CALLS, owner: owner.clone(), usage })
     }
 }
 
@@ -85,7 +83,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<S::Future, Permit<Owner>>>;
+    type Future = MaybeRejected<Guarded<S::Future, Permit<Owner>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -93,8 +91,8 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match self.layer.share(&request) {
-            Ok(share) => Refusable::passed(Held::new(self.inner.call(request), share)),
-            Err(refusal) => Refusable::refused(refusal),
+            Ok(share) => MaybeRejected::forwarded(Guarded::new(self.inner.call(request), share)),
+            Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
 }
@@ -105,30 +103,33 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission::{self, Admin, Publish};
-    use super::super::testing::{answering, bearer, call, endless, ok, read};
+    use super::super::testing::{bearer, call, endless, ok, read, responding};
     use super::*;
 
     fn request(path: &str, name: &str, permission: Permission) -> Request<Body> {
         call(path).extension(bearer(name, permission)).body(Body::empty()).unwrap()
     }
 
-    fn refusal(response: &Response<Body>) -> Option<Status> {
+    fn rejection(response: &Response<Body>) -> Option<Status> {
         Status::from_header_map(response.headers())
     }
 
     #[tokio::test]
     async fn a_stream_counts_until_it_ends() {
-        let service = layer(1, 0).layer(answering(|_| endless()));
+        let service = layer(1, 0).layer(responding(|_| endless()));
         let send = || service.clone().oneshot(request("/a/B", "one", Publish));
         let stream = send().await.unwrap();
-        assert_eq!(refusal(&send().await.unwrap()).expect("it was let in").code(), Code::ResourceExhausted);
+        assert_eq!(
+            rejection(&send().await.unwrap()).expect("the call was admitted").code(),
+            Code::ResourceExhausted
+        );
         drop(stream);
-        assert!(refusal(&send().await.unwrap()).is_none());
+        assert!(rejection(&send().await.unwrap()).is_none());
     }
 
     #[tokio::test]
-    async fn a_call_that_was_read_to_its_end_counts_no_more() {
-        let service = layer(1, 0).layer(answering(|_| ok()));
+    async fn a_finished_call_releases_its_permit() {
+        let service = layer(1, 0).layer(responding(|_| ok()));
         for _ in 0..3 {
             let response = service.clone().oneshot(request("/a/B", "one", Publish)).await.unwrap();
             let (bytes, status) = read(response).await;
@@ -137,39 +138,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_call_counts_no_more() {
-        let service = layer(1, 0).layer(answering(|_| endless()));
+    async fn a_cancelled_call_releases_its_permit() {
+        let service = layer(1, 0).layer(responding(|_| endless()));
         drop(service.clone().oneshot(request("/a/B", "one", Publish)));
-        assert!(refusal(&service.oneshot(request("/a/B", "one", Publish)).await.unwrap()).is_none());
+        assert!(rejection(&service.oneshot(request("/a/B", "one", Publish)).await.unwrap()).is_none());
     }
 
     #[tokio::test]
-    async fn a_caller_takes_its_share_and_leaves_room_to_others() {
-        let service = layer(10, 0).layer(answering(|_| endless()));
+    async fn each_caller_is_limited_to_its_fair_share() {
+        let service = layer(10, 0).layer(responding(|_| endless()));
         let mut held = Vec::new();
         let mut calls = async |name| loop {
             let response = service.clone().oneshot(request("/a/B", name, Publish)).await.unwrap();
-            if let Some(status) = refusal(&response) {
+            if let Some(status) = rejection(&response) {
                 break status.message().to_owned();
             }
             held.push(response);
         };
         let greedy = calls("greedy").await;
         assert!(
-            greedy.contains("token greedy has as many")
-                && greedy.contains("may, 5:")
-                && greedy.contains("10 (limits.calls)"),
+            greedy.contains("token greedy has reached") && greedy.contains("holds 5 of 10 (limits.calls)"),
             "{greedy}"
         );
-        assert!(calls("second").await.contains("may, 3:"));
-        assert!(calls("third").await.contains("may, 1:"));
+        assert!(calls("second").await.contains("holds 3 of"));
+        assert!(calls("third").await.contains("holds 1 of"));
     }
 
     #[tokio::test]
-    async fn an_admin_gets_through_to_what_admins_do_and_nobody_else() {
-        let service = layer(1, 0).admin_lane("/admin/", 2).layer(answering(|_| endless()));
+    async fn the_reserve_admits_only_admins_on_admin_paths() {
+        let service = layer(1, 0).with_admin_reserve("/admin/", 2).layer(responding(|_| endless()));
         let _all = service.clone().oneshot(request("/a/B", "admin", Admin)).await.unwrap();
-        let mut lane = Vec::new();
+        let mut reserve = Vec::new();
         for (path, permission, served) in [
             ("/a/B", Admin, false),
             ("/admin/Revoke", Publish, false),
@@ -177,16 +176,16 @@ mod tests {
             ("/admin/Revoke", Admin, false),
         ] {
             let response = service.clone().oneshot(request(path, "admin", permission)).await.unwrap();
-            assert_eq!(refusal(&response).is_none(), served, "{path} {permission:?}");
-            lane.push(response);
+            assert_eq!(rejection(&response).is_none(), served, "{path} {permission:?}");
+            reserve.push(response);
         }
     }
 
     #[tokio::test]
-    async fn what_has_no_token_passes() {
-        let service = layer(1, 0).layer(answering(|_| endless()));
+    async fn unauthenticated_calls_pass_through() {
+        let service = layer(1, 0).layer(responding(|_| endless()));
         let _all = service.clone().oneshot(request("/a/B", "one", Publish)).await.unwrap();
         let open = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(refusal(&open).is_none());
+        assert!(rejection(&open).is_none());
     }
 }

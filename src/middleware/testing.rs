@@ -1,4 +1,4 @@
-//! Shared by the tests of several layers: calls, and services that answer them in a known way.
+//! Test helpers for the layers: request builders, canned responses and a stub service.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -21,7 +21,6 @@ pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))
 }
 
-/// A caller at this address.
 pub(super) fn peer_at(address: &str, transport: &'static str) -> Peer {
     Peer {
         address: address.to_owned(),
@@ -31,15 +30,15 @@ pub(super) fn peer_at(address: &str, transport: &'static str) -> Peer {
     }
 }
 
-/// The bearer of a token of this name.
+/// An identity with `permission` on all queues.
 pub(super) fn bearer(name: &str, permission: Permission) -> Arc<Identity> {
     let grant = Grant { permission, queues: QueuePattern::All };
     Arc::new(Identity::new("1".into(), name.into(), vec![grant]))
 }
 
-/// A service that answers each call with what `answer` makes of it.
-pub(super) fn answering(
-    answer: impl Fn(Request<Body>) -> Response<Body> + Clone + Send + 'static,
+/// A service that responds with the result of `respond`.
+pub(super) fn responding(
+    response: impl Fn(Request<Body>) -> Response<Body> + Clone + Send + 'static,
 ) -> impl Service<
     Request<Body>,
     Response = Response<Body>,
@@ -47,7 +46,7 @@ pub(super) fn answering(
     Future = impl Future<Output = Result<Response<Body>, Infallible>> + Send,
 > + Clone
 + Send {
-    service_fn(move |request| std::future::ready(Ok::<_, Infallible>(answer(request))))
+    service_fn(move |request| std::future::ready(Ok::<_, Infallible>(response(request))))
 }
 
 /// One data frame, then trailers with the status OK.
@@ -58,7 +57,7 @@ pub(super) fn ok() -> Response<Body> {
     Response::new(Body::new(StreamBody::new(futures_util::stream::iter(frames))))
 }
 
-/// A stream that has begun and will neither send nor end.
+/// A response whose body stays pending forever.
 pub(super) fn endless() -> Response<Body> {
     Response::new(Body::new(StreamBody::new(futures_util::stream::pending::<Result<Frame<Bytes>, Status>>())))
 }
@@ -71,7 +70,7 @@ pub(super) async fn read(response: Response<Body>) -> (Bytes, Option<Status>) {
     (collected.to_bytes(), in_headers.or(in_trailers))
 }
 
-/// Lets a test wait for the end of whatever owns it: the receiver hears of the drop.
+/// Lets a test detect a drop: the receiver closes when this sender is dropped.
 pub(super) type Alive = tokio::sync::oneshot::Sender<std::convert::Infallible>;
 
 /// A body that never yields.

@@ -1,7 +1,7 @@
-//! Calls without a token: health and reflection, which anyone may ask for.
+//! Limits calls that need no token, such as health checks and reflection.
 //!
-//! They have room of their own, so they take none from others. One too many ends the oldest of the address that has the most:
-//! a health check is answered however many calls somebody leaves open.
+//! These calls have their own pool, so they cannot starve authenticated ones. When it is full, a new call
+//! evicts the oldest call of the address that has the most, so a flood cannot block a health check.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,71 +11,73 @@ use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::ending::{EndNotice, Ending};
-use super::held::Held;
+use super::abort::{AbortSignal, Abortable};
 use super::identity::Identity;
 use super::peer::Peer;
-use super::refusal::{Refusable, Refusal, SharedLimit};
+use super::rejection::{MaybeRejected, Rejection, SharedLimit};
+use crate::body::Guarded;
 use crate::limits::{Slot, Slots};
 
-/// Bounds the calls that nobody has authenticated for.
+/// Limits the unauthenticated calls in flight.
 #[derive(Clone, Debug)]
-pub struct OpenCallsLayer {
-    places: Slots<Owner, Guest>,
+pub struct UnauthenticatedCallsLayer {
+    places: Slots<Owner, Evictable>,
 }
 
 #[derive(Clone, Debug)]
-pub struct OpenCalls<S> {
+pub struct UnauthenticatedCalls<S> {
     inner: S,
-    layer: OpenCallsLayer,
+    layer: UnauthenticatedCallsLayer,
 }
 
-/// A call that ends when its place is needed.
+/// A call that can be evicted from its slot.
 #[derive(Debug)]
-pub struct Guest {
+pub struct Evictable {
     owner: Owner,
-    notice: EndNotice,
+    signal: AbortSignal,
 }
 
-/// At most `limit` calls without a token at once. Goes beneath authentication.
+/// Allows `limit` concurrent unauthenticated calls. Must be inside the authentication layer.
 #[must_use]
-pub fn layer(limit: usize) -> OpenCallsLayer {
-    OpenCallsLayer { places: Slots::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
+pub fn layer(limit: usize) -> UnauthenticatedCallsLayer {
+    UnauthenticatedCallsLayer { places: Slots::new(u64::try_from(limit).unwrap_or(u64::MAX), 0) }
 }
 
-impl OpenCallsLayer {
-    /// A place, and the notice that it is gone.
-    fn enter(&self, request: &Request<Body>) -> Result<(Slot<Owner, Guest>, EndNotice), Refusal> {
+impl UnauthenticatedCallsLayer {
+    /// Acquires a slot, and returns it with the signal that fires if the call is evicted.
+    fn enter(&self, request: &Request<Body>) -> Result<(Slot<Owner, Evictable>, AbortSignal), Rejection> {
         let owner = request.extensions().get::<Peer>().map_or(Owner::UnixSocket, |peer| peer.owner.clone());
-        let notice = EndNotice::default();
-        let guest = Guest { owner: owner.clone(), notice: notice.clone() };
-        match self.places.admit(&owner, guest) {
-            Ok((place, loser)) => {
-                if let Some(Guest { owner, notice }) = loser {
-                    notice.give(Refusal::Displaced { owner });
+        let signal = AbortSignal::default();
+        let call = Evictable { owner: owner.clone(), signal: signal.clone() };
+        match self.places.admit(&owner, call) {
+            Ok((place, evicted)) => {
+                if let Some(Evictable { owner, signal }) = evicted {
+                    signal.abort(Rejection::Evicted { owner });
                 }
-                Ok((place, notice))
+                Ok((place, signal))
             }
-            Err(room) => Err(Refusal::NoShare { of: SharedLimit::OPEN_CALLS, owner, room }),
+            Err(usage) => {
+                Err(Rejection::ShareExceeded { limit: SharedLimit::UNAUTHENTICATED_CALLS, owner, usage })
+            }
         }
     }
 }
 
-impl<S> Layer<S> for OpenCallsLayer {
-    type Service = OpenCalls<S>;
+impl<S> Layer<S> for UnauthenticatedCallsLayer {
+    type Service = UnauthenticatedCalls<S>;
 
-    fn layer(&self, inner: S) -> OpenCalls<S> {
-        OpenCalls { inner, layer: self.clone() }
+    fn layer(&self, inner: S) -> UnauthenticatedCalls<S> {
+        UnauthenticatedCalls { inner, layer: self.clone() }
     }
 }
 
-impl<S> Service<Request<Body>> for OpenCalls<S>
+impl<S> Service<Request<Body>> for UnauthenticatedCalls<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Refusable<Held<Ending<S::Future>, Slot<Owner, Guest>>>;
+    type Future = MaybeRejected<Guarded<Abortable<S::Future>, Slot<Owner, Evictable>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -83,13 +85,17 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if request.extensions().get::<Arc<Identity>>().is_some() {
-            return Refusable::passed(Held::new(Ending::new(self.inner.call(request), None), None));
+            return MaybeRejected::forwarded(Guarded::new(
+                Abortable::new(self.inner.call(request), None),
+                None,
+            ));
         }
         match self.layer.enter(&request) {
-            Ok((place, notice)) => {
-                Refusable::passed(Held::new(Ending::new(self.inner.call(request), Some(notice)), Some(place)))
-            }
-            Err(refusal) => Refusable::refused(refusal),
+            Ok((place, signal)) => MaybeRejected::forwarded(Guarded::new(
+                Abortable::new(self.inner.call(request), Some(signal)),
+                Some(place),
+            )),
+            Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
 }
@@ -100,17 +106,17 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::super::identity::Permission;
-    use super::super::testing::{answering, bearer, call, endless, peer_at, read};
+    use super::super::testing::{bearer, call, endless, peer_at, read, responding};
     use super::*;
 
-    fn is_full(layer: &OpenCallsLayer) -> bool {
-        let guest = Guest { owner: Owner::UnixSocket, notice: EndNotice::default() };
-        layer.places.admit(&Owner::UnixSocket, guest).unwrap().1.is_some()
+    fn is_full(layer: &UnauthenticatedCallsLayer) -> bool {
+        let call = Evictable { owner: Owner::UnixSocket, signal: AbortSignal::default() };
+        layer.places.admit(&Owner::UnixSocket, call).unwrap().1.is_some()
     }
 
     #[tokio::test]
-    async fn one_too_many_ends_the_oldest_of_the_address_that_has_the_most() {
-        let service = layer(4).layer(answering(|_| endless()));
+    async fn a_new_call_evicts_the_oldest_of_the_busiest_address() {
+        let service = layer(4).layer(responding(|_| endless()));
         let watch = async |host: u8| {
             let peer = peer_at(&format!("192.0.2.{host}:1"), "h3");
             let request = call("/open/Watch").extension(peer).body(Body::empty()).unwrap();
@@ -138,8 +144,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_has_a_token_does_not_count() {
-        let service = layer(1).layer(answering(|_| endless()));
+    async fn authenticated_calls_are_not_counted() {
+        let service = layer(1).layer(responding(|_| endless()));
         let with_token = call("/a/B").extension(bearer("a", Permission::Publish));
         let _stream = service.clone().oneshot(with_token.body(Body::empty()).unwrap()).await.unwrap();
         let open = service.clone().oneshot(call("/open/Watch").body(Body::empty()).unwrap()).await.unwrap();

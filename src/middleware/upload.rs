@@ -1,7 +1,7 @@
-//! Uploads: how much of their requests each caller may have in memory at once.
+//! Limits each caller to a fair share of the request bytes in memory.
 //!
-//! A request counts as it comes, until its call is answered: what waits to be carried out is in memory too. Beyond its share the
-//! caller's call is refused. So is one of whose request nothing comes for a while, because it would hold its place for ever.
+//! Bytes count from their arrival until the response starts, because a request that waits for the broker
+//! still uses memory. A stalled upload is aborted, or it would hold its share forever.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,11 +19,11 @@ use tower::{Layer, Service};
 
 use super::identity::Identity;
 use super::peer::Peer;
-use super::refusal::{Refusal, SharedLimit};
+use super::rejection::{Rejection, SharedLimit};
 use crate::body;
 use crate::limits::{FairSemaphore, Permit, ShareExhausted};
 
-/// Bounds the bytes of requests over all services and connections made through it.
+/// Limits the buffered request bytes across all services and connections.
 #[derive(Clone, Debug)]
 pub struct UploadLayer {
     bytes: FairSemaphore<Owner>,
@@ -36,7 +36,7 @@ pub struct Upload<S> {
     layer: UploadLayer,
 }
 
-/// At most `limit` bytes of requests, of which each caller may have a share; one of which nothing comes for `idle` is refused.
+/// Shares `limit` bytes between callers, and aborts an upload that stalls for `idle`.
 #[must_use]
 pub fn layer(limit: usize, idle: Duration) -> UploadLayer {
     UploadLayer { bytes: FairSemaphore::new(FairShare::new(u64::try_from(limit).unwrap_or(u64::MAX))), idle }
@@ -73,7 +73,7 @@ where
 }
 
 pin_project! {
-    /// A call whose request counts until it is answered.
+    /// A response future that releases the request's bytes when it completes.
     pub struct Uploading<F> {
         #[pin]
         call: F,
@@ -86,9 +86,9 @@ impl<F: Future> Future for Uploading<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let answer = ready!(this.call.poll(context));
+        let response = ready!(this.call.poll(context));
         *this.received = None;
-        Poll::Ready(answer)
+        Poll::Ready(response)
     }
 }
 
@@ -107,30 +107,30 @@ impl Received {
         Self(Arc::new(Mutex::new(bytes.empty_permit(owner))))
     }
 
-    fn count(&self, bytes: usize) -> Result<(), Refusal> {
+    fn count(&self, bytes: usize) -> Result<(), Rejection> {
         let mut share = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let grown = share.grow(u64::try_from(bytes).unwrap_or(u64::MAX));
-        grown.map_err(|room: ShareExhausted| Refusal::NoShare {
-            of: SharedLimit::UPLOADS,
+        grown.map_err(|usage: ShareExhausted| Rejection::ShareExceeded {
+            limit: SharedLimit::UPLOADS,
             owner: share.owner().clone(),
-            room,
+            usage,
         })
     }
 }
 
-/// Counts what comes, and how long nothing does.
+/// Wraps a request body to count its bytes and enforce the idle timeout.
 fn counted(request: Body, received: Received, idle: Duration) -> Body {
-    // Most requests are never waited for, and need none.
+    // Created lazily, because most requests arrive in one piece.
     let mut timer = None;
     body::wrap(request, move |request, context| {
         let Poll::Ready(frame) = body::poll(request, context) else {
             ready!(timer.get_or_insert_with(|| Box::pin(sleep(idle))).as_mut().poll(context));
-            return Poll::Ready(Some(Err(Refusal::UploadStalled { idle }.status())));
+            return Poll::Ready(Some(Err(Rejection::UploadStalled { idle }.status())));
         };
         timer = None;
         Poll::Ready(frame.map(|frame| {
             let frame = frame?;
-            received.count(frame.data_ref().map_or(0, Bytes::len)).map_err(|refusal| refusal.status())?;
+            received.count(frame.data_ref().map_or(0, Bytes::len)).map_err(|rejection| rejection.status())?;
             Ok(frame)
         }))
     })
@@ -152,7 +152,7 @@ mod tests {
     use super::super::testing::{bearer, call, read};
     use super::*;
 
-    /// Reads the request to its end, and then works on it for ever, or answers with what was wrong with it.
+    /// Reads the whole request and then stays pending, or responds with the read error.
     async fn reading(request: Request<Body>) -> Result<Response<Body>, Infallible> {
         match request.into_body().collect().await {
             Ok(_) => std::future::pending().await,
@@ -160,7 +160,7 @@ mod tests {
         }
     }
 
-    /// A request of `bytes` and perhaps more later.
+    /// A request that sends `bytes`, and then stalls unless it `is_whole`.
     fn upload(name: &str, bytes: usize, is_whole: bool) -> Request<Body> {
         let frame = Ok::<_, Status>(Frame::data(Bytes::from(vec![0; bytes])));
         let rest = futures_util::stream::pending().take(usize::from(!is_whole));
@@ -169,28 +169,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_caller_has_a_share_of_the_bytes_until_its_calls_are_answered() {
+    async fn request_bytes_count_against_the_caller_until_the_response() {
         let service = layer(100, Duration::from_secs(30)).layer(service_fn(reading));
         let send = |name, bytes| Box::pin(service.clone().oneshot(upload(name, bytes, true)));
         let mut first = send("one", 40);
-        assert!((&mut first).now_or_never().is_none(), "it is worked on");
+        assert!((&mut first).now_or_never().is_none(), "the call is pending");
         let status = read(send("one", 20).await.unwrap()).await.1.unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert!(
             status.message().contains("token one") && status.message().contains("limits.upload_bytes"),
             "{status}"
         );
-        assert!(send("other", 20).now_or_never().is_none(), "the others have room");
+        assert!(send("other", 20).now_or_never().is_none(), "other callers are not affected");
         drop(first);
         assert!(send("one", 20).now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_of_which_nothing_comes_is_refused() {
+    async fn a_stalled_upload_is_aborted() {
         let service = layer(100, Duration::from_secs(30)).layer(service_fn(reading));
-        let begun = Instant::now();
+        let start = Instant::now();
         let status = read(service.oneshot(upload("one", 5, false)).await.unwrap()).await.1.unwrap();
-        assert_eq!((status.code(), begun.elapsed().as_secs()), (Code::Aborted, 30));
+        assert_eq!((status.code(), start.elapsed().as_secs()), (Code::Aborted, 30));
         assert!(status.message().contains("limits.upload_idle_ms"), "{status}");
     }
 }

@@ -1,4 +1,4 @@
-//! Looking at what a start reads besides the store, without a start: certificates, tokens and the profile.
+//! The part of `bbq check` that verifies the files outside the store: certificates, tokens and the profile.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::transport::tls::{GENERATED_ADVICE, IdentityError, verify_generated};
 
 const PROFILE_ADVICE: &str = "correct it, or put a copy of it back";
 
-/// Adds what is wrong in a data directory with the files that are not the store's. Changes nothing. Blocks.
+/// Adds any problems with these files to `report`. Read-only and blocking.
 pub fn check(directory: &Path, report: &mut Report) {
     if let Err(error) = verify_generated(directory) {
         let (file, what) = match error {
@@ -38,7 +38,7 @@ pub fn check(directory: &Path, report: &mut Report) {
 }
 
 fn finding(file: PathBuf, what: String, advice: &'static str) -> Finding {
-    // The place has its own column.
+    // The report prints the path separately.
     let what = what.strip_prefix(&format!("{}: ", file.display())).map(str::to_owned).unwrap_or(what);
     Finding { file, location: "the file".to_owned(), problem: what, advice }
 }

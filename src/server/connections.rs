@@ -1,4 +1,7 @@
-//! How many connections there can be, and counts of them and of streams, as metrics.
+//! Connection limits and connection metrics.
+//!
+//! Each TCP connection needs a file descriptor, and so does the store. The HTTP/2 limit is lowered at startup
+//! if necessary, so that clients cannot use up the store's descriptors.
 
 use std::sync::Arc;
 
@@ -8,12 +11,11 @@ use crate::transport::{Transport, TransportObserver, descriptors};
 
 struct Gauges;
 
-/// The settings of HTTP/2, with no more connections than there are file descriptors for. Raises this process's limit of them
-/// as far as it may.
+/// Raises the process's file descriptor limit, and returns HTTP/2 settings that fit within it.
 ///
 /// # Errors
-/// If there are too few to serve anyone.
-pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
+/// If the limit is too low to serve any connection.
+pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
     let limit = descriptors::raise_limit();
     let listeners = 1 + usize::from(config.plaintext.listen.0.is_some());
     let operations = if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
@@ -22,8 +24,8 @@ pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::FdLimi
     let wanted = config.http2.connections_max;
     if wanted > each {
         tracing::warn!(
-            "http2.connections_max is {wanted}, and is lowered to {each}: this process may have {limit} files open, of \
-             which its store needs some; raise the limit (ulimit -n, LimitNOFILE= of systemd) to serve more"
+            "http2.connections_max is {wanted}, and is lowered to {each} to fit the limit of {limit} open \
+             files; raise the limit (ulimit -n, or LimitNOFILE= in systemd) to serve more"
         );
     }
     Ok(H2Settings { connections_max: wanted.min(each), ..config.http2.clone() })
@@ -31,8 +33,8 @@ pub(super) fn fitting(config: &Config) -> Result<H2Settings, descriptors::FdLimi
 
 /// Records the listeners' connections and streams as gauges.
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
-    metrics::describe_gauge!("bbq_connections", "Connections that stand, by transport");
-    metrics::describe_gauge!("bbq_streams", "Calls under way, by transport");
+    metrics::describe_gauge!("bbq_connections", "Open connections, by transport");
+    metrics::describe_gauge!("bbq_streams", "Calls in flight, by transport");
     Arc::new(Gauges)
 }
 

@@ -1,6 +1,7 @@
-//! Fetches the keys of the JWT issuer: now and then, and when a call has an unknown key id.
+//! Fetches the JWT issuer's keys periodically, and on demand when a JWT has an unknown key ID.
 //!
-//! Always true: no caller makes the server ask more often than [`PAUSE`] allows. While a fetch fails, the old keys stay.
+//! Invariants: fetches are at least [`FETCH_INTERVAL_MIN`] apart, whatever callers send, and a failed fetch
+//! keeps the previous keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +12,17 @@ use tokio::time::{sleep, timeout};
 use ureq::Agent;
 use ureq::tls::{Certificate, TlsConfig};
 
-use crate::middleware::authenticator::Authenticator;
+use crate::middleware::auth::Authenticator;
 use crate::middleware::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 
-/// The least time between two fetches. A file is read this often.
-const PAUSE: Duration = Duration::from_secs(3);
-/// The most. A key that the issuer has withdrawn counts for so long.
+/// The minimum time between fetches. A key file is reread at this interval.
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);
+/// The maximum time between fetches, and so the longest that a withdrawn key stays valid.
 const REFRESH: Duration = Duration::from_secs(300);
 const FETCH_MAX: Duration = Duration::from_secs(5);
 const BYTES_MAX: u64 = 1 << 20;
 
-/// A wrong file keeps the server from starting. An issuer that is down does not.
+/// Checks the local files at startup. An unreachable issuer does not prevent the server from starting.
 pub(super) fn check(settings: &JwtSettings) -> anyhow::Result<()> {
     if settings.has_key_file() {
         ensure!(
@@ -36,20 +37,20 @@ pub(super) fn check(settings: &JwtSettings) -> anyhow::Result<()> {
 }
 
 /// Keeps the keys up to date. Never returns.
-pub(super) async fn follow(
+pub(super) async fn refresh_keys(
     settings: JwtSettings,
     authenticator: Arc<Authenticator>,
     mut requests: KeyRequests,
 ) {
     let (mut waiting, mut last_error) = (Vec::<tokio::sync::oneshot::Sender<()>>::new(), None);
     while let Some(jwts) = &authenticator.jwts {
-        let own = settings.clone();
-        match spawn_blocking(move || fetch(&own)).await.unwrap_or_else(|panic| Err(panic.into())) {
+        let settings_copy = settings.clone();
+        match spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(keys) => {
                 jwts.set_keys(keys);
                 waiting.drain(..).for_each(|call| _ = call.send(()));
                 if last_error.take().is_some() {
-                    tracing::info!("the keys for JWTs are fetched again");
+                    tracing::info!("fetching the JWT keys succeeded again");
                 }
             }
             Err(error) => {
@@ -57,11 +58,11 @@ pub(super) async fn follow(
                 metrics::counter!("bbq_jwt_key_fetches_failed_total").increment(1);
                 let error = format!("{error:#}");
                 if last_error.replace(error.clone()).as_ref() != Some(&error) {
-                    tracing::warn!(error, "the keys for JWTs were not fetched; any earlier ones stay in use");
+                    tracing::warn!(error, "cannot fetch the JWT keys; keeping the previous ones");
                 }
             }
         }
-        sleep(PAUSE).await;
+        sleep(FETCH_INTERVAL_MIN).await;
         let is_due = settings.has_key_file() || last_error.is_some();
         _ = timeout(
             if is_due { Duration::ZERO } else { REFRESH },
@@ -75,7 +76,7 @@ pub(super) async fn follow(
 fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
     let mut source = settings.keys.clone();
     let jwks = if settings.has_key_file() {
-        std::fs::read(&source).with_context(|| format!("{source} can't be read (jwt.keys)"))?
+        std::fs::read(&source).with_context(|| format!("cannot read {source} (jwt.keys)"))?
     } else {
         let agent = agent(settings)?;
         if source.is_empty() {
@@ -83,10 +84,10 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
         }
         get(&agent, &source)?
     };
-    KeySet::parse(&jwks).with_context(|| format!("{source} is no JWKS (jwt.keys)"))
+    KeySet::parse(&jwks).with_context(|| format!("{source} is not a JWKS (jwt.keys)"))
 }
 
-/// Where an OpenID Connect provider has its keys.
+/// Finds the JWKS URL with OpenID Connect discovery.
 fn discover(agent: &Agent, issuer: &str) -> anyhow::Result<String> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
     let found: serde_json::Value = serde_json::from_slice(&get(agent, &url)?).unwrap_or_default();
@@ -97,13 +98,13 @@ fn discover(agent: &Agent, issuer: &str) -> anyhow::Result<String> {
 fn get(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
     let mut request = agent.get(url).config();
     if !url.starts_with("https:") {
-        // Without TLS it must not leave this machine.
+        // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
         request = request.proxy(None);
     }
     let mut response = request.build().call().with_context(|| url.to_owned())?;
     ensure!(
         response.status().is_success(),
-        "{url} answers {}; give the final URL (jwt.keys)",
+        "{url} returned {}; redirects are not followed (jwt.keys)",
         response.status()
     );
     response.body_mut().with_config().limit(BYTES_MAX).read_to_vec().with_context(|| url.to_owned())
@@ -113,7 +114,7 @@ fn agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
     let roots = match &settings.ca {
         Some(file) => {
             let roots = rustls_native_certs::load_certs_from_paths(Some(file), None).certs;
-            ensure!(!roots.is_empty(), "{} can't be read, or holds no certificate (jwt.ca)", file.display());
+            ensure!(!roots.is_empty(), "{} is unreadable or has no certificate (jwt.ca)", file.display());
             roots
         }
         None => rustls_native_certs::load_native_certs().certs,

@@ -1,9 +1,11 @@
-//! The middleware's table of methods: each one's path, and the permission that every call to it needs.
+//! Per-RPC tables for the middleware: required permissions, auditing and streaming.
+//!
+//! Tests compare the tables with the protobuf descriptors, so a new RPC cannot be left out.
 
 use crate::middleware::identity::Permission;
-use crate::middleware::permission::Need;
+use crate::middleware::permission::RequiredPermissions;
 
-/// Every bearer may see something, and health needs no token.
+/// No particular permission is required.
 const NONE: &[Permission] = &[];
 const PUBLISH: &[Permission] = &[Permission::Publish];
 const CONSUME: &[Permission] = &[Permission::Consume];
@@ -12,13 +14,13 @@ const MANAGE: &[Permission] = &[Permission::Manage];
 const ADMIN: &[Permission] = &[Permission::Admin];
 
 macro_rules! methods {
-    ($($service:literal: $($needs:ident { $($method:literal)+ })+;)+) => {
-        [$($($((concat!("/", $service, "/", $method), $needs),)+)+)+]
+    ($($service:literal: $($required:ident { $($method:literal)+ })+;)+) => {
+        [$($($((concat!("/", $service, "/", $method), $required),)+)+)+]
     };
 }
 
-/// All methods. A test compares them with the descriptors.
-pub(super) const METHODS: [Need; 43] = methods! {
+/// Every RPC, with its required permissions.
+pub(super) const METHODS: [RequiredPermissions; 43] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" }
@@ -26,8 +28,8 @@ pub(super) const METHODS: [Need; 43] = methods! {
     "bbq.v1.AdminService":
         NONE { "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" }
         MANAGE {
-            "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases" "ExplainDelivery"
-            "DeleteMessages" "PromoteMessages" "RedriveMessages"
+            "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
+            "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
@@ -39,7 +41,7 @@ pub(super) const METHODS: [Need; 43] = methods! {
         NONE { "Check" "Watch" "List" };
 };
 
-/// Calls that the audit log has: those that change something besides messages on their way, and those that take out everything.
+/// The audited RPCs: administrative changes, token listings and backups.
 pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
@@ -63,8 +65,8 @@ pub(super) const AUDITED: [&str; 20] = [
     "/bbq.v1.ClusterService/JoinCluster",
 ];
 
-/// Calls that may last: streams, and the one that waits. They end with their token.
-pub(super) const LASTING: [&str; 5] = [
+/// The long-lived RPCs: streams and the long poll. They are aborted when their token becomes invalid.
+pub(super) const STREAMING: [&str; 5] = [
     "/bbq.v1.QueueService/Subscribe",
     "/bbq.v1.QueueService/Receive",
     "/bbq.v1.AdminService/RedriveMessages",
@@ -77,16 +79,16 @@ mod tests {
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 
-    use super::{ADMIN, AUDITED, LASTING, MANAGE, METHODS};
+    use super::{ADMIN, AUDITED, MANAGE, METHODS, STREAMING};
     use crate::service::proto;
 
-    /// Those that only look are called again and again by whoever has the web page open.
+    /// The web page polls the read-only calls, which would flood the audit log.
     #[test]
-    fn calls_of_managers_are_audited_unless_they_only_look() {
-        let looks = ["PeekMessages", "ListLeases", "ExplainDelivery", "GetCluster"];
-        for (path, needs) in METHODS {
+    fn administrative_calls_are_audited_unless_read_only() {
+        let read_only = ["PeekMessages", "ListLeases", "ExplainDelivery", "GetCluster"];
+        for (path, required) in METHODS {
             let is_administrative =
-                [MANAGE, ADMIN].contains(&needs) && !looks.iter().any(|name| path.ends_with(name));
+                [MANAGE, ADMIN].contains(&required) && !read_only.iter().any(|name| path.ends_with(name));
             assert_eq!(AUDITED.contains(&path), is_administrative, "{path}");
         }
     }
@@ -103,8 +105,8 @@ mod tests {
                     METHODS.iter().any(|(known, _)| *known == path),
                     "{path} is not among the known paths"
                 );
-                let lasts = method.server_streaming() || method.name() == "Receive";
-                assert_eq!(LASTING.contains(&path.as_str()), lasts, "{path}");
+                let is_streaming = method.server_streaming() || method.name() == "Receive";
+                assert_eq!(STREAMING.contains(&path.as_str()), is_streaming, "{path}");
             }
         }
     }

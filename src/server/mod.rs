@@ -1,17 +1,15 @@
-//! The server: everything wired together, from top to bottom.
+//! Assembles and runs the server.
 //!
-//! It starts from the inside out (store, broker, services, listeners) and ends from the outside in (readiness,
-//! streams, connections, broker, store), so that nothing is ever asked of what is not there.
+//! Startup goes from the inside out (store, broker, services, listeners) and shutdown from the outside in
+//! (readiness, streams, connections, broker, store), so that no component outlives one that it depends on.
 
-mod audit;
-mod caller;
 mod check;
 mod connections;
 mod first_start;
 mod jwks;
 mod methods;
+mod permissions;
 mod ports;
-mod private;
 mod renewal;
 mod signals;
 mod stack;
@@ -24,7 +22,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 pub use check::check;
 pub use first_start::PAGE;
-use signals::{SignalMeaning, Signals};
+use signals::{SignalAction, Signals};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic_health::ServingStatus;
@@ -36,26 +34,26 @@ use crate::cluster::{
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, PlaintextAddress};
-use crate::middleware::authenticator::Authenticator;
-use crate::middleware::metrics::Follow;
+use crate::middleware::auth::Authenticator;
+use crate::middleware::metrics::CallObserver;
 use crate::middleware::tokens::TokenTable;
 use crate::service::{self, ClusterServer, Services};
 use crate::telemetry;
-use crate::telemetry::operations::{Exported, Operations, Phase, Readiness, router};
+use crate::telemetry::operations::{Exported, Operations, Phase, Readiness, router as operations_router};
 use crate::transport::h2::{self, PlainListener};
 use crate::transport::nodes::Dialer;
 use crate::transport::tls::ServerIdentity;
 use crate::transport::{Drain, TransportObserver, browsers, h3, http1, quic};
 use crate::web::{Guard, Web};
 
-/// The broker's task, and its end.
-type Running = JoinHandle<anyhow::Result<()>>;
+/// The task that runs the broker.
+type BrokerTask = JoinHandle<anyhow::Result<()>>;
 
-/// How long the last checkpoint may take. It writes at most a few seconds' worth of publishes.
-/// A checkpoint that takes longer is hanging.
+/// The timeout of the final checkpoint. It writes a few seconds' worth of publishes at most, so a checkpoint
+/// that takes this long has hung.
 const LAST_CHECKPOINT: Duration = Duration::from_secs(60);
 
-/// Where the server can be reached.
+/// The addresses that the server listens on.
 #[derive(Clone, Debug)]
 pub struct Addresses {
     /// HTTP/3 over UDP and HTTP/2 over TCP.
@@ -64,100 +62,107 @@ pub struct Addresses {
     pub operations: Option<SocketAddr>,
     /// HTTP/2 without TLS.
     pub plaintext: Option<PlaintextAddress>,
-    /// The page for browsers, as they write it.
+    /// The URL of the web page.
     pub web: Option<String>,
 }
 
-/// Serves until a signal ends it, or the store fails. With a join token, it joins a cluster first. Calls `ready` once it can be reached. Takes
-/// over this process's logs, metrics and signals.
+/// Runs the server until SIGTERM or SIGINT, or until the store fails.
+///
+/// With a `join_token`, it first joins that cluster. It calls `ready` once the listeners are running, and
+/// installs the process-wide logger, metrics recorder and signal handlers.
 ///
 /// # Errors
-/// If it can't start, each with the way out, or if the store failed.
-pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addresses)) -> anyhow::Result<()> {
+/// If the server cannot start, or the store fails.
+pub async fn run(
+    config: Config,
+    join_token: Option<&str>,
+    ready: impl FnOnce(&Addresses),
+) -> anyhow::Result<()> {
     let _logs = telemetry::logs::install(&config.log)?;
     let metrics = telemetry::metrics::install()?;
     let mut signals = Signals::listen()?;
     let readiness = Readiness::new();
-    let config = Config { http2: connections::fitting(&config)?, ..config };
+    let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = telemetry::traces::start(&config.tracing)?.unzip();
     let (audit, _audit) = telemetry::audit::AuditLog::open(&config.audit)?.unzip();
-    let follow = stack::follow(spans, audit);
+    let observers = stack::observers(spans, audit);
     jwks::check(&config.jwt)?;
 
-    // The sockets first: a port in use should not cost a recovery, nor look like one.
+    // Bind first, so that a port conflict is reported before a possibly long recovery.
     let membership = Membership::load(&config.data_dir)?;
-    let (sockets, config) = ports::bind(config, ticket.is_some(), membership.as_ref())?;
+    let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
     let calls = sockets.address()?;
     let browsers = ports::web(&config, calls).context("web.listen")?;
     let mut tasks = JoinSet::new();
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
-    let shown = Arc::clone(&queue_metrics);
-    let more = Arc::new(move || locked(&shown).as_ref().map(QueueMetrics::text).unwrap_or_default());
-    let exported = Exported { recorded: metrics, more };
+    let exported_metrics = Arc::clone(&queue_metrics);
+    let per_queue =
+        Arc::new(move || locked(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default());
+    let exported = Exported { recorded: metrics, per_queue };
     let operations = operations(&config, exported, &readiness, &mut tasks).await?;
 
-    // The data: without a cluster, nothing else touches the directory before it is open and locked. A node of a cluster may have to get its
-    // data from others, for which it needs its certificate.
-    let home = NodeContext { config: Arc::new(config.clone()), listen: calls };
-    let links = PeerConnections::new();
-    if let Some(ticket) = ticket {
+    // A standalone server opens and locks the data directory before anything else touches it. A cluster
+    // member loads its certificate first, because it may need to fetch a snapshot from its peers.
+    let context = NodeContext { config: Arc::new(config.clone()), listen: calls };
+    let peers = PeerConnections::new();
+    if let Some(join_token) = join_token {
         tokio::select! {
-            joined = cluster::join(&home, ticket) => joined?,
-            () = signals.end() => return Ok(()),
+            joined = cluster::join(&context, join_token) => joined?,
+            () = signals.shutdown() => return Ok(()),
         }
     }
-    let is_member = ticket.is_some() || membership.is_some();
-    let alone = if is_member { None } else { Some(cluster::start(&home, &links).await?) };
+    let is_member = join_token.is_some() || membership.is_some();
+    let standalone = if is_member { None } else { Some(cluster::start(&context, &peers).await?) };
     let stamps = renewal::stamps(&config.tls);
     let (identity, ca) = first_start::identity(&config)?;
-    renewal::show_end(&identity);
-    tasks.spawn(renewal::follow_files(config.tls.clone(), stamps, identity.clone()));
-    tasks.spawn(renewal::follow_own(config.clone(), identity.clone()));
-    // None since the start.
+    renewal::record_expiry(&identity);
+    tasks.spawn(renewal::watch_files(config.tls.clone(), stamps, identity.clone()));
+    tasks.spawn(renewal::renew_periodically(config.clone(), identity.clone()));
+    // 0 means that there has been no backup since startup.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
     if let Some(dialer) = Dialer::new(&identity)? {
-        links.set_dialer(dialer);
+        peers.set_dialer(dialer);
     }
-    let started = match alone {
+    let started = match standalone {
         Some(started) => started,
         None => tokio::select! {
-            started = cluster::start(&home, &links) => started?,
-            () = signals.end() => return Ok(()),
+            started = cluster::start(&context, &peers) => started?,
+            () = signals.shutdown() => return Ok(()),
         },
     };
-    let agreed = started.1.config.borrow().tokens.clone();
-    let tokens = first_start::tokens(&config, calls, ca, is_member.then_some(&agreed))?;
+    let replicated = started.1.config.borrow().tokens.clone();
+    let tokens = first_start::tokens(&config, calls, ca, is_member.then_some(&replicated))?;
     let authenticator = tokens::authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
-    // The services, and the stack above them, once this node leads.
+    // The services and the middleware stack are built each time this node becomes leader.
     let health = Arc::new(Mutex::new(None));
     let hooks = Hooks {
-        build_stack: build(
+        build_stack: stack_builder(
             config.clone(),
             queue_metrics,
             Arc::clone(&health),
             Arc::clone(&authenticator),
-            follow,
+            observers,
         ),
         on_addresses: {
             let config = config.clone();
-            Box::new(move |addresses| first_start::reach(&config, addresses))
+            Box::new(move |addresses| first_start::update_profile_addresses(&config, addresses))
         },
     };
-    let cluster = Cluster::new(home, links, authenticator, hooks);
+    let cluster = Cluster::new(context, peers, authenticator, hooks);
     tasks.spawn(tokens::save_uses_hourly(Arc::clone(&tokens), Arc::clone(&cluster)));
     let on_frames = cluster.on_frames();
-    let front = cluster.router();
-    let mut place = cluster.route();
-    let mut running: Running = tokio::spawn(Arc::clone(&cluster).run(started));
+    let router = cluster.router();
+    let mut route = cluster.route();
+    let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     if !is_member {
         tokio::select! {
-            _ = place.wait_for(|place| !matches!(place, Route::NoLeader)) => {}
-            ended = &mut running => return ended.context("the broker's task failed")?,
+            _ = route.wait_for(|route| !matches!(route, Route::NoLeader)) => {}
+            ended = &mut broker_task => return ended.context("the broker's task failed")?,
         }
     }
 
-    // The listeners, all with the same front.
+    // All listeners share one router, which serves locally or forwards to the leader.
     let drain = match config.limits.connection_age_ms {
         0 => Drain::new(),
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
@@ -165,34 +170,41 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
     let observer = connections::observer();
     let endpoint = quic::endpoint(sockets.udp, &identity, &config.quic)?;
     let (http3, http2) = (config.http3.clone(), config.http2.clone());
-    tasks.spawn(h3::serve(endpoint, identity.clone(), front.clone(), http3, drain.clone(), observer.clone()));
+    tasks.spawn(h3::serve(
+        endpoint,
+        identity.clone(),
+        router.clone(),
+        http3,
+        drain.clone(),
+        observer.clone(),
+    ));
     tasks.spawn(h2::serve_tls(
         sockets.tcp,
         (&identity, Some(on_frames)),
-        front.clone(),
+        router.clone(),
         http2.clone(),
         Some(calls.port()),
         drain.clone(),
         observer.clone(),
     )?);
     if let Some(listener) = plaintext(&config)? {
-        tasks.spawn(h2::serve_plain(listener, front.clone(), http2, drain.clone(), observer.clone()));
+        tasks.spawn(h2::serve_plain(listener, router.clone(), http2, drain.clone(), observer.clone()));
     }
     let web = match browsers {
-        Some(listener) => Some(web(listener, front, &config, &identity, (&drain, observer), &mut tasks)?),
+        Some(listener) => Some(web(listener, router, &config, &identity, (&drain, observer), &mut tasks)?),
         None => None,
     };
-    first_start::page(&config, web.as_deref())?;
+    first_start::write_page_url(&config, web.as_deref())?;
 
-    tasks.spawn(show_readiness(place, readiness.clone()));
+    tasks.spawn(track_readiness(route, readiness.clone()));
     ready(&Addresses { calls, operations, plaintext: config.plaintext.listen.0.clone(), web });
 
-    let ended = serve(&mut signals, &mut running, &mut tasks, &identity).await;
+    let ended = serve(&mut signals, &mut broker_task, &mut tasks, &identity).await;
     if let Err(error) = ended {
         readiness.set(Phase::Failed);
-        // The broker has told everyone who waits why; that must reach them before the process ends.
+        // The broker has failed all pending calls. Let those errors reach the clients before exiting.
         drain.begin();
-        if tokio::time::timeout(bound(&config), drain.finished()).await.is_err() {
+        if tokio::time::timeout(drain_timeout(&config), drain.finished()).await.is_err() {
             tracing::warn!(
                 connections = drain.connections(),
                 "some clients did not disconnect in time (drain_timeout_ms)"
@@ -203,14 +215,14 @@ pub async fn run(config: Config, ticket: Option<&str>, ready: impl FnOnce(&Addre
     let reporter = locked(&health).take();
     if let Some(mut health) = reporter {
         health.set_service_status("", ServingStatus::NotServing).await;
-        // Ends the streams that watch it, which would otherwise hold up the drain.
+        // End the health Watch streams, which would otherwise delay the drain.
         health.clear_service_status("").await;
     }
     readiness.set(Phase::Draining);
     tokio::select! {
-        stopped = stop(&config, &cluster, (&drain, &tokens), running) => stopped?,
-        () = signals.end() => anyhow::bail!(
-            "ended by a second signal before the last checkpoint; nothing is lost, the next start reads the journal"
+        stopped = stop(&config, &cluster, (&drain, &tokens), broker_task) => stopped?,
+        () = signals.shutdown() => anyhow::bail!(
+            "a second signal interrupted the shutdown; no data is lost, the next start replays the journal"
         ),
     }
     if let Some(exporter) = exporter {
@@ -223,20 +235,20 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Builds the stack that answers calls while this node leads.
-fn build(
+/// Returns the hook that builds the service stack when this node becomes leader.
+fn stack_builder(
     config: Config,
     queue_metrics: Arc<Mutex<Option<QueueMetrics>>>,
     health: Arc<Mutex<Option<HealthReporter>>>,
     authenticator: Arc<Authenticator>,
-    follow: Vec<Follow>,
+    observers: Vec<CallObserver>,
 ) -> BuildStack {
     Box::new(move |handle, cluster| {
         *locked(&queue_metrics) = Some(handle.queue_metrics());
         tokio::spawn(broker::read_ages(handle.clone()));
-        let table = Arc::new(tokens::ServedTokens::new(&config, Arc::clone(&authenticator)));
+        let table = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle, config.limits.clone(), table);
-        // It says that it serves, until it is told otherwise.
+        // A new reporter starts in the SERVING state.
         let (reporter, health_service) = tonic_health::server::health_reporter();
         *locked(&health) = Some(reporter);
         stack::build(
@@ -244,39 +256,39 @@ fn build(
             (&services, ClusterServer::new(Arc::new(ClusterAdmin(cluster)))),
             health_service,
             Arc::clone(&authenticator),
-            follow.clone(),
+            observers.clone(),
         )
     })
 }
 
-/// Ready is who answers calls, or knows who does.
-async fn show_readiness(mut place: watch::Receiver<Route>, readiness: Readiness) {
+/// Keeps `/readyz` current: a node is ready if it is the leader or can forward to one.
+async fn track_readiness(mut route: watch::Receiver<Route>, readiness: Readiness) {
     loop {
-        let phase = match &*place.borrow_and_update() {
+        let phase = match &*route.borrow_and_update() {
             Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Forward(_) | Route::Local(_) => Phase::Ready,
         };
-        readiness.show(phase);
-        if place.changed().await.is_err() {
+        readiness.set_unless_stopping(phase);
+        if route.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
 }
 
-/// Waits for the end: a signal, or the broker's own.
+/// Handles SIGHUP until a shutdown signal arrives or a task fails.
 async fn serve(
     signals: &mut Signals,
-    running: &mut Running,
+    broker_task: &mut BrokerTask,
     tasks: &mut JoinSet<()>,
     identity: &ServerIdentity,
 ) -> anyhow::Result<()> {
     loop {
         tokio::select! {
-            told = signals.next() => match told {
-                SignalMeaning::End => return Ok(()),
-                SignalMeaning::Reload => renewal::reload(identity),
+            action = signals.next() => match action {
+                SignalAction::Shutdown => return Ok(()),
+                SignalAction::Reload => renewal::reload(identity),
             },
-            ended = &mut *running => {
+            ended = &mut *broker_task => {
                 ended.context("the broker's task failed")??;
                 anyhow::bail!("the broker ended unexpectedly");
             }
@@ -288,24 +300,24 @@ async fn serve(
     }
 }
 
-/// Ends in order: streams give back what they hold, connections finish, then a last checkpoint.
+/// Shuts down gracefully: transfers leadership, drains the connections, and writes a final checkpoint.
 async fn stop(
     config: &Config,
     cluster: &Arc<Cluster>,
     (drain, tokens): (&Drain, &Arc<TokenTable>),
-    running: Running,
+    broker_task: BrokerTask,
 ) -> anyhow::Result<()> {
-    tokens::save_uses(tokens, cluster).await;
+    tokens::save_last_use(tokens, cluster).await;
     if cluster.handle().is_some() && cluster.config().voters.len() > 1 {
-        tracing::info!("another node takes over");
+        tracing::info!("transferring leadership before shutdown");
         if let Err(error) =
             service::ClusterControl::transfer_leader(&ClusterAdmin(Arc::clone(cluster)), 0).await
         {
-            tracing::warn!(%error, "no other node took over; one will once this one is gone");
+            tracing::warn!(%error, "leadership transfer failed; the other nodes will hold an election");
         }
     }
-    tracing::info!("draining: new calls are refused, those in flight finish");
-    let in_time = tokio::time::timeout(bound(config), async {
+    tracing::info!("draining: rejecting new calls and finishing those in flight");
+    let in_time = tokio::time::timeout(drain_timeout(config), async {
         drain.begin();
         cluster.stop_forwarding();
         if let Some(handle) = cluster.handle() {
@@ -316,20 +328,19 @@ async fn stop(
     if in_time.await.is_err() {
         tracing::warn!(
             connections = drain.connections(),
-            "calls that did not finish in time are cut (drain_timeout_ms)"
+            "aborting calls that did not finish in time (drain_timeout_ms)"
         );
     }
     cluster.stop();
-    let last = tokio::time::timeout(LAST_CHECKPOINT, running);
+    let last = tokio::time::timeout(LAST_CHECKPOINT, broker_task);
     last.await
-        .context("the last checkpoint takes too long; nothing is lost, the next start reads the journal")?
+        .context("the final checkpoint timed out; no data is lost, the next start replays the journal")?
         .context("the broker's task failed")??;
-    tracing::info!("stopped; everything is in a checkpoint");
+    tracing::info!("stopped after a final checkpoint");
     Ok(())
 }
 
-/// How long clients may take to go.
-fn bound(config: &Config) -> Duration {
+fn drain_timeout(config: &Config) -> Duration {
     Duration::from_millis(config.drain_timeout_ms)
 }
 
@@ -345,14 +356,14 @@ async fn operations(
     if !address.ip().is_loopback() {
         tracing::warn!(
             %address,
-            "health and metrics have neither authentication nor TLS, and others may reach them there (operations_listen): they show names \
-             and sizes of queues; keep strangers away from that port, or listen on 127.0.0.1"
+            "health and metrics (operations_listen) are exposed without authentication or TLS, and reveal \
+             queue names and sizes; restrict access to the port, or listen on 127.0.0.1"
         );
     }
     tasks.spawn(telemetry::metrics::upkeep(metrics.recorded.clone()));
-    let router = router(readiness.clone(), metrics);
-    // It is up until the process ends: whoever asks during a drain gets an answer.
-    tasks.spawn(http1::serve(operations.into_listener(), router, config.operations.clone()));
+    let routes = operations_router(readiness.clone(), metrics);
+    // The listener is not drained, so probes get a response until the process exits.
+    tasks.spawn(http1::serve(operations.into_listener(), routes, config.operations.clone()));
     Ok(Some(address))
 }
 
@@ -364,20 +375,20 @@ fn plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
     })
 }
 
-/// Serves the page and calls as JSON. Says where.
+/// Starts the web listener and returns its URL.
 fn web(
     listener: TcpListener,
-    front: Router,
+    router: Router,
     config: &Config,
     identity: &ServerIdentity,
     (drain, observer): (&Drain, Arc<dyn TransportObserver>),
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<String> {
     let address = listener.local_addr()?;
-    // Others could listen in without TLS.
+    // TLS is required everywhere except on loopback.
     let on_loopback = address.ip().is_loopback();
     let guard = Guard::new(on_loopback, config.tls.names.clone());
-    let web = Web::new(front, guard, config.limits.request_bytes)?;
+    let web = Web::new(router, guard, config.limits.request_bytes)?;
     let identity = (!on_loopback).then_some(identity);
     let bounds = (config.web.connections_max, config.http2.clone());
     tasks.spawn(browsers::serve((listener, identity), web, bounds, drain.clone(), observer)?);

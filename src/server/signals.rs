@@ -1,12 +1,10 @@
-//! Signals: SIGTERM and SIGINT end the server, SIGHUP reloads its certificate.
+//! SIGTERM and SIGINT shut the server down, and SIGHUP reloads its certificates.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SignalMeaning {
-    /// Shut down.
-    End,
-    /// Read the certificate again.
+pub(super) enum SignalAction {
+    Shutdown,
     Reload,
 }
 
@@ -18,7 +16,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Takes them over from their default, which is to die.
+    /// Installs the signal handlers.
     pub(super) fn listen() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -27,17 +25,17 @@ impl Signals {
         })
     }
 
-    /// Waits for one that ends the server. Cancel safe.
-    pub(super) async fn end(&mut self) {
-        while self.next().await != SignalMeaning::End {}
+    /// Waits for a shutdown signal, ignoring SIGHUP. Cancel safe.
+    pub(super) async fn shutdown(&mut self) {
+        while self.next().await != SignalAction::Shutdown {}
     }
 
-    /// Waits for the next one. Cancel safe.
-    pub(super) async fn next(&mut self) -> SignalMeaning {
+    /// Waits for the next signal. Cancel safe.
+    pub(super) async fn next(&mut self) -> SignalAction {
         tokio::select! {
-            _ = self.terminate.recv() => SignalMeaning::End,
-            _ = self.interrupt.recv() => SignalMeaning::End,
-            _ = self.hangup.recv() => SignalMeaning::Reload,
+            _ = self.terminate.recv() => SignalAction::Shutdown,
+            _ = self.interrupt.recv() => SignalAction::Shutdown,
+            _ = self.hangup.recv() => SignalAction::Reload,
         }
     }
 }

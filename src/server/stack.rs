@@ -1,10 +1,14 @@
-//! The tower stack: what every call passes through, whichever listener it came in by.
+//! Builds the tower stack that every call passes through, on every listener.
+//!
+//! The middleware, the transport and the services do not depend on each other. This file supplies the
+//! adapters between their types, and the observers that feed tracing and the audit log.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use http::Response;
+use bbq_types::Owner;
+use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -12,23 +16,27 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
-use super::methods::{LASTING, METHODS};
-use super::{audit, caller};
+use super::methods::{AUDITED, METHODS, STREAMING};
+use super::tokens::{Bearer, now};
 use crate::cluster::Stack;
 use crate::config::Config;
-use crate::middleware::authenticator::Authenticator;
-use crate::middleware::metrics::Follow;
+use crate::middleware::auth::Authenticator;
+use crate::middleware::identity::Identity;
+use crate::middleware::metrics::{CallObserver, CallOutcome};
+use crate::middleware::peer::Peer;
+use crate::middleware::rejection::{Rejection, SharedLimit};
 use crate::middleware::{
     auth, connection, deadline, metrics, peer, permission, quota, revocation, shed, unauthenticated_calls,
     upload,
 };
-use crate::service::{ClusterServer, Services, hand_over, proto, status};
-use crate::telemetry::audit::AuditLog;
+use crate::service::{AuditContext, Caller, ClusterServer, Services, attach_guards, proto, status};
+use crate::telemetry::audit::{AuditEntry, AuditLog};
 use crate::telemetry::traces::Spans;
+use crate::transport::{ConnectionSlot, PeerInfo};
 
-/// The services that need no token in the headers: health, reflection and the autoscaler.
-const OPEN: [&str; 4] = [
-    // It has its token in the request.
+/// The services that bypass the authentication layer.
+const PUBLIC_PREFIXES: [&str; 4] = [
+    // The KEDA scaler authenticates a token in the request body.
     "/externalscaler.ExternalScaler/",
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
@@ -36,68 +44,63 @@ const OPEN: [&str; 4] = [
 ];
 
 /// Health and reflection requests hold only a name, so a small limit is enough.
-const OPEN_REQUEST_BYTES: usize = 4 << 10;
+const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 
-/// Where admins find out what takes the room of others, and end it.
+/// Admins' calls to this service have reserved capacity.
 const ADMIN: &str = "/bbq.v1.AdminService/";
 
-/// Calls that each token may have in flight however many others there are.
-const CALLS_LEAST: u64 = 16;
+/// The number of concurrent calls that each token name is guaranteed under any load.
+const CALLS_GUARANTEED: u64 = 16;
 
-/// The whole stack, outermost layer first.
+/// Builds the stack. Layers are listed outermost first.
 pub(super) fn build(
     config: &Config,
     (services, cluster): (&Services, ClusterServer),
     health: HealthServer<impl Health>,
     authenticator: Arc<Authenticator>,
-    follow: Vec<Follow>,
+    observers: Vec<CallObserver>,
 ) -> anyhow::Result<Stack> {
     let limits = &config.limits;
     let request_bytes = limits.request_bytes;
     let stack = ServiceBuilder::new()
-        // First, so that every later layer can say who called.
-        .layer(peer::layer(caller::peer))
-        // Before anything refuses, so that refusals count too.
-        .layer(metrics::layer(&METHODS.map(|(path, _)| path)).followed_by(follow))
-        // Over all that can take time, and over the stream that follows.
+        // First, so that all other layers have the peer and the span.
+        .layer(peer::layer(peer_of))
+        // Outside the layers that reject calls, so that rejections are counted.
+        .layer(metrics::layer(&METHODS.map(|(path, _)| path)).with_observers(observers))
+        // Outside everything that can wait.
         .layer(deadline::layer())
-        // Nothing below sees a call without an identity, but for the open paths. It costs a hash, so floods of bad tokens do too.
-        .layer(auth::layer(authenticator, &OPEN))
-        // Above all that a stream holds, which goes when its token does.
-        .layer(revocation::layer(&LASTING))
-        // The connection counts for the token from here on.
-        .layer(connection::layer(caller::keep_connection))
-        // Before anything is read of the request.
+        // Inside this layer, every call has an identity unless its path is public.
+        .layer(auth::layer(authenticator, &PUBLIC_PREFIXES))
+        // Outside the layers that hold permits, so that aborting a stream releases them.
+        .layer(revocation::layer(&STREAMING))
+        .layer(connection::layer(claim_connection))
+        // Before the request body is read.
         .layer(permission::layer(&METHODS))
-        // Below authentication, because callers share by the names of their tokens.
-        .layer(quota::layer(config.quotas.tokens.clone(), &LASTING))
+        // These limits are per token name, so they need the identity.
+        .layer(quota::layer(config.quotas.tokens.clone(), &STREAMING))
         .layer(unauthenticated_calls::layer(limits.unauthenticated_calls))
-        .layer(shed::layer(limits.calls, CALLS_LEAST).admin_lane(ADMIN, limits.admin_calls))
-        // Over all that reads requests.
+        .layer(shed::layer(limits.calls, CALLS_GUARANTEED).with_admin_reserve(ADMIN, limits.admin_calls))
         .layer(upload::layer(limits.upload_bytes, Duration::from_millis(limits.upload_idle_ms)))
-        // The caller of a Receive owns its messages only once the answer has passed all layers above.
-        .map_response(hand_over)
-        // The identity in the service's own words.
-        .map_request(caller::name)
-        // tonic's own refusal of large requests in the words of this API.
-        .map_response(move |response| refuse_oversize(response, request_bytes))
+        .map_response(attach_guards)
+        .map_request(attach_caller)
+        .map_response(move |response| translate_oversize(response, request_bytes))
         .service(routes(services, cluster, health)?);
     Ok(BoxCloneSyncService::new(stack.map_err(|never: Infallible| never)))
 }
 
-/// The observers of each call: traces, and the audit log.
-pub(super) fn follow(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<Follow> {
-    let traced = |spans: Spans| -> Follow {
+/// Returns the enabled call observers: tracing and the audit log.
+pub(super) fn observers(spans: Option<Spans>, audit: Option<AuditLog>) -> Vec<CallObserver> {
+    let traced = |spans: Spans| -> CallObserver {
         Arc::new(move |method, request| {
             let span = spans.begin(method, request.headers())?;
             Some(Box::new(move |outcome| span.end(outcome.name())))
         })
     };
-    let audited = audit.map(|log| audit::follow(Arc::new(log)));
+    let audited = audit.map(|log| audit_observer(Arc::new(log)));
     spans.map(traced).into_iter().chain(audited).collect()
 }
 
-/// All services of the server: the three of its own, that for KEDA, health, and reflection in both versions.
+/// Routes to the three BBQ services, the KEDA scaler, health, and both versions of reflection.
 fn routes(
     services: &Services,
     cluster: ClusterServer,
@@ -107,25 +110,116 @@ fn routes(
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            // The details of errors, so that generic clients can show them.
+            // Include the `google.rpc` types, so that generic clients can decode error details.
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let routes = Routes::new(services.queue_service())
         .add_service(services.admin_service())
         .add_service(cluster.service())
         .add_service(services.autoscaler())
-        .add_service(health.max_decoding_message_size(OPEN_REQUEST_BYTES))
-        .add_service(reflection().build_v1()?.max_decoding_message_size(OPEN_REQUEST_BYTES))
-        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(OPEN_REQUEST_BYTES));
+        .add_service(health.max_decoding_message_size(PUBLIC_REQUEST_BYTES))
+        .add_service(reflection().build_v1()?.max_decoding_message_size(PUBLIC_REQUEST_BYTES))
+        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(PUBLIC_REQUEST_BYTES));
     Ok(routes.prepare())
 }
 
-fn refuse_oversize(response: Response<Body>, limit: usize) -> Response<Body> {
-    // Only an answer that is a status and nothing else has it in its headers, with the message percent-encoded.
+/// Replaces tonic's error for an oversized request with `REQUEST_TOO_LARGE`.
+fn translate_oversize(response: Response<Body>, limit: usize) -> Response<Body> {
+    // tonic reports it in a trailers-only response, so the status is in the headers.
     match Status::from_header_map(response.headers()) {
-        Some(refusal) if status::is_oversize(refusal.code(), refusal.message(), limit) => {
+        Some(rejection) if status::is_oversize(rejection.code(), rejection.message(), limit) => {
             status::oversize(limit).into_http()
         }
         Some(_) | None => response,
     }
+}
+
+/// Converts the transport's `PeerInfo` to the middleware's `Peer`.
+fn peer_of(request: &Request<Body>) -> Option<Peer> {
+    let info = request.extensions().get::<PeerInfo>()?;
+    let address = info.address.map_or_else(|| "unix".to_owned(), |address| address.to_string());
+    Some(Peer {
+        address,
+        transport: info.transport.as_str(),
+        owner: Owner::from_address(info.address),
+        certificate: info.certificate.clone(),
+    })
+}
+
+/// Charges the connection to `identity`, which protects it from eviction while the token is valid.
+fn claim_connection(request: &mut Request<Body>, identity: &Identity) -> Result<(), Rejection> {
+    record_identity(request);
+    // The extension is present only until the connection's first authenticated call.
+    let Some(slot) = request.extensions_mut().remove::<Arc<ConnectionSlot>>() else { return Ok(()) };
+    let pinned = slot.pin(&identity.owner, identity.abort_signal.token());
+    pinned.map_err(|usage| Rejection::ShareExceeded {
+        limit: SharedLimit::connections(slot.setting()),
+        owner: identity.owner.clone(),
+        usage,
+    })
+}
+
+/// Adds the service's [`Caller`] to an authenticated request.
+fn attach_caller(mut request: Request<Body>) -> Request<Body> {
+    let extensions = request.extensions_mut();
+    if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
+        let caller = Caller {
+            principal: Arc::new(Bearer(Arc::clone(identity))),
+            peer: peer.address.clone(),
+            transport: peer.transport,
+            stream_ends_at: extensions.get::<PeerInfo>().and_then(|info| info.expires_at),
+            forwarder_disconnected: extensions
+                .get::<PeerInfo>()
+                .map(|info| info.node_disconnected.flag())
+                .unwrap_or_default(),
+            audit: extensions.get::<AuditTrail>().map(|trail| trail.audit.clone()).unwrap_or_default(),
+        };
+        extensions.insert(caller);
+    }
+    request
+}
+
+/// Collects a call's identity and object. It is in the request extensions if the audit log is enabled.
+#[derive(Clone, Default)]
+struct AuditTrail {
+    identity: Arc<OnceLock<Arc<Identity>>>,
+    audit: AuditContext,
+}
+
+/// Records the identity of an authenticated request for the audit log.
+fn record_identity(request: &Request<Body>) {
+    let extensions = request.extensions();
+    if let (Some(trail), Some(identity)) = (extensions.get::<AuditTrail>(), extensions.get::<Arc<Identity>>())
+    {
+        _ = trail.identity.set(Arc::clone(identity));
+    }
+}
+
+/// Logs the calls in [`AUDITED`], and every call that fails authentication or authorization.
+fn audit_observer(log: Arc<AuditLog>) -> CallObserver {
+    Arc::new(move |method, request| {
+        let trail = AuditTrail { audit: AuditContext::enabled(), ..AuditTrail::default() };
+        let peer = request.extensions().get::<Peer>().cloned();
+        request.extensions_mut().insert(trail.clone());
+        let log = Arc::clone(&log);
+        Some(Box::new(move |outcome: CallOutcome| {
+            let is_denied = ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&outcome.name());
+            if !is_denied && !AUDITED.contains(&method) {
+                return;
+            }
+            let identity = trail.identity.get();
+            let entry = AuditEntry {
+                time: now(),
+                token: identity.map(|identity| identity.name.as_str()),
+                token_id: identity.map(|identity| identity.token_id.as_str()).filter(|id| !id.is_empty()),
+                certificate: peer.as_ref().and_then(|peer| peer.certificate.as_ref()?.first()),
+                peer: peer.as_ref().map_or("", |peer| &peer.address),
+                call: method.rsplit('/').next().unwrap_or(method),
+                object: trail.audit.name(),
+                detail: trail.audit.detail(),
+                outcome: outcome.name(),
+            };
+            if is_denied { log.write_denied(entry) } else { log.write(entry) }
+        }))
+    })
 }

@@ -1,4 +1,4 @@
-//! The whole stack without a network: what reaches a caller, and what becomes of what does not.
+//! Tests of the whole service stack, without a network.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ impl Rig {
         let (_, secret) = table.create("test", vec![all], None, tokens::now()).unwrap();
         let authenticator =
             tokens::authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
-        let shared = Arc::new(tokens::ServedTokens::new(&config, Arc::clone(&authenticator)));
+        let shared = Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator)));
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let (_, health) = tonic_health::server::health_reporter();
         let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };
         let hooks = Hooks {
-            build_stack: Box::new(|_, _| unreachable!("it is no node")),
+            build_stack: Box::new(|_, _| unreachable!("the test never starts the cluster")),
             on_addresses: Box::new(|_| ()),
         };
         let cluster = ClusterServer::new(Arc::new(ClusterAdmin(Cluster::new(
@@ -77,20 +77,20 @@ impl Rig {
     }
 }
 
-/// A caller that is gone before its answer has left gets nothing, so it must hold nothing.
+/// If the caller disconnects before the response is sent, its messages must be requeued.
 #[tokio::test]
-async fn a_receive_holds_messages_only_once_its_answer_was_taken() {
+async fn a_receive_keeps_its_leases_only_if_the_response_is_read() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path()).await;
     rig.handle.create("jobs".parse().unwrap(), QueueSettings::default()).await.unwrap();
     rig.handle.publish("jobs".parse().unwrap(), vec![Content(Bytes::new())]).await.unwrap();
 
-    let answer = rig.receive().await;
+    let response = rig.receive().await;
     assert_eq!(rig.leased().await, 1);
-    drop(answer);
-    assert_eq!(rig.leased().await, 0, "an answer that nobody took holds nothing");
+    drop(response);
+    assert_eq!(rig.leased().await, 0, "dropping the response releases the leases");
 
     let trailers = rig.receive().await.collect().await.unwrap().trailers().cloned().unwrap();
     assert_eq!(trailers["grpc-status"], "0");
-    assert_eq!(rig.leased().await, 1, "an answer that was taken holds what is in it");
+    assert_eq!(rig.leased().await, 1, "reading the response keeps the leases");
 }

@@ -1,7 +1,7 @@
-//! How many workers a queue needs, for KEDA's external scaler.
+//! KEDA's external scaler, which reports how many workers a queue needs.
 //!
-//! Leased messages count as well: otherwise the last workers would be taken away while they work. KEDA sends no header of ours, so the token comes
-//! with the trigger's metadata, and is checked here.
+//! The backlog includes leased messages; otherwise KEDA would scale to zero while the last workers are busy.
+//! KEDA cannot send an `authorization` header, so the token is in the trigger metadata and is checked here.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,23 +15,23 @@ use wire::{
     ScaledObjectRef,
 };
 
-use super::access::SEE;
-use super::admin::Answers;
-use super::status::{self, Invalid};
-use super::{Services, check};
+use super::caller::VIEW_PERMISSIONS;
+use super::response::ResponseStream;
+use super::status::{self, InvalidField};
+use super::{Services, validate};
 
 mod wire {
     #![allow(clippy::all, clippy::pedantic, reason = "generated code")]
     tonic::include_proto!("externalscaler");
 }
 
-/// Messages that a worker is for, unless the trigger says otherwise.
+/// The default of the trigger's `messagesPerWorker`.
 const MESSAGES_PER_WORKER: u32 = 10;
 /// The request field that holds the trigger's metadata.
 const FIELD: &str = "scalerMetadata";
-/// How often a stream looks whether something has changed.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Autoscaler requests are small.
+/// How often `StreamIsActive` polls the queue.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum request size. It is small because this service bypasses the authentication layer.
 const REQUEST_BYTES: usize = 64 << 10;
 
 const MESSAGES: &str = "messages";
@@ -40,20 +40,20 @@ const AGE: &str = "oldest-message-seconds";
 struct Trigger {
     queue: QueueName,
     messages_per_worker: u32,
-    /// Another worker for each time that the oldest message waits so long.
+    /// The target age of the oldest message per worker, in seconds. `None` disables the age metric.
     seconds_per_worker: Option<u32>,
 }
 
 impl Services {
-    /// The service for KEDA.
+    /// Returns the gRPC server for KEDA.
     #[must_use]
     pub fn autoscaler(&self) -> ExternalScalerServer<impl ExternalScaler + use<>> {
         ExternalScalerServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES)
     }
 
-    async fn trigger(&self, asked: Option<ScaledObjectRef>) -> Result<Trigger, Status> {
-        let metadata = asked.unwrap_or_default().scaler_metadata;
-        // KEDA gives a variable's value under the name that names the variable.
+    async fn trigger(&self, object: Option<ScaledObjectRef>) -> Result<Trigger, Status> {
+        let metadata = object.unwrap_or_default().scaler_metadata;
+        // KEDA resolves `tokenFromEnv` and passes the variable's value under the same key.
         let token = ["token", "tokenFromEnv"].iter().find_map(|name| metadata.get(*name));
         let bearer = self
             .tokens
@@ -61,8 +61,8 @@ impl Services {
             .await
             .ok_or_else(status::no_trigger_token)?;
         let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();
-        let queue = check::queue_name(&format!("{FIELD}.queue"), queue)?;
-        if !SEE.iter().any(|&permission| bearer.allows(permission, Some(queue.as_str()))) {
+        let queue = validate::queue_name(&format!("{FIELD}.queue"), queue)?;
+        if !VIEW_PERMISSIONS.iter().any(|&permission| bearer.allows(permission, Some(queue.as_str()))) {
             return Err(status::denied(bearer.name(), &["consume"], Some(("queue", queue.as_str()))));
         }
         Ok(Trigger {
@@ -72,15 +72,15 @@ impl Services {
         })
     }
 
-    /// Messages that a worker has, or would get.
-    async fn work(&self, queue: &QueueName) -> Result<u64, Status> {
+    /// The number of leased and deliverable messages.
+    async fn backlog(&self, queue: &QueueName) -> Result<u64, Status> {
         let view = self.broker.show(queue.clone()).await?;
         let ready = if view.record.settings.paused { 0 } else { view.depth.ready };
         Ok(ready + view.depth.leased)
     }
 
-    /// For how many seconds the oldest message waits.
-    async fn wait(&self, queue: &QueueName) -> Result<u64, Status> {
+    /// The age of the oldest undelivered message in seconds, or 0 if there is none.
+    async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
         let oldest = self.broker.oldest(queue.clone()).await?;
         Ok(oldest.map_or(0, |at| self.broker.clock().since(at).0 / 1000))
     }
@@ -91,8 +91,8 @@ fn number(metadata: &HashMap<String, String>, name: &str) -> Result<Option<u32>,
     match text.parse() {
         Ok(number) if number > 0 => Ok(Some(number)),
         Ok(_) | Err(_) => {
-            let problem = format!("it is {text:?}; it must be a whole number from 1");
-            Err(Invalid::new(format!("{FIELD}.{name}"), problem).into())
+            let problem = format!("must be a positive integer, got {text:?}");
+            Err(InvalidField::new(format!("{FIELD}.{name}"), problem).into())
         }
     }
 }
@@ -104,29 +104,29 @@ impl ExternalScaler for Services {
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<IsActiveResponse>, Status> {
         let trigger = self.trigger(Some(request.into_inner())).await?;
-        Ok(Response::new(IsActiveResponse { result: self.work(&trigger.queue).await? > 0 }))
+        Ok(Response::new(IsActiveResponse { result: self.backlog(&trigger.queue).await? > 0 }))
     }
 
-    type StreamIsActiveStream = Answers<IsActiveResponse>;
+    type StreamIsActiveStream = ResponseStream<IsActiveResponse>;
 
     async fn stream_is_active(
         &self,
         request: Request<ScaledObjectRef>,
     ) -> Result<Response<Self::StreamIsActiveStream>, Status> {
-        let asked = request.into_inner();
-        self.trigger(Some(asked.clone())).await?;
-        let answers = try_unfold((self.clone(), asked, None), async |(services, asked, told)| {
+        let object = request.into_inner();
+        self.trigger(Some(object.clone())).await?;
+        let responses = try_unfold((self.clone(), object, None), async |(services, object, last_sent)| {
             loop {
-                // The token may have ended since.
-                let trigger = services.trigger(Some(asked.clone())).await?;
-                let result = services.work(&trigger.queue).await? > 0;
-                if told != Some(result) {
-                    return Ok(Some((IsActiveResponse { result }, (services, asked, Some(result)))));
+                // Authenticate on every poll, because the token may have expired or been revoked.
+                let trigger = services.trigger(Some(object.clone())).await?;
+                let result = services.backlog(&trigger.queue).await? > 0;
+                if last_sent != Some(result) {
+                    return Ok(Some((IsActiveResponse { result }, (services, object, Some(result)))));
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn get_metric_spec(
@@ -153,9 +153,9 @@ impl ExternalScaler for Services {
         let GetMetricsRequest { scaled_object_ref, metric_name } = request.into_inner();
         let trigger = self.trigger(scaled_object_ref).await?;
         let value = if metric_name == AGE {
-            self.wait(&trigger.queue).await?
+            self.oldest_age_seconds(&trigger.queue).await?
         } else {
-            self.work(&trigger.queue).await?
+            self.backlog(&trigger.queue).await?
         };
         let value = MetricValue {
             metric_name,

@@ -1,6 +1,7 @@
-//! Backup: the pieces of a backup file, as fast as the client takes them.
+//! Streams a backup file at the pace of the client.
 //!
-//! A client that takes nothing for `STALL_MAX` is given up: while a backup is being read, what is dead stays on disk.
+//! A running backup pins data that could otherwise be deleted from disk, so the stream is aborted if the
+//! client reads nothing for `STALL_MAX`.
 
 use std::time::Duration;
 
@@ -9,77 +10,81 @@ use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{Services, proto, status};
+use super::{Services, proto};
 use crate::broker::{Backup, BrokerError, wall_clock};
+use crate::reason::Reason;
 
-/// How long a client may take nothing.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Pieces that are read ahead, each some 256 KiB.
-const AHEAD: usize = 4;
+/// The number of chunks to read ahead, about 256 KiB each.
+const READ_AHEAD_CHUNKS: usize = 4;
 
-/// A piece, or the end.
-type BackupPiece = Result<Option<bytes::Bytes>, BrokerError>;
+/// A chunk, or `None` at the end of the file.
+type BackupChunk = Result<Option<bytes::Bytes>, BrokerError>;
 
 impl Services {
-    pub(super) async fn back_up(
+    pub(super) async fn stream_backup(
         &self,
     ) -> Result<impl Stream<Item = Result<proto::BackupResponse, Status>> + use<>, Status> {
         let backup = self.broker.backup().await?;
         let total_bytes = backup.total_bytes();
-        Ok(pieces(backup, show_end).map_ok(move |data| proto::BackupResponse { data, total_bytes }))
+        Ok(backup_chunks(backup, record_completion)
+            .map_ok(move |data| proto::BackupResponse { data, total_bytes }))
     }
 }
 
-/// Shows when a backup was last taken to its end.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-fn show_end() {
+fn record_completion() {
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(wall_clock().0 as f64 / 1000.0);
 }
 
-/// A backup's file in pieces, as fast as they are taken; `taken` is called if all were.
-pub fn pieces(backup: Backup, taken: impl Fn() + Send) -> impl Stream<Item = Result<bytes::Bytes, Status>> {
-    let (sender, pieces) = mpsc::channel(AHEAD);
+/// Streams the backup file in chunks, and calls `on_complete` once the consumer has read all of them.
+pub fn backup_chunks(
+    backup: Backup,
+    on_complete: impl Fn() + Send,
+) -> impl Stream<Item = Result<bytes::Bytes, Status>> {
+    let (sender, chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
     tokio::spawn(read(backup, sender));
-    unfold(Some((pieces, taken)), async |state| {
-        let (mut pieces, taken) = state?;
-        let answer = match pieces.recv().await {
-            Some(Ok(Some(data))) => return Some((Ok(data), Some((pieces, taken)))),
+    unfold(Some((chunks, on_complete)), async |state| {
+        let (mut chunks, on_complete) = state?;
+        let status = match chunks.recv().await {
+            Some(Ok(Some(data))) => return Some((Ok(data), Some((chunks, on_complete)))),
             Some(Ok(None)) => {
-                taken();
+                on_complete();
                 return None;
             }
             Some(Err(error)) => error.into(),
-            None => status::stalled("the backup was given up: nothing was taken of it for 60 s; begin again"),
+            None => Reason::BackupStalled
+                .status("the backup was aborted because the client read nothing for 60 s; start it again"),
         };
-        Some((Err(answer), None))
+        Some((Err(status), None))
     })
 }
 
-/// Reads a backup to its end, or until nobody takes it any more.
-async fn read(mut backup: Backup, pieces: mpsc::Sender<BackupPiece>) {
+/// Reads the backup into `chunks` until it ends, or the receiver stalls or is dropped.
+async fn read(mut backup: Backup, chunks: mpsc::Sender<BackupChunk>) {
     loop {
         let next = tokio::task::spawn_blocking(move || {
-            let piece = backup.next_bytes();
-            (backup, piece)
+            let chunk = backup.next_bytes();
+            (backup, chunk)
         });
-        let piece = match next.await {
-            Ok((rest, piece)) => {
+        let chunk = match next.await {
+            Ok((rest, chunk)) => {
                 backup = rest;
-                piece
+                chunk
             }
             Err(_) => return,
         };
-        let piece = piece.map_err(|error| {
-            tracing::error!(%error, "the backup can't be read");
+        let chunk = chunk.map_err(|error| {
+            tracing::error!(%error, "cannot read the backup");
             BrokerError::Backup
         });
-        let last = !matches!(piece, Ok(Some(_)));
-        match tokio::time::timeout(STALL_MAX, pieces.send(piece)).await {
+        let last = !matches!(chunk, Ok(Some(_)));
+        match tokio::time::timeout(STALL_MAX, chunks.send(chunk)).await {
             Ok(Ok(())) if !last => {}
-            // All is read, or the client has gone.
+            // The file is complete, or the client has disconnected.
             Ok(_) => return,
             Err(_) => {
-                tracing::warn!("a backup was given up: its client takes nothing");
+                tracing::warn!("aborted a backup because its client stopped reading");
                 return;
             }
         }

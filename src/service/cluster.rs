@@ -1,40 +1,134 @@
-//! The cluster as its service asks for it. The server says what it is.
+//! `ClusterService`: membership and leadership.
+//!
+//! The handlers require the ADMIN permission and delegate to a [`ClusterControl`], which `crate::cluster`
+//! implements.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
+use tonic::{Request, Response, Status};
+
+use super::caller::Caller;
 use super::proto;
+use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
+use super::status::InvalidField;
+use crate::reason::Reason;
 
-/// Why a cluster did not do what it was asked to.
+/// The reason a cluster operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     #[error("{field}: {problem}")]
     Invalid {
-        /// Its name on the wire.
+        /// The protobuf field name.
         field: &'static str,
         problem: String,
     },
-    #[error("the cluster has no node {0}; `bbq cluster status` shows those that it has")]
+    #[error("the cluster has no node {0}; `bbq cluster status` lists the nodes")]
     NoNode(u64),
-    /// Something has to be done first.
+    /// A precondition is not met. The message names it.
     #[error("{0}")]
-    NotNow(String),
-    /// It may work in a moment.
+    NotReady(String),
+    /// A transient failure; the caller can retry.
     #[error("{0}")]
     Unavailable(String),
 }
 
 pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
 
-/// The cluster that this server belongs to, or could.
+/// Cluster operations. A standalone server implements them too, so that it can start a cluster.
 pub trait ClusterControl: Send + Sync + 'static {
-    /// How it is.
+    /// Returns the status of all nodes.
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
-    /// Makes a join token for one more node.
+    /// Creates a join token for a new node.
     fn invite(&self) -> ClusterReply<'_, proto::InviteNodeResponse>;
-    /// Takes a node in.
+    /// Adds a node.
     fn join(&self, request: proto::JoinClusterRequest) -> ClusterReply<'_, proto::JoinClusterResponse>;
-    /// Lets another node lead: the best, if it has no number.
+    /// Transfers leadership to `node`, or to the best candidate if `node` is 0.
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
-    /// Takes a node out.
+    /// Permanently removes a node.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
+}
+
+impl From<ClusterError> for Status {
+    fn from(error: ClusterError) -> Self {
+        let message = error.to_string();
+        match error {
+            ClusterError::Invalid { field, problem } => InvalidField::new(field, problem).into(),
+            ClusterError::NoNode(node) => Reason::NodeNotFound.error(message).with("node", node).into(),
+            ClusterError::NotReady(_) => Reason::ClusterNotReady.status(message),
+            ClusterError::Unavailable(_) => Reason::ClusterBusy.status(message),
+        }
+    }
+}
+
+/// The implementation of `ClusterService`.
+#[derive(Clone)]
+pub struct ClusterServer(Arc<dyn ClusterControl>);
+
+impl ClusterServer {
+    #[must_use]
+    pub fn new(cluster: Arc<dyn ClusterControl>) -> Self {
+        Self(cluster)
+    }
+
+    /// Wraps the service in its tonic server.
+    #[must_use]
+    pub fn service(self) -> ClusterServiceServer<Self> {
+        ClusterServiceServer::new(self)
+    }
+
+    /// Requires the ADMIN permission. `object` extracts the node's name for the audit log.
+    fn authorize<T>(
+        &self,
+        request: Request<T>,
+        object: impl Fn(&T) -> String,
+    ) -> Result<(&dyn ClusterControl, T), Status> {
+        Caller::from_request(&request)?.require_admin(&object(request.get_ref()))?;
+        Ok((&*self.0, request.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterService for ClusterServer {
+    async fn get_cluster(
+        &self,
+        request: Request<proto::GetClusterRequest>,
+    ) -> Result<Response<proto::GetClusterResponse>, Status> {
+        let (cluster, _) = self.authorize(request, |_| String::new())?;
+        Ok(Response::new(cluster.get().await?))
+    }
+
+    async fn invite_node(
+        &self,
+        request: Request<proto::InviteNodeRequest>,
+    ) -> Result<Response<proto::InviteNodeResponse>, Status> {
+        let (cluster, _) = self.authorize(request, |_| String::new())?;
+        Ok(Response::new(cluster.invite().await?))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<proto::TransferLeaderRequest>,
+    ) -> Result<Response<proto::TransferLeaderResponse>, Status> {
+        let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
+        cluster.transfer_leader(request.node).await?;
+        Ok(Response::new(proto::TransferLeaderResponse {}))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<proto::RemoveNodeRequest>,
+    ) -> Result<Response<proto::RemoveNodeResponse>, Status> {
+        let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
+        cluster.remove(request.node).await?;
+        Ok(Response::new(proto::RemoveNodeResponse {}))
+    }
+
+    async fn join_cluster(
+        &self,
+        request: Request<proto::JoinClusterRequest>,
+    ) -> Result<Response<proto::JoinClusterResponse>, Status> {
+        let (cluster, request) = self.authorize(request, |request| request.address.clone())?;
+        Ok(Response::new(cluster.join(request).await?))
+    }
 }

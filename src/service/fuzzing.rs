@@ -1,4 +1,7 @@
-//! gRPC messages as they come in, and calls up to what the broker is asked.
+//! Fuzz targets for gRPC message framing and request validation.
+//!
+//! Requests run through the real service into a stub broker, which asserts that everything it receives is
+//! within the documented limits.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,14 +20,14 @@ use tonic::codec::Codec as _;
 use tonic::{Code, Status, Streaming};
 use tower_service::Service as _;
 
-use super::codec::BoundedCodec;
 use super::proto::{self, PublishRequest};
+use super::validate::BoundedCodec;
 use super::{
-    Authority, Caller, NewToken, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, Tokens,
+    Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenStore,
 };
 use crate::broker::fuzzing::{ConfiguredBounds, listen};
 
-/// Every call; a request's first byte is its place here.
+/// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
 const CALLS: [&str; 31] = [
     "QueueService/Publish",
     "QueueService/Ack",
@@ -59,16 +62,18 @@ const CALLS: [&str; 31] = [
     "AdminService/RotateToken",
 ];
 
-/// Nobody may do anything to what is called like this.
+/// The caller has no permission on names with this prefix.
 const FORBIDDEN: &str = "no";
 
-/// It is never dropped, so it does not matter on which thread it is used.
+/// Never dropped, so any thread can use it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime without sockets can be made")
+    runtime.expect("cannot build the runtime")
 });
 
-/// The body of a call, of which the first byte says how it is cut: length-prefixed messages, or what passes for them.
+/// Checks that decoding a request body does not depend on how it is split into frames.
+///
+/// The first byte of the input is the frame size, and the rest is the body.
 pub fn messages(bytes: &[u8]) {
     let Some((&step, body)) = bytes.split_first() else { return };
     let body = Bytes::copy_from_slice(body);
@@ -79,7 +84,7 @@ pub fn messages(bytes: &[u8]) {
         let decoder = BoundedCodec::<PublishRequest, PublishRequest>::default().decoder();
         let mut stream = Streaming::new_request(decoder, frames, None, Some(1 << 20));
         let mut found = Vec::new();
-        // All is there, so nothing has to be waited for.
+        // The whole body is available, so the stream is always ready.
         while let Some(next) = stream.message().now_or_never() {
             match next {
                 Ok(Some(message)) => found.push(Ok(message)),
@@ -90,17 +95,18 @@ pub fn messages(bytes: &[u8]) {
                 }
             }
         }
-        panic!("it waits for more than there is");
+        panic!("the decoder is waiting for more than the complete body");
     };
     assert_eq!(read(body.len()), read(usize::from(step)));
 }
 
-/// A request, of which the first byte says for which call. It goes through the service as it does in a server, up to a broker that
-/// listens to what it is asked, see [`listen`].
+/// Sends one request through the service to the stub broker.
+///
+/// The first byte of the input selects the RPC, and the rest is the encoded request.
 pub fn requests(bytes: &[u8]) {
-    let Some((&which, request)) = bytes.split_first() else { return };
-    let call = CALLS[usize::from(which) % CALLS.len()];
-    // Small, so that short requests reach them.
+    let Some((&selector, request)) = bytes.split_first() else { return };
+    let call = CALLS[usize::from(selector) % CALLS.len()];
+    // Use small limits, so that short inputs can exceed them.
     let limits = RequestLimits {
         message_bytes: 64,
         batch_items: 8,
@@ -114,7 +120,7 @@ pub fn requests(bytes: &[u8]) {
         in_flight_messages: limits.in_flight_messages,
         in_flight_bytes: limits.in_flight_bytes,
     });
-    let tokens = Arc::new(Drawer::default());
+    let tokens = Arc::new(CountingTokenStore::default());
     let services = Services::new(handle, limits, tokens.clone());
     let code = RUNTIME.block_on(async {
         tokio::select! {
@@ -123,10 +129,10 @@ pub fn requests(bytes: &[u8]) {
             never = listener.listen() => match never {},
         }
     });
-    assert_eq!(tokens.outside.load(Ordering::Relaxed), 0, "{call}: a token is outside its bounds");
-    let of_tokens = tokens.questions.load(Ordering::Relaxed);
-    match (listener.questions, of_tokens) {
-        // It asks nobody.
+    assert_eq!(tokens.violations.load(Ordering::Relaxed), 0, "{call}: an invalid token was stored");
+    let token_calls = tokens.questions.load(Ordering::Relaxed);
+    match (listener.questions, token_calls) {
+        // GetServer uses neither the broker nor the token store.
         (0, 0) if call == "AdminService/GetServer" => {
             assert!(matches!(code, Code::Ok | Code::Internal), "{code:?}");
         }
@@ -136,40 +142,40 @@ pub fn requests(bytes: &[u8]) {
                 code,
                 Code::InvalidArgument | Code::ResourceExhausted | Code::PermissionDenied | Code::Internal
             ),
-            "{call}: nothing was asked: {code:?}"
+            "{call}: unexpected code for a rejected request: {code:?}"
         ),
         (0, _) => assert!(matches!(code, Code::Ok | Code::NotFound), "{call}: {code:?}"),
-        // To see a queue is asked first, where there is more to check.
+        // The stub broker fails every request with UNAVAILABLE.
         _ => assert_eq!(code, Code::Unavailable, "{call}"),
     }
     let forbidden = listener.names.iter().find(|name| name.starts_with(FORBIDDEN));
-    assert_eq!(forbidden, None, "{call}: it asks about what its caller may not touch");
+    assert_eq!(forbidden, None, "{call}: the broker was called for a forbidden name");
     if listener.questions > 0 {
-        taken(call, request);
+        check_accepted(call, request);
     }
 }
 
 /// Checks the fields of an accepted request that never reach the broker.
-fn taken(call: &str, request: &[u8]) {
+fn check_accepted(call: &str, request: &[u8]) {
     let seconds = |duration: &prost_types::Duration| {
         i128::from(duration.seconds) * 1_000_000_000 + i128::from(duration.nanos)
     };
     match call {
         "QueueService/Receive" => {
-            let request = proto::ReceiveRequest::decode(request).expect("it was taken");
+            let request = proto::ReceiveRequest::decode(request).expect("the service accepted it");
             request.wait.iter().for_each(|wait| assert!((0..=60_000_000_000).contains(&seconds(wait))));
         }
         "AdminService/WatchStats" => {
             let proto::WatchStatsRequest { queue, interval, prefix } =
-                proto::WatchStatsRequest::decode(request).expect("it was taken");
+                proto::WatchStatsRequest::decode(request).expect("the service accepted it");
             // Rounded up to whole milliseconds.
             let interval = interval.as_ref().map_or(1_000_000_000, seconds);
             assert!((99_000_001..=3_600_000_000_000).contains(&interval));
             assert!(queue.is_empty() || prefix.is_empty());
         }
         "AdminService/RedriveMessages" => {
-            let request = proto::RedriveMessagesRequest::decode(request).expect("it was taken");
-            let name = |name: &str| name.parse::<QueueName>().expect("it was taken");
+            let request = proto::RedriveMessagesRequest::decode(request).expect("the service accepted it");
+            let name = |name: &str| name.parse::<QueueName>().expect("the service accepted it");
             let queue = name(&request.queue);
             if !request.source_queue.is_empty() {
                 name(&request.source_queue);
@@ -183,25 +189,25 @@ fn taken(call: &str, request: &[u8]) {
     }
 }
 
-/// Makes a call as a transport does, and says how it ended.
+/// Calls the service as a transport would, and returns the status code.
 async fn code(services: Services, call: &str, request: &[u8]) -> Code {
     let mut body = BytesMut::with_capacity(5 + request.len());
     body.put_u8(0);
     body.put_u32(u32::try_from(request.len()).expect("inputs are small"));
     body.put_slice(request);
     let caller = Caller {
-        authority: Arc::new(Anybody),
+        principal: Arc::new(TestPrincipal),
         peer: "peer".to_owned(),
         transport: "h3",
         stream_ends_at: None,
-        node_gone: Arc::default(),
-        about: super::About::default(),
+        forwarder_disconnected: Arc::default(),
+        audit: super::AuditContext::default(),
     };
     let request = http::Request::post(format!("http://test/bbq.v1.{call}"))
         .header("content-type", "application/grpc")
         .extension(caller)
         .body(Body::new(Full::new(body.freeze())))
-        .expect("it has a path");
+        .expect("the URI is valid");
     let response = if call.starts_with("Queue") {
         services.queue_service().call(request).await
     } else {
@@ -211,14 +217,14 @@ async fn code(services: Services, call: &str, request: &[u8]) -> Code {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return status.code();
     }
-    let answer = response.into_body().collect().await.expect("an answer has an end");
-    answer.trailers().and_then(Status::from_header_map).expect("an answer has a status").code()
+    let collected = response.into_body().collect().await.expect("cannot read the response");
+    collected.trailers().and_then(Status::from_header_map).expect("the response has no status").code()
 }
 
-/// May do everything, but for what is called [`FORBIDDEN`].
-struct Anybody;
+/// Has every permission, except on names that start with [`FORBIDDEN`].
+struct TestPrincipal;
 
-impl Authority for Anybody {
+impl Principal for TestPrincipal {
     fn allows(&self, _: Permission, queue: Option<&str>) -> bool {
         queue.is_none_or(|name| !name.starts_with(FORBIDDEN))
     }
@@ -236,14 +242,14 @@ impl Authority for Anybody {
     }
 }
 
-/// Keeps no tokens, but looks whether what is to be kept is within its bounds. It does not panic, as it is asked on other threads.
+/// A token store that only counts calls. It does not assert, because it runs on blocking threads.
 #[derive(Default)]
-struct Drawer {
+struct CountingTokenStore {
     questions: AtomicUsize,
-    outside: AtomicUsize,
+    violations: AtomicUsize,
 }
 
-impl Drawer {
+impl CountingTokenStore {
     fn token(&self) -> TokenRecord {
         self.questions.fetch_add(1, Ordering::Relaxed);
         TokenRecord {
@@ -258,7 +264,7 @@ impl Drawer {
     }
 }
 
-impl Tokens for Drawer {
+impl TokenStore for CountingTokenStore {
     fn create(
         &self,
         name: &str,
@@ -267,7 +273,7 @@ impl Tokens for Drawer {
         _: Option<CertificatePattern>,
     ) -> Result<NewToken, TokenError> {
         if !(1..=128).contains(&name.len()) || !(1..=100).contains(&grants.len()) {
-            self.outside.fetch_add(1, Ordering::Relaxed);
+            self.violations.fetch_add(1, Ordering::Relaxed);
         }
         let token = TokenRecord { grants: grants.to_vec(), ..self.token() };
         Ok(NewToken { token, secret: "secret".to_owned() })
@@ -277,7 +283,7 @@ impl Tokens for Drawer {
         Err(TokenError::NotFound(self.token().id))
     }
 
-    fn bearer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Authority>>> {
+    fn bearer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
         Box::pin(async { None })
     }
 
@@ -295,10 +301,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_call_is_a_target() {
+    fn every_rpc_is_fuzzed() {
         let descriptors = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
         let services = descriptors.file.iter().flat_map(|file| &file.service);
-        // That one has fields of a number or a text, and only an admin gets there.
+        // ClusterService has only scalar fields, and only admins can call it.
         let services = services.filter(|service| service.name() != "ClusterService");
         let mut all: Vec<_> = services
             .flat_map(|service| {

@@ -1,77 +1,73 @@
-//! The protobuf services: wire to broker and back, and nothing else.
+//! The gRPC services, which translate between protobuf and the broker.
 //!
-//! Every field is checked here, once; what is passed on is valid. A setting that does not work yet is refused, never
-//! ignored.
+//! `queue_service` is the data plane, and `admin_service` the control plane. A handler authorizes the
+//! caller (`caller`), validates the request (`validate`) and then calls the broker.
+//!
+//! Invariants: every field is validated once, here. An unsupported value is rejected, never ignored.
 
-mod access;
-mod admin;
+mod admin_service;
 mod autoscaler;
 mod backup;
-mod check;
+mod caller;
 mod cluster;
-mod cluster_server;
-mod codec;
-mod consume;
 mod explain;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
-mod handover;
-mod heartbeat;
-mod producer;
-pub mod proto;
-mod publish;
 mod queue_service;
 mod queue_settings;
 mod redrive;
-mod retry;
+mod response;
 mod selection;
 mod settings;
 pub mod status;
-mod time;
-mod token_calls;
 mod tokens;
 mod topics;
 mod transact;
-mod unnamed;
-mod update;
-mod visible;
+mod validate;
 mod watch;
 mod wire;
 
+/// The code generated from `proto/`.
+#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod proto {
+    tonic::include_proto!("bbq.v1");
+
+    /// The encoded descriptor set of all services, for reflection.
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bbq.bin"));
+}
+
 use std::sync::Arc;
 
-pub use access::{About, Caller};
-pub use backup::pieces;
+pub use backup::backup_chunks;
 use bbq_types::FairShare;
-pub use cluster::{ClusterControl, ClusterError, ClusterReply};
-pub use cluster_server::ClusterServer;
-pub use handover::hand_over;
+pub use caller::{AuditContext, Caller, Principal, TokenGrant};
+pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer};
 use proto::admin_service_server::AdminServiceServer;
 use proto::queue_service_server::QueueServiceServer;
+pub use response::attach_guards;
 pub use settings::RequestLimits;
-pub use tokens::{Authority, NewToken, TokenError, TokenGrant, TokenRecord, Tokens};
+pub use tokens::{NewToken, TokenError, TokenRecord, TokenStore};
 use tonic::{Request, Response, Status};
 
-use self::handover::AnswerShare;
+use self::response::ReadPermit;
 use crate::broker::Handle;
 use crate::limits::FairSemaphore;
 
-/// Large answers under way at once, for all callers: of some 16 MiB each while they are made.
+/// The number of large responses in progress, shared by all callers. Each needs up to about 16 MiB.
 const READS_MAX: u64 = 32;
 
-/// Both services over one broker.
+/// Implements `QueueService`, `AdminService` and the KEDA scaler on top of one broker.
 #[derive(Clone)]
 pub struct Services {
     pub(crate) broker: Handle,
     pub(crate) limits: Arc<RequestLimits>,
-    pub(crate) tokens: Arc<dyn Tokens>,
+    pub(crate) tokens: Arc<dyn TokenStore>,
     reads: FairSemaphore<Arc<str>>,
 }
 
 impl Services {
-    /// Services that ask `broker`, within `limits`, and keep tokens in `tokens`.
     #[must_use]
-    pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn Tokens>) -> Self {
+    pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn TokenStore>) -> Self {
         Self {
             broker,
             limits: Arc::new(limits),
@@ -80,23 +76,23 @@ impl Services {
         }
     }
 
-    /// Returns the caller, and services that use the broker in the caller's name.
-    fn enter<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
-        let caller = Caller::of(request)?;
-        let broker = self.broker.by(caller.authority.name());
+    /// Returns the caller, and a copy of `self` whose broker requests count against the caller's fair share.
+    fn for_caller<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
+        let caller = Caller::from_request(request)?;
+        let broker = self.broker.by(caller.principal.name());
         Ok((Self { broker, ..self.clone() }, caller))
     }
 
-    /// Makes an answer that may be large, and keeps its room until it has left.
-    async fn read<T>(
+    /// Builds a potentially large response under a permit, which is held until the response has been sent.
+    async fn with_read_permit<T>(
         &self,
         caller: &Caller,
-        answer: impl Future<Output = Result<T, Status>>,
+        build: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
-        let name: Arc<str> = caller.authority.name().into();
-        let room = self.reads.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
-        let mut response = Response::new(answer.await?);
-        response.extensions_mut().insert::<AnswerShare>(Arc::new(room));
+        let name: Arc<str> = caller.principal.name().into();
+        let permit = self.reads.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))?;
+        let mut response = Response::new(build.await?);
+        response.extensions_mut().insert::<ReadPermit>(Arc::new(permit));
         Ok(response)
     }
 

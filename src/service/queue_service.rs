@@ -1,14 +1,40 @@
-//! The calls of `QueueService`. Each is handed to the file that knows it.
+//! `QueueService`, the data plane: Publish, Subscribe, Receive, Ack, Nack and Extend.
+//!
+//! Each handler validates the request, authorizes the caller, and makes one broker call. `Transact` builds on
+//! the publish helpers and is in `transact.rs`.
+//!
+//! Invariants: messages stay encoded. They are decoded once for validation, and stored and delivered as
+//! received.
 
+use std::future::Future as _;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bbq_types::{
+    Consumer, Duration, IdempotencyKey, ProducerName, ProducerRequest, Receipt, ReceiptFailure as Failure,
+    Retry, SessionId, UNCONFIRMED_REQUESTS_MAX,
+};
+use futures_util::Stream;
+use tokio::time::{Sleep, sleep_until};
 use tonic::{Request, Response, Status};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::Services;
-use super::consume::Deliveries;
-use super::heartbeat::Heartbeats;
+use super::caller::{Caller, Permission, Principal};
+use super::proto::publish_request::Target as WireTarget;
 use super::proto::queue_service_server::QueueService;
 use super::proto::{
     AckRequest, AckResponse, ExtendRequest, ExtendResponse, NackRequest, NackResponse, PublishRequest,
-    PublishResponse, ReceiveRequest, ReceiveResponse, SubscribeRequest, TransactRequest, TransactResponse,
+    PublishResponse, PublishResult, ReceiptFailure, ReceiveRequest, ReceiveResponse, SubscribeRequest,
+    SubscribeResponse, TransactRequest, TransactResponse,
+};
+use super::response::{Heartbeats, SharedLeaseGuard};
+use super::status::InvalidField;
+use super::{RequestLimits, Services, proto, status, validate, wire};
+use crate::broker::{
+    ANSWER_BYTES, ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, FailedReceipt, Part,
+    PartResult, Settlement, Submission, Subscription, SubscriptionEvent, Target, TopicResult,
 };
 
 #[tonic::async_trait]
@@ -16,7 +42,7 @@ impl QueueService for Services {
     type SubscribeStream = Heartbeats<Deliveries>;
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         services.publish_all(&caller, request.into_inner()).await.map(Response::new)
     }
 
@@ -24,29 +50,29 @@ impl QueueService for Services {
         &self,
         request: Request<SubscribeRequest>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         services.open_stream(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         services.long_poll(&caller, request.into_inner()).await
     }
 
     async fn ack(&self, request: Request<AckRequest>) -> Result<Response<AckResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         let failures = services.ack_all(&caller, request.into_inner()).await?;
         Ok(Response::new(AckResponse { failures }))
     }
 
     async fn nack(&self, request: Request<NackRequest>) -> Result<Response<NackResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         let failures = services.nack_all(&caller, request.into_inner()).await?;
         Ok(Response::new(NackResponse { failures }))
     }
 
     async fn extend(&self, request: Request<ExtendRequest>) -> Result<Response<ExtendResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         let failures = services.extend_all(&caller, request.into_inner()).await?;
         Ok(Response::new(ExtendResponse { failures }))
     }
@@ -55,7 +81,514 @@ impl QueueService for Services {
         &self,
         request: Request<TransactRequest>,
     ) -> Result<Response<TransactResponse>, Status> {
-        let (services, caller) = self.enter(&request)?;
+        let (services, caller) = self.for_caller(&request)?;
         services.transact_all(&caller, request.into_inner()).await.map(Response::new)
+    }
+}
+
+impl Services {
+    async fn publish_all(&self, caller: &Caller, request: PublishRequest) -> Result<PublishResponse, Status> {
+        let call = producer_request(caller, &request)?;
+        let target = parse_target(&request)?;
+        authorize_publish(caller, &target)?;
+        let mut hasher = call.is_some().then(|| request_hasher(&request));
+        let part = parse_messages(target, &request, &self.limits, hasher.as_mut())?;
+        let count = part.messages.len();
+        let id = call.zip(hasher).map(|(call, hasher)| {
+            IdempotencyKey::Producer(ProducerRequest { request_hash: hasher.digest(), ..call })
+        });
+        let submission = Submission { id, acks: Vec::new(), parts: [part].into() };
+        let results = self.broker.submit(submission).await.map_err(|error| caller.redact(error))?;
+        Ok(results
+            .into_iter()
+            .map(|result| publish_response(caller, result, count))
+            .next()
+            .unwrap_or_default())
+    }
+}
+
+pub(super) fn parse_target(request: &PublishRequest) -> Result<Target, InvalidField> {
+    match &request.target {
+        Some(WireTarget::Queue(queue)) => {
+            let queue = validate::queue_name("queue", queue)?;
+            if !request.routing_key.is_empty() {
+                return Err(InvalidField::new("routing_key", "applies to topics only; leave it unset"));
+            }
+            Ok(Target::Queue(queue))
+        }
+        Some(WireTarget::Topic(topic)) => {
+            let topic = validate::topic_name("topic", topic)?;
+            Ok(Target::Topic(topic, validate::routing_key("routing_key", &request.routing_key)?))
+        }
+        None => Err(InvalidField::new("queue", "either queue or topic must be set")),
+    }
+}
+
+pub(super) fn authorize_publish(caller: &Caller, target: &Target) -> Result<(), Status> {
+    match target {
+        Target::Queue(queue) => caller.authorize(&[Permission::Publish], queue),
+        Target::Topic(topic, _) => caller.authorize_name(&[Permission::Publish], "topic", topic.as_str()),
+    }
+}
+
+/// Validates the messages of a publish. Attributes are kept only for a topic, whose bindings match on them.
+pub(super) fn parse_messages(
+    target: Target,
+    request: &PublishRequest,
+    limits: &RequestLimits,
+    hasher: Option<&mut Xxh3>,
+) -> Result<Part, InvalidField> {
+    let (messages, attributes) = validate::messages(&request.messages, limits, hasher)?;
+    let attributes = match target {
+        Target::Queue(_) => Vec::new(),
+        Target::Topic(..) => attributes,
+    };
+    Ok(Part { target, messages, attributes })
+}
+
+/// Starts the request hash with the publish's target.
+///
+/// The hash is stored on disk. Changing it would reject retries across an upgrade with `SEQUENCE_REUSED`.
+fn request_hasher(request: &PublishRequest) -> Xxh3 {
+    let mut hasher = Xxh3::new();
+    digest_target(&mut hasher, request);
+    hasher
+}
+
+pub(super) fn digest_target(hasher: &mut Xxh3, request: &PublishRequest) {
+    let (kind, name) = match &request.target {
+        Some(WireTarget::Queue(queue)) => (1, queue.as_str()),
+        Some(WireTarget::Topic(topic)) => (2, topic.as_str()),
+        None => (0, ""),
+    };
+    for text in [name, &request.routing_key] {
+        hasher.update(text.as_bytes());
+        hasher.update(&[0, kind]);
+    }
+}
+
+/// Builds the response for `count` published messages.
+pub(super) fn publish_response(caller: &Caller, result: PartResult, count: usize) -> PublishResponse {
+    let results = match result {
+        PartResult::Queue(published) => {
+            let numbered = published.sequences(count);
+            numbered
+                .map(|(sequence, duplicate)| PublishResult {
+                    sequence: sequence.0,
+                    duplicate,
+                    ..PublishResult::default()
+                })
+                .collect()
+        }
+        PartResult::Topic(results) => results.into_iter().map(|one| topic_result(caller, one)).collect(),
+    };
+    PublishResponse { results }
+}
+
+/// Converts the result of publishing one message to a topic, omitting queues that the caller may not see.
+fn topic_result(caller: &Caller, result: TopicResult) -> proto::PublishResult {
+    let TopicResult { routed, duplicate } = result;
+    let routed = caller.visible_routes(routed).into_iter();
+    let routed = routed.map(|(queue, sequence)| proto::RoutedMessage { queue, sequence }).collect();
+    proto::PublishResult { routed, duplicate, ..Default::default() }
+}
+
+/// The maximum length of a producer ID, in bytes.
+const PRODUCER_ID_MAX: usize = 64;
+
+/// Validates the idempotency fields of a publish. Returns `None` if there is no `producer_id`.
+///
+/// The request hash is left at 0, because it is computed while the messages are validated.
+fn producer_request(
+    caller: &Caller,
+    request: &PublishRequest,
+) -> Result<Option<ProducerRequest>, InvalidField> {
+    let &PublishRequest { request_sequence: number, first_unconfirmed_sequence: first_unconfirmed, .. } =
+        request;
+    let id = request.producer_id.as_str();
+    if id.is_empty() {
+        return match (number, first_unconfirmed) {
+            (0, 0) => Ok(None),
+            (0, _) => Err(InvalidField::new(
+                "first_unconfirmed_sequence",
+                "requires producer_id and request_sequence",
+            )),
+            (_, _) => Err(InvalidField::new("request_sequence", "requires a producer_id")),
+        };
+    }
+    validate::max_len("producer_id", id, PRODUCER_ID_MAX)?;
+    if number == 0 {
+        return Err(InvalidField::new("request_sequence", "must be at least 1 with a producer_id"));
+    }
+    if first_unconfirmed > number {
+        let problem = format!("must be at most request_sequence ({number}), got {first_unconfirmed}");
+        return Err(InvalidField::new("first_unconfirmed_sequence", problem));
+    }
+    if number - first_unconfirmed.max(1) >= UNCONFIRMED_REQUESTS_MAX {
+        let problem = format!(
+            "is {number} and first_unconfirmed_sequence is {}, but at most {UNCONFIRMED_REQUESTS_MAX} \
+             requests may be unconfirmed; wait for responses, then advance first_unconfirmed_sequence",
+            first_unconfirmed.max(1)
+        );
+        return Err(InvalidField::new("request_sequence", problem));
+    }
+    let owner = Arc::from(caller.principal.name());
+    let producer = ProducerName { owner, id: xxh3_128(id.as_bytes()).into() };
+    Ok(Some(ProducerRequest {
+        producer,
+        request_sequence: number,
+        first_unconfirmed_sequence: first_unconfirmed,
+        request_hash: 0,
+    }))
+}
+
+/// Rejects the idempotency fields inside a transaction, where they would have no effect.
+pub(super) fn reject_producer_fields(request: &PublishRequest) -> Result<(), InvalidField> {
+    let PublishRequest { producer_id, request_sequence, first_unconfirmed_sequence, .. } = request;
+    if producer_id.is_empty() && (*request_sequence, *first_unconfirmed_sequence) == (0, 0) {
+        return Ok(());
+    }
+    Err(InvalidField::new(
+        "producer_id",
+        "the producer fields are not allowed in a transaction; set transaction_id instead",
+    ))
+}
+
+/// The default of `SubscribeRequest.max_in_flight`.
+const IN_FLIGHT_MESSAGES: u32 = 100;
+/// The default of `SubscribeRequest.max_in_flight_bytes`.
+const IN_FLIGHT_BYTES: u64 = 16 << 20;
+const RECEIVE_MESSAGES_MAX: u32 = 1000;
+const RECEIVE_WAIT_MAX: Duration = Duration::seconds(60);
+
+/// The maximum length of a session ID, in bytes.
+const SESSION_MAX: usize = 64;
+
+/// A Subscribe stream. Dropping it requeues its unsettled messages.
+pub struct Deliveries {
+    subscription: Subscription,
+    clock: ClockView,
+    /// Fires when the connection reaches its maximum age.
+    end: Option<Pin<Box<Sleep>>>,
+    /// Receipts from the session's previous stream that could not be resumed. Sent as the first response.
+    lost: Vec<ReceiptFailure>,
+    forwarder_disconnected: Arc<AtomicBool>,
+    principal: Arc<dyn Principal>,
+}
+
+/// If the forwarding node failed or the token expired, the consumer did not cancel and is expected to
+/// reconnect, so its session keeps the leases.
+impl Drop for Deliveries {
+    fn drop(&mut self) {
+        if self.forwarder_disconnected.load(Ordering::Relaxed) || self.principal.has_expired() {
+            self.subscription.end_for_now();
+        }
+    }
+}
+
+impl Services {
+    async fn open_stream(
+        &self,
+        caller: &Caller,
+        request: SubscribeRequest,
+    ) -> Result<Heartbeats<Deliveries>, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        caller.authorize(&[Permission::Consume], &queue)?;
+        let limits = &self.limits;
+        let mut credit = Credit {
+            messages: validate::bounded(
+                "max_in_flight",
+                request.max_in_flight,
+                IN_FLIGHT_MESSAGES,
+                limits.in_flight_messages,
+            )?,
+            bytes: validate::bounded(
+                "max_in_flight_bytes",
+                request.max_in_flight_bytes,
+                IN_FLIGHT_BYTES,
+                limits.in_flight_bytes,
+            )?,
+        };
+        if request.closing {
+            if request.session.is_empty() {
+                let problem = "requires a session; set session, or just end the stream";
+                return Err(InvalidField::new("closing", problem).into());
+            }
+            credit = Credit::default();
+        }
+        let mut options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
+        options.concurrency = request.concurrency;
+        let session = session_id(caller, &request.session)?;
+        Arc::make_mut(&mut options.consumer).session = session;
+        if !request.receipts.is_empty() {
+            if session.is_none() {
+                let problem = "requires the session of the stream that delivered them; set session too";
+                return Err(InvalidField::new("receipts", problem).into());
+            }
+            options.receipts = validate::receipts(&request.receipts, limits)?;
+        }
+        let (subscription, failed) = self.broker.resume(queue, options).await?;
+        let lost = receipt_failures(&failed, &request.receipts);
+        let end = caller.stream_ends_at.map(|at| Box::pin(sleep_until(at)));
+        let deliveries = Deliveries {
+            subscription,
+            clock: self.broker.clock().clone(),
+            end,
+            lost,
+            forwarder_disconnected: Arc::clone(&caller.forwarder_disconnected),
+            principal: Arc::clone(&caller.principal),
+        };
+        Ok(Heartbeats::new(deliveries, limits.stream_heartbeat_ms))
+    }
+
+    async fn long_poll(
+        &self,
+        caller: &Caller,
+        request: ReceiveRequest,
+    ) -> Result<Response<ReceiveResponse>, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        caller.authorize(&[Permission::Consume], &queue)?;
+        let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
+        let wait = request.wait.map_or(Ok(Duration(0)), |wait| validate::duration("wait", wait))?;
+        if wait > RECEIVE_WAIT_MAX {
+            let problem = format!("must be at most 60s, got {wait}; call again after an empty response");
+            return Err(InvalidField::new("wait", problem).into());
+        }
+        let overhead = u64::from(messages) * DELIVERY_OVERHEAD;
+        let credit = Credit { messages, bytes: ANSWER_BYTES - overhead };
+        let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
+        let timeout = async move {
+            if wait > Duration(0) {
+                tokio::time::sleep(wait.into()).await;
+            }
+        };
+        let (deliveries, lease_guard) = self.broker.receive(queue, options, timeout).await?;
+        let clock = self.broker.clock();
+        let deliveries = deliveries.into_iter().map(|delivery| delivery_to_proto(delivery, clock)).collect();
+        let mut response = Response::new(ReceiveResponse { deliveries });
+        response.extensions_mut().insert(SharedLeaseGuard::new(lease_guard));
+        Ok(response)
+    }
+
+    async fn ack_all(&self, caller: &Caller, request: AckRequest) -> Result<Vec<ReceiptFailure>, Status> {
+        self.settle(caller, &request.queue, &request.receipts, Settlement::Ack).await
+    }
+
+    async fn nack_all(&self, caller: &Caller, request: NackRequest) -> Result<Vec<ReceiptFailure>, Status> {
+        let settlement = nack_settlement(&request)?;
+        self.settle(caller, &request.queue, &request.receipts, settlement).await
+    }
+
+    async fn extend_all(
+        &self,
+        caller: &Caller,
+        request: ExtendRequest,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
+        let duration = validate::lease_duration("lease_duration", request.lease_duration)?;
+        self.settle(caller, &request.queue, &request.receipts, Settlement::Extend(duration)).await
+    }
+
+    async fn settle(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        receipts: &[String],
+        settlement: Settlement,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
+        let queue = validate::queue_name("queue", queue)?;
+        caller.authorize(&[Permission::Consume], &queue)?;
+        let checked = validate::receipts(receipts, &self.limits)?;
+        let failed = self.broker.settle(queue, checked, settlement).await?;
+        Ok(receipt_failures(&failed, receipts))
+    }
+}
+
+fn consumer_options(
+    caller: &Caller,
+    credit: Credit,
+    lease_duration: Option<prost_types::Duration>,
+    consumer_name: String,
+) -> Result<ConsumerOptions, InvalidField> {
+    let consumer = Consumer {
+        name: validate::consumer_name(consumer_name)?,
+        peer: caller.peer.clone(),
+        transport: caller.transport.to_owned(),
+        session: None,
+    };
+    let lease_duration = validate::lease_duration("lease_duration", lease_duration)?;
+    Ok(ConsumerOptions {
+        credit,
+        lease_duration,
+        consumer: Arc::new(consumer),
+        concurrency: 0,
+        receipts: Vec::new(),
+    })
+}
+
+/// Hashes the session ID with the token name, so that other callers cannot take over the session.
+fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidField> {
+    if id.is_empty() {
+        return Ok(None);
+    }
+    validate::max_len("session", id, SESSION_MAX)?;
+    let hash = xxh3_128(&[caller.principal.name().as_bytes(), b"\0", id.as_bytes()].concat());
+    let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
+    Ok(Some(SessionId([half(hash >> 64), half(hash)])))
+}
+
+impl Stream for Deliveries {
+    type Item = Result<SubscribeResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if !self.lost.is_empty() {
+            let (deliveries, lost) = (Vec::new(), std::mem::take(&mut self.lost));
+            return Poll::Ready(Some(Ok(SubscribeResponse { deliveries, lost })));
+        }
+        if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            self.end = None;
+            self.subscription.end_for_now();
+            return Poll::Ready(Some(Err(status::max_connection_age())));
+        }
+        let next = ready!(self.subscription.poll_event(cx));
+        Poll::Ready(next.map(|event| match event {
+            Ok(SubscriptionEvent::Deliveries(deliveries)) => {
+                let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
+                let deliveries = deliveries.into_iter().map(delivery).collect();
+                Ok(SubscribeResponse { deliveries, lost: Vec::new() })
+            }
+            Ok(SubscriptionEvent::Lost(lost)) => {
+                Ok(SubscribeResponse { deliveries: Vec::new(), lost: lost.iter().map(lost_lease).collect() })
+            }
+            Err(error) => Err(error.into()),
+        }))
+    }
+}
+
+/// The typical length of an encoded receipt.
+const RECEIPT_BYTES: usize = 24;
+
+/// Formats a receipt with a single allocation, because this runs for every delivery.
+fn receipt_text(receipt: &Receipt) -> String {
+    use std::fmt::Write as _;
+    let mut text = String::with_capacity(RECEIPT_BYTES);
+    // Writing to a `String` cannot fail.
+    let _ = write!(text, "{receipt}");
+    text
+}
+
+fn failure_reason(error: Failure) -> proto::ReceiptFailureReason {
+    match error {
+        Failure::Superseded => proto::ReceiptFailureReason::Superseded,
+        Failure::Expired => proto::ReceiptFailureReason::Expired,
+        Failure::Gone => proto::ReceiptFailureReason::Gone,
+        Failure::Invalid => proto::ReceiptFailureReason::Invalid,
+    }
+}
+
+fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
+    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, message } = delivery;
+    proto::Delivery {
+        receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
+        sequence: message.sequence.0,
+        attempt,
+        published_at: Some(wire::timestamp(clock.wall(message.published_at))),
+        lease_expires_at: lease_expires_at.map(|at| wire::timestamp(clock.wall(at))),
+        message: message.content.message(),
+        lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
+        last_attempt: is_last_attempt,
+    }
+}
+
+/// Converts a lease that the consumer has lost.
+fn lost_lease((receipt, error): &(Receipt, Failure)) -> proto::ReceiptFailure {
+    proto::ReceiptFailure { receipt: receipt_text(receipt), reason: failure_reason(*error).into() }
+}
+
+/// Pairs each failure with the receipt text from the request.
+fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
+    failed
+        .iter()
+        .map(|&(index, error)| proto::ReceiptFailure {
+            receipt: receipts.get(index).cloned().unwrap_or_default(),
+            reason: failure_reason(error).into(),
+        })
+        .collect()
+}
+
+/// The maximum length of `NackRequest.reason`, in bytes.
+const REASON_MAX: usize = 1 << 10;
+
+fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
+    validate::max_len("reason", &request.reason, REASON_MAX)?;
+    if request.unstarted {
+        let others = [("delay", request.delay.is_some()), ("dead_letter", request.dead_letter)];
+        let others = others.into_iter().chain([("reason", !request.reason.is_empty())]);
+        if let Some((field, _)) = others.into_iter().find(|&(_, is_set)| is_set) {
+            let problem = "cannot be combined with unstarted";
+            return Err(InvalidField::new(field, problem));
+        }
+        return Ok(Settlement::Nack { retry: Retry::Unstarted, reason: "".into() });
+    }
+    let delay = request.delay.map(|delay| validate::retry_delay("delay", delay, Duration(0))).transpose()?;
+    let retry = match (request.dead_letter, delay) {
+        (true, Some(_)) => {
+            return Err(InvalidField::new("delay", "cannot be combined with dead_letter"));
+        }
+        (true, None) => Retry::Never,
+        (false, Some(delay)) => Retry::After(delay),
+        (false, None) => Retry::Backoff,
+    };
+    Ok(Settlement::Nack { retry, reason: Arc::from(request.reason.as_str()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::super::proto::Message;
+    use super::*;
+
+    /// The attributes are `k0` to `k19`, in this order on the wire.
+    fn message(rest: &Message, order: impl IntoIterator<Item = u8>) -> Vec<u8> {
+        let mut encoded = rest.encode_to_vec();
+        for key in order {
+            let attributes = [(format!("k{key}"), "v".to_owned())].into();
+            encoded.extend(Message { attributes, ..Default::default() }.encode_to_vec());
+        }
+        encoded
+    }
+
+    fn request(message: Vec<u8>) -> PublishRequest {
+        let target = Some(WireTarget::Queue("q".to_owned()));
+        PublishRequest { target, messages: vec![message.into()], ..Default::default() }
+    }
+
+    fn digest(request: &PublishRequest) -> u64 {
+        let mut hasher = request_hasher(request);
+        validate::messages(&request.messages, &RequestLimits::default(), Some(&mut hasher)).unwrap();
+        hasher.digest()
+    }
+
+    #[test]
+    fn the_request_hash_identifies_a_retry() {
+        let plain = Message { body: "x".into(), ..Default::default() };
+        let same = || request(message(&plain, 0..20));
+        let first = digest(&same());
+        assert_eq!(digest(&request(message(&plain, (0..20).rev()))), first, "maps have no order");
+        assert_eq!(
+            digest(&PublishRequest { first_unconfirmed_sequence: 7, ..same() }),
+            first,
+            "a retry may advance first_unconfirmed_sequence"
+        );
+        let others = [
+            request(message(&Message { body: "y".into(), ..plain.clone() }, 0..20)),
+            request(message(&Message { priority: 1, ..plain.clone() }, 0..20)),
+            request(message(&plain, 0..19)),
+            PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..same() },
+            PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..same() },
+            PublishRequest { routing_key: "k".to_owned(), ..same() },
+            PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..same() },
+        ];
+        others.iter().for_each(|other| assert_ne!(digest(other), first, "{other:?}"));
     }
 }

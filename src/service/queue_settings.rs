@@ -1,40 +1,43 @@
-//! A queue's settings, as they come and go over the wire. What passes is valid for every layer below.
+//! Converts queue settings between protobuf and `bbq_types::QueueSettings`, and validates them.
+//!
+//! The conversions are generated from the `each_setting!` list, so a new setting cannot be left out.
 
 use bbq_types::{
     DEDUPLICATION_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration, LEASE_MAX, LEASE_MIN, Ordering,
-    Overflow, QueueName, QueueSettings, RetryBackoff, SettingsField, each_setting,
+    Overflow, QueueName, QueueSettings, RETRY_DELAY_MAX, RetryBackoff, SettingsField, each_setting,
 };
 
-use super::check::{duration, queue_name};
-use super::proto;
-use super::retry;
-use super::status::Invalid;
-use super::time;
+use super::status::InvalidField;
+use super::validate::{duration, queue_name};
+use super::{proto, validate, wire};
+use crate::broker::{ClockView, QueueView};
 
-/// A setting as a message has it. Unset means the default.
-trait OnWire: Sized {
+/// Converts one setting to and from its protobuf field. An unset field selects the default.
+trait ProtoField: Sized {
     type Value;
 
-    fn read(field: &'static str, value: &Self::Value, standard: Self) -> Result<Self, Invalid>;
-    fn shown(&self) -> Self::Value;
+    fn read(field: &'static str, value: &Self::Value, default: Self) -> Result<Self, InvalidField>;
+    fn to_proto(&self) -> Self::Value;
 }
 
 macro_rules! settings {
-    ($($(#[$about:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
-        /// Each setting by itself.
-        fn read(wire: &proto::QueueSettings) -> Result<QueueSettings, Invalid> {
-            let standard = QueueSettings::default();
+    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty
+        = $default:expr $(, $fixed:ident)?;)+) => {
+        /// Converts every field without checking its range.
+        fn read(wire: &proto::QueueSettings) -> Result<QueueSettings, InvalidField> {
+            let default = QueueSettings::default();
             Ok(QueueSettings {
-                $($name: OnWire::read(concat!("settings.", stringify!($name)), &wire.$name, standard.$name)?,)+
+                $($name:
+                    ProtoField::read(concat!("settings.", stringify!($name)), &wire.$name, default.$name)?,)+
             })
         }
 
-        /// All settings, with their defaults.
-        pub(super) fn shown(settings: &QueueSettings) -> proto::QueueSettings {
-            proto::QueueSettings { $($name: settings.$name.shown(),)+ }
+        /// Converts all settings, with defaults filled in.
+        pub(super) fn to_proto(settings: &QueueSettings) -> proto::QueueSettings {
+            proto::QueueSettings { $($name: settings.$name.to_proto(),)+ }
         }
 
-        /// The values of these fields, and nothing else.
+        /// Copies only `fields`, and leaves the others unset.
         pub(super) fn masked(new: &proto::QueueSettings, fields: &[SettingsField]) -> proto::QueueSettings {
             let mut wire = proto::QueueSettings::default();
             for field in fields {
@@ -48,18 +51,21 @@ macro_rules! settings {
 }
 each_setting!(settings);
 
-/// The settings of a queue that is to be made. What does not work yet is refused, and so is what does not go together.
-pub(super) fn whole(
+/// Validates the settings of a new queue: each field, and their combination.
+pub(super) fn parse_new(
     name: &QueueName,
     settings: Option<proto::QueueSettings>,
-) -> Result<QueueSettings, Invalid> {
-    let settings = each(name, &settings.unwrap_or_default())?;
-    settings.check().map_err(Invalid::from)?;
+) -> Result<QueueSettings, InvalidField> {
+    let settings = parse_fields(name, &settings.unwrap_or_default())?;
+    settings.check().map_err(InvalidField::from)?;
     Ok(settings)
 }
 
-/// A queue's settings, each within its bounds.
-pub(super) fn each(name: &QueueName, wire: &proto::QueueSettings) -> Result<QueueSettings, Invalid> {
+/// Validates each field separately. For an update, the broker checks the combination after merging.
+pub(super) fn parse_fields(
+    name: &QueueName,
+    wire: &proto::QueueSettings,
+) -> Result<QueueSettings, InvalidField> {
     let settings = read(wire)?;
     let QueueSettings {
         lease_duration: lease,
@@ -68,45 +74,39 @@ pub(super) fn each(name: &QueueName, wire: &proto::QueueSettings) -> Result<Queu
         description,
         ..
     } = &settings;
-    let refuse =
-        |field: SettingsField, problem| Err(Invalid::new(format!("settings.{}", field.name()), problem));
+    let reject =
+        |field: SettingsField, problem| Err(InvalidField::new(format!("settings.{}", field.name()), problem));
     if !(LEASE_MIN..=LEASE_MAX).contains(lease) {
-        return refuse(SettingsField::LeaseDuration, format!("a lease of {lease}; it must be 1s to 12h"));
+        return reject(SettingsField::LeaseDuration, format!("must be 1s to 12h, got {lease}"));
     }
     if *window > DEDUPLICATION_MAX {
-        return refuse(SettingsField::DeduplicationWindow, format!("it is {window}; it must be at most 24h"));
+        return reject(SettingsField::DeduplicationWindow, format!("must be at most 24h, got {window}"));
     }
     // A message moves between the two queues atomically, so they must share a namespace.
     if let Some(dead) = dead_letter_queue
         && dead.namespace() != name.namespace()
     {
-        let problem = format!("{dead} is in another namespace than {name}; name one in the same");
-        return refuse(SettingsField::DeadLetterQueue, problem);
+        let problem = format!("{dead} must be in the same namespace as {name}");
+        return reject(SettingsField::DeadLetterQueue, problem);
     }
-    let bytes = description.len();
-    if bytes > DESCRIPTION_MAX {
-        return refuse(
-            SettingsField::Description,
-            format!("it is {bytes} bytes, the limit is {DESCRIPTION_MAX}"),
-        );
-    }
+    validate::max_len("settings.description", description, DESCRIPTION_MAX)?;
     Ok(settings)
 }
 
 macro_rules! choices {
     ($($type:ident as $wire:ident { $($choice:ident)+ })+) => {
-        $(impl OnWire for $type {
+        $(impl ProtoField for $type {
             type Value = i32;
 
-            fn read(field: &'static str, value: &i32, standard: Self) -> Result<Self, Invalid> {
+            fn read(field: &'static str, value: &i32, default: Self) -> Result<Self, InvalidField> {
                 match proto::$wire::try_from(*value) {
-                    Ok(proto::$wire::Unspecified) => Ok(standard),
+                    Ok(proto::$wire::Unspecified) => Ok(default),
                     $(Ok(proto::$wire::$choice) => Ok(Self::$choice),)+
-                    Err(unknown) => Err(Invalid::new(field, unknown.to_string())),
+                    Err(unknown) => Err(InvalidField::new(field, unknown.to_string())),
                 }
             }
 
-            fn shown(&self) -> i32 {
+            fn to_proto(&self) -> i32 {
                 match self {
                     $(Self::$choice => proto::$wire::$choice.into(),)+
                 }
@@ -123,14 +123,14 @@ choices! {
 
 macro_rules! plain {
     ($($type:ty)+) => {
-        $(impl OnWire for $type {
+        $(impl ProtoField for $type {
             type Value = Self;
 
-            fn read(_: &'static str, value: &Self, _: Self) -> Result<Self, Invalid> {
+            fn read(_: &'static str, value: &Self, _: Self) -> Result<Self, InvalidField> {
                 Ok(value.clone())
             }
 
-            fn shown(&self) -> Self {
+            fn to_proto(&self) -> Self {
                 self.clone()
             }
         })+
@@ -138,43 +138,74 @@ macro_rules! plain {
 }
 plain!(u32 u64 bool String);
 
-impl OnWire for Duration {
+impl ProtoField for Duration {
     type Value = Option<prost_types::Duration>;
 
-    fn read(field: &'static str, value: &Self::Value, standard: Self) -> Result<Self, Invalid> {
-        value.map_or(Ok(standard), |value| duration(field, value))
+    fn read(field: &'static str, value: &Self::Value, default: Self) -> Result<Self, InvalidField> {
+        value.map_or(Ok(default), |value| duration(field, value))
     }
 
-    fn shown(&self) -> Self::Value {
-        (*self > Self(0)).then(|| time::duration(*self))
+    fn to_proto(&self) -> Self::Value {
+        (*self > Self(0)).then(|| wire::duration(*self))
     }
 }
 
-impl OnWire for Option<RetryBackoff> {
+impl ProtoField for Option<RetryBackoff> {
     type Value = Option<proto::RetryBackoff>;
 
-    fn read(_: &'static str, value: &Self::Value, _: Self) -> Result<Self, Invalid> {
-        value.map(retry::backoff).transpose()
+    fn read(_: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
+        value.map(backoff).transpose()
     }
 
-    fn shown(&self) -> Self::Value {
+    fn to_proto(&self) -> Self::Value {
         self.map(|backoff| proto::RetryBackoff {
-            initial: Some(time::duration(backoff.initial)),
+            initial: Some(wire::duration(backoff.initial)),
             multiplier: f64::from(backoff.multiplier_thousandths) / 1000.0,
-            max: Some(time::duration(backoff.max)),
+            max: Some(wire::duration(backoff.max)),
         })
     }
 }
 
-impl OnWire for Option<QueueName> {
+impl ProtoField for Option<QueueName> {
     type Value = String;
 
-    fn read(field: &'static str, value: &String, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, value: &String, _: Self) -> Result<Self, InvalidField> {
         if value.is_empty() { Ok(None) } else { queue_name(field, value).map(Some) }
     }
 
-    fn shown(&self) -> String {
+    fn to_proto(&self) -> String {
         self.as_ref().map(ToString::to_string).unwrap_or_default()
+    }
+}
+
+fn backoff(wire: proto::RetryBackoff) -> Result<RetryBackoff, InvalidField> {
+    let field = |name: &str| format!("settings.retry_backoff.{name}");
+    let Some(initial) = wire.initial else {
+        return Err(InvalidField::new(field("initial"), "is required"));
+    };
+    let initial = validate::retry_delay(&field("initial"), initial, Duration(1))?;
+    let max = match wire.max {
+        Some(max) => validate::retry_delay(&field("max"), max, initial)?,
+        None => RETRY_DELAY_MAX,
+    };
+    let multiplier = if wire.multiplier == 0.0 { 1.0 } else { wire.multiplier };
+    let multiplier_max = f64::from(RetryBackoff::MULTIPLIER_MAX) / 1000.0;
+    if !(1.0..=multiplier_max).contains(&multiplier) {
+        let problem = format!("must be 1 to {multiplier_max}, got {multiplier}");
+        return Err(InvalidField::new(field("multiplier"), problem));
+    }
+    // Formatting and parsing rounds to an integer without a lossy `as` cast.
+    let thousandths = format!("{:.0}", multiplier * 1000.0).parse().unwrap_or(1000);
+    Ok(RetryBackoff { initial, multiplier_thousandths: thousandths, max })
+}
+
+pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queue {
+    let QueueView { record, depth, consumers } = view;
+    proto::Queue {
+        name: record.name.to_string(),
+        settings: Some(to_proto(&record.settings)),
+        created_at: Some(wire::timestamp(clock.wall(record.created_at))),
+        stats: Some(wire::stats(*depth, *consumers)),
     }
 }
 
@@ -183,20 +214,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_are_unknown_or_do_not_go_together_are_refused() {
+    fn invalid_or_conflicting_settings_are_rejected() {
         let name: QueueName = "q".parse().unwrap();
-        let settings = |wire| whole(&name, Some(wire));
-        let refused = |wire| settings(wire).unwrap_err().field;
+        let settings = |wire| parse_new(&name, Some(wire));
+        let rejected_field = |wire| settings(wire).unwrap_err().field;
         let ordering = proto::QueueSettings { ordering: 9, ..Default::default() };
-        assert_eq!(refused(ordering), "settings.ordering");
+        assert_eq!(rejected_field(ordering), "settings.ordering");
         let delivery = proto::QueueSettings { delivery: 9, ..Default::default() };
-        assert_eq!(refused(delivery), "settings.delivery");
+        assert_eq!(rejected_field(delivery), "settings.delivery");
         let once = proto::QueueSettings { delivery: 2, max_attempts: 3, ..Default::default() };
-        assert_eq!(refused(once), "settings.max_attempts");
+        assert_eq!(rejected_field(once), "settings.max_attempts");
         let elsewhere = proto::QueueSettings { dead_letter_queue: "n/dead".into(), ..Default::default() };
-        assert_eq!(refused(elsewhere), "settings.dead_letter_queue");
+        assert_eq!(rejected_field(elsewhere), "settings.dead_letter_queue");
         let long = proto::QueueSettings { description: "x".repeat(257), ..Default::default() };
-        assert_eq!(refused(long), "settings.description");
-        assert_eq!(whole(&name, None), Ok(QueueSettings::default()));
+        assert_eq!(rejected_field(long), "settings.description");
+        assert_eq!(parse_new(&name, None), Ok(QueueSettings::default()));
+    }
+
+    fn wire(initial: i64, multiplier: f64, max: Option<i64>) -> proto::RetryBackoff {
+        let seconds = |seconds| prost_types::Duration { seconds, nanos: 0 };
+        proto::RetryBackoff { initial: Some(seconds(initial)), multiplier, max: max.map(seconds) }
+    }
+
+    #[test]
+    fn the_multiplier_is_stored_in_thousandths() {
+        let expected =
+            RetryBackoff { initial: Duration(2000), multiplier_thousandths: 1500, max: Duration(60_000) };
+        assert_eq!(backoff(wire(2, 1.5, Some(60))), Ok(expected));
+        let default = backoff(wire(1, 0.0, None)).unwrap();
+        assert_eq!((default.multiplier_thousandths, default.max), (1000, RETRY_DELAY_MAX));
+    }
+
+    #[test]
+    fn an_invalid_backoff_is_reported_with_its_field() {
+        for (bad, field) in [
+            (proto::RetryBackoff::default(), "initial"),
+            (wire(0, 1.0, None), "initial"),
+            (wire(43_201, 1.0, None), "initial"),
+            (wire(1, 0.5, None), "multiplier"),
+            (wire(1, -1.0, None), "multiplier"),
+            (wire(1, f64::NAN, None), "multiplier"),
+            (wire(1, 1001.0, None), "multiplier"),
+            (wire(2, 1.0, Some(1)), "max"),
+            (wire(2, 1.0, Some(43_201)), "max"),
+        ] {
+            assert_eq!(backoff(bad).unwrap_err().field, format!("settings.retry_backoff.{field}"));
+        }
     }
 }

@@ -1,9 +1,10 @@
-//! Redrive: dead letters go back to where they came from, a bounded step at a time, each step in one entry.
+//! `RedriveMessages`: moves dead letters back to their source queues.
 //!
-//! It goes through the dead-letter queue once, from its first message to what was its last when the call began, or through those that
-//! are named, and takes what is ready. What was published there directly, or came from a queue that is gone, stays.
+//! A redrive scans the dead-letter queue once, up to the last message that existed when it started, and moves
+//! the ready messages. Without a target queue, a message stays if it was published there directly or its
+//! source queue no longer exists.
 //!
-//! Between any two steps other calls have their turn.
+//! Invariants: each step moves a bounded batch in one journal entry, and other calls can run between steps.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,38 +13,38 @@ use bbq_types::{QueueName, Sequence};
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
 
-use super::access::{Caller, Permission};
-use super::admin::Answers;
-use super::status::{self, Invalid};
-use super::{Services, check, proto};
+use super::caller::{Caller, Permission};
+use super::response::ResponseStream;
+use super::status::InvalidField;
+use super::{Services, proto, status, validate};
 use crate::broker::{
     BrokerError, MessageState, MoveResult, Page, PeekedMessage, Relocation, Window, dead_letter_source,
 };
 
-/// The most messages and bytes of a step.
+/// The maximum number of messages and bytes per step.
 const STEP: usize = 256;
 const STEP_BYTES: usize = 1 << 20;
-/// How long to wait for a store that is behind.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The retry interval while the store applies backpressure.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A redrive under way.
+/// The state of one redrive.
 struct RedriveRun {
     services: Services,
     caller: Caller,
     queue: QueueName,
-    /// Only what came from here.
+    /// If set, only messages from this queue are moved.
     source: Option<QueueName>,
-    /// All of it goes here.
+    /// If set, overrides each message's source queue as the destination.
     target: Option<QueueName>,
-    /// Queues that messages came from, and whether they are there.
-    known: HashMap<QueueName, bool>,
+    /// Caches whether each source queue exists.
+    sources: HashMap<QueueName, bool>,
     from: Sequence,
     until: Sequence,
     moved: u64,
-    left: u64,
-    /// Only these, the last one first.
-    chosen: Option<Vec<u64>>,
-    /// Why it ends once its progress was told.
+    budget: u64,
+    /// The selected sequence numbers that are still to be processed, in descending order.
+    selected: Option<Vec<u64>>,
+    /// An error to return after the current progress has been reported.
     failed: Option<Status>,
 }
 
@@ -52,46 +53,46 @@ impl Services {
         &self,
         caller: Caller,
         request: proto::RedriveMessagesRequest,
-    ) -> Result<Answers<proto::RedriveMessagesResponse>, Status> {
-        let queue = check::queue_name("queue", &request.queue)?;
-        caller.may(&[Permission::Manage], &queue)?;
+    ) -> Result<ResponseStream<proto::RedriveMessagesResponse>, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
         let named = |field, name: &str| match name {
             "" => Ok(None),
-            name => check::queue_name(field, name).map(Some),
+            name => validate::queue_name(field, name).map(Some),
         };
         let source = named("source_queue", &request.source_queue)?;
         let target = named("target_queue", &request.target_queue)?;
         if let Some(target) = &target {
             if *target == queue || target.namespace() != queue.namespace() {
                 let problem = format!("{target} must be another queue in the namespace of {queue}");
-                return Err(Invalid::new("target_queue", problem).into());
+                return Err(InvalidField::new("target_queue", problem).into());
             }
-            caller.may(&[Permission::Publish, Permission::Manage], target)?;
+            caller.authorize(&[Permission::Publish, Permission::Manage], target)?;
             self.broker.show(target.clone()).await?;
         }
-        let chosen = match request.sequences {
+        let selected = match request.sequences {
             none if none.is_empty() => None,
-            mut chosen => {
-                check::count("sequences", chosen.len(), self.limits.batch_items)?;
-                chosen.sort_unstable_by(|a, b| b.cmp(a));
-                chosen.dedup();
-                Some(chosen)
+            mut selected => {
+                validate::count("sequences", selected.len(), self.limits.batch_items)?;
+                selected.sort_unstable_by(|a, b| b.cmp(a));
+                selected.dedup();
+                Some(selected)
             }
         };
         let view = self.broker.show(queue.clone()).await?;
-        let left = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
+        let budget = if request.max_messages == 0 { u64::MAX } else { request.max_messages };
         let run = RedriveRun {
             services: self.clone(),
             caller,
             queue,
             source,
             target,
-            known: HashMap::new(),
+            sources: HashMap::new(),
             from: Sequence(0),
             until: view.record.next_sequence,
             moved: 0,
-            left,
-            chosen,
+            budget,
+            selected,
             failed: None,
         };
         Ok(Box::pin(try_unfold(Some(run), |run| async {
@@ -104,25 +105,25 @@ impl Services {
 }
 
 impl RedriveRun {
-    /// Looks at one page, and moves what it holds. Nothing comes after the last.
+    /// Processes one page. Returns the progress, and the state for the next step unless this was the last.
     async fn step(mut self) -> Result<(proto::RedriveMessagesResponse, Option<Self>), Status> {
         if let Some(failed) = self.failed.take() {
             return Err(failed);
         }
-        let next = self.go_on().await?;
+        let next = self.move_page().await?;
         let view = self.services.broker.show(self.queue.clone()).await?;
-        let next = next.filter(|&next| self.failed.is_some() || next < self.until && self.left > 0);
-        let remaining = if next.is_some() { view.depth.ready.min(self.left) } else { 0 };
+        let next = next.filter(|&next| self.failed.is_some() || next < self.until && self.budget > 0);
+        let remaining = if next.is_some() { view.depth.ready.min(self.budget) } else { 0 };
         let progress = proto::RedriveMessagesResponse { moved: self.moved, remaining };
         Ok((progress, next.map(|from| Self { from, ..self })))
     }
 
-    /// Moves what goes of the next page, and says where to go on.
-    async fn go_on(&mut self) -> Result<Option<Sequence>, Status> {
+    /// Moves the eligible messages of the next page, and returns where the following page starts.
+    async fn move_page(&mut self) -> Result<Option<Sequence>, Status> {
         let page = self.page().await?;
         let mut relocations = Vec::new();
         for peeked in page.items {
-            if relocations.len() as u64 == self.left || peeked.message.sequence >= self.until {
+            if relocations.len() as u64 == self.budget || peeked.message.sequence >= self.until {
                 break;
             }
             relocations.extend(self.relocation(peeked).await?);
@@ -132,7 +133,7 @@ impl RedriveRun {
         }
         let MoveResult { messages: moved, full } = self.relocate(relocations).await?;
         self.moved += moved;
-        self.left = self.left.saturating_sub(moved);
+        self.budget = self.budget.saturating_sub(moved);
         if let Some(full) = full {
             self.failed = Some(full.into());
             return Ok(Some(self.from));
@@ -142,31 +143,31 @@ impl RedriveRun {
 
     /// The ready messages of the next page.
     async fn page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
-        let Some(chosen) = &mut self.chosen else {
+        let Some(selected) = &mut self.selected else {
             let window = Window { from: self.from, count: STEP };
             let state = Some(MessageState::Ready);
             return Ok(self.services.broker.peek(self.queue.clone(), window, state, STEP_BYTES).await?);
         };
-        let part: Vec<_> = chosen.iter().rev().take(STEP).map(|&sequence| Sequence(sequence)).collect();
+        let part: Vec<_> = selected.iter().rev().take(STEP).map(|&sequence| Sequence(sequence)).collect();
         let mut page = self.services.broker.find(self.queue.clone(), part.clone(), STEP_BYTES).await?;
         page.items.retain(|peeked| peeked.state == MessageState::Ready);
         let done = part.iter().filter(|&&sequence| page.next.is_none_or(|next| sequence < next)).count();
-        chosen.truncate(chosen.len() - done);
-        page.next = chosen.last().map(|&next| Sequence(next));
+        selected.truncate(selected.len() - done);
+        page.next = selected.last().map(|&next| Sequence(next));
         Ok(page)
     }
 
-    /// Waits while the store is behind, as a publisher would.
+    /// Moves the messages, retrying while the store applies backpressure.
     async fn relocate(&self, relocations: Vec<Relocation>) -> Result<MoveResult, Status> {
         loop {
             match self.services.broker.relocate(self.queue.clone(), relocations.clone()).await {
-                Err(BrokerError::Behind) => tokio::time::sleep(PAUSE).await,
+                Err(BrokerError::Behind) => tokio::time::sleep(RETRY_INTERVAL).await,
                 done => return done.map_err(Status::from),
             }
         }
     }
 
-    /// Where a message goes, if it does not stay.
+    /// Chooses a message's destination. Returns `None` if it stays in the dead-letter queue.
     async fn relocation(
         &mut self,
         PeekedMessage { message, sub_queue, .. }: PeekedMessage,
@@ -177,36 +178,36 @@ impl RedriveRun {
         }
         let target = self.target.clone().or(dead_letter_source);
         let Some(target) = target.filter(|target| *target != self.queue) else { return Ok(None) };
-        if self.target.is_none() && !self.is_there(&target).await? {
+        if self.target.is_none() && !self.source_exists(&target).await? {
             return Ok(None);
         }
         let (sequence, size) = (message.sequence, message.content.size());
         Ok(Some(Relocation { sequence, size, sub_queue, to: (target, message.content) }))
     }
 
-    async fn is_there(&mut self, name: &QueueName) -> Result<bool, Status> {
-        if let Some(&there) = self.known.get(name) {
-            return Ok(there);
+    async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {
+        if let Some(&exists) = self.sources.get(name) {
+            return Ok(exists);
         }
-        let allowed = self.caller.may(&[Permission::Publish, Permission::Manage], name);
-        allowed.map_err(
-            |denied| if self.caller.sees(name) { denied } else { no_source(&denied, &self.queue) },
-        )?;
-        let there = match self.services.broker.show(name.clone()).await.map_err(Status::from) {
+        let allowed = self.caller.authorize(&[Permission::Publish, Permission::Manage], name);
+        allowed.map_err(|denied| {
+            if self.caller.can_see(name) { denied } else { hidden_source(&denied, &self.queue) }
+        })?;
+        let exists = match self.services.broker.show(name.clone()).await.map_err(Status::from) {
             Ok(_) => true,
             Err(error) if error.code() == Code::NotFound => false,
             Err(error) => return Err(error),
         };
-        self.known.insert(name.clone(), there);
-        Ok(there)
+        self.sources.insert(name.clone(), exists);
+        Ok(exists)
     }
 }
 
-/// Where messages came from, of a caller that may not know it.
-fn no_source(denied: &Status, queue: &QueueName) -> Status {
+/// Redacts a permission error that would name a source queue the caller may not see.
+fn hidden_source(denied: &Status, queue: &QueueName) -> Status {
     let message = format!(
-        "messages of {queue} came from a queue that you may not see; name a target_queue (`--target`) or a source_queue \
-         (`--source`) of yours, or ask for a token that may publish there"
+        "messages of {queue} came from a queue that you may not see; set a target_queue (`--target`) or \
+         source_queue (`--source`) that you can publish to, or use a token with more permissions"
     );
-    status::unnamed(denied, message)
+    status::redacted(denied, message)
 }

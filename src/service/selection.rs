@@ -1,17 +1,20 @@
-//! Calls about some messages of a queue: those that are named by their numbers, or those that match a filter, a part of the queue at a time.
+//! Selects messages of a queue for `PeekMessages`, `DeleteMessages` and `PromoteMessages`.
+//!
+//! A request selects by sequence number or by filter. A filter scans a bounded part of the queue per call and
+//! returns a page token, so that a large queue cannot monopolize the broker.
 
 use std::collections::HashMap;
 
 use bbq_types::{Attributes, QueueName, Sequence};
 use tonic::Status;
 
-use super::check::{PAGE_BYTES, PAGE_MAX};
-use super::status::Invalid;
-use super::{Services, check, proto, wire};
+use super::status::InvalidField;
+use super::validate::{PAGE_BYTES, PAGE_MAX};
+use super::{Services, proto, validate, wire};
 use crate::broker::{Chosen, MessageState, Page, PeekedMessage, Window, attribute};
 
-/// How many empty parts of a queue one call goes through.
-const PARTS_MAX: usize = 10;
+/// The maximum number of pages that one call scans without finding a match.
+const SCAN_PAGES_MAX: usize = 10;
 
 #[derive(Debug)]
 pub(super) struct Filter {
@@ -20,7 +23,11 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub(super) fn new(field: &str, state: i32, attributes: HashMap<String, String>) -> Result<Self, Invalid> {
+    pub(super) fn new(
+        field: &str,
+        state: i32,
+        attributes: HashMap<String, String>,
+    ) -> Result<Self, InvalidField> {
         let state = match proto::MessageState::try_from(state) {
             Ok(proto::MessageState::Unspecified) => None,
             Ok(proto::MessageState::Ready) => Some(MessageState::Ready),
@@ -28,13 +35,13 @@ impl Filter {
             Ok(proto::MessageState::Leased) => Some(MessageState::Leased),
             Ok(proto::MessageState::Blocked) => Some(MessageState::Blocked),
             Ok(proto::MessageState::Dead) => Some(MessageState::Dead),
-            Err(unknown) => return Err(Invalid::new(format!("{field}state"), unknown.to_string())),
+            Err(unknown) => return Err(InvalidField::new(format!("{field}state"), unknown.to_string())),
         };
-        let attributes = check::wanted_attributes(&format!("{field}attributes"), attributes)?;
+        let attributes = validate::match_attributes(&format!("{field}attributes"), attributes)?;
         Ok(Self { state, attributes })
     }
 
-    fn has(&self, peeked: &PeekedMessage) -> bool {
+    fn matches(&self, peeked: &PeekedMessage) -> bool {
         let Self { attributes, .. } = self;
         let message = (!attributes.is_empty()).then(|| peeked.message.content.message());
         message.is_none_or(|message| {
@@ -51,7 +58,7 @@ pub(super) struct Selection {
 }
 
 impl Services {
-    /// A page of messages that match. If nothing in reach does, it is empty and may not be the last.
+    /// Returns a page of matching messages. The page can be empty without being the last.
     pub(super) async fn matching(
         &self,
         queue: &QueueName,
@@ -62,42 +69,41 @@ impl Services {
             return Ok(self.broker.peek(queue.clone(), window, filter.state, PAGE_BYTES).await?);
         }
         let mut page = Page { items: Vec::new(), next: Some(window.from) };
-        for _ in 0..PARTS_MAX {
+        for _ in 0..SCAN_PAGES_MAX {
             let Some(from) = page.next.filter(|_| page.items.is_empty()) else { break };
             let part = Window { from, count: PAGE_MAX as usize };
-            let looked = self.broker.peek(queue.clone(), part, filter.state, PAGE_BYTES).await?;
-            let mut found = looked.items.into_iter().filter(|peeked| filter.has(peeked));
+            let scanned = self.broker.peek(queue.clone(), part, filter.state, PAGE_BYTES).await?;
+            let mut found = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
             page.items = found.by_ref().take(window.count).collect();
-            page.next = found.next().map_or(looked.next, |more| Some(more.message.sequence));
+            page.next = found.next().map_or(scanned.next, |more| Some(more.message.sequence));
         }
         Ok(page)
     }
 
-    /// The messages that a selection names, with what the broker has to be told of them, and where the next call goes on.
+    /// Resolves a selection to messages, and returns them with the next page token.
     async fn select(&self, queue: &QueueName, selection: Selection) -> Result<(Vec<Chosen>, String), Status> {
         let Selection { sequences, filter, page_token } = selection;
         if let Some(proto::MessageFilter { state, attributes }) = filter {
             if !sequences.is_empty() {
-                return Err(
-                    Invalid::new("filter", "name messages by sequences or by a filter, not by both").into()
-                );
+                return Err(InvalidField::new("filter", "set either sequences or filter, not both").into());
             }
             let filter = Filter::new("filter.", state, attributes)?;
             if filter.state.is_none() && filter.attributes.is_empty() {
                 let problem =
                     "set a state or attributes; PurgeQueue (`bbq queue purge`) deletes all messages";
-                return Err(Invalid::new("filter", problem).into());
+                return Err(InvalidField::new("filter", problem).into());
             }
-            let page = self.matching(queue, &filter, check::window(&page_token, PAGE_MAX, PAGE_MAX)?).await?;
-            return Ok((page.items.iter().map(pick).collect(), wire::token_of(page.next)));
+            let page =
+                self.matching(queue, &filter, validate::window(&page_token, PAGE_MAX, PAGE_MAX)?).await?;
+            return Ok((page.items.iter().map(pick).collect(), wire::page_token(page.next)));
         }
-        check::count("sequences", sequences.len(), self.limits.batch_items)?;
+        validate::count("sequences", sequences.len(), self.limits.batch_items)?;
         let mut candidates = Vec::new();
         self.find(queue, sequences, |peeked| candidates.push(pick(&peeked))).await?;
         Ok((candidates, String::new()))
     }
 
-    pub(super) async fn delete_some(
+    pub(super) async fn delete_selected(
         &self,
         queue: QueueName,
         selection: Selection,
@@ -108,7 +114,7 @@ impl Services {
         Ok(proto::DeleteMessagesResponse { deleted, next_page_token })
     }
 
-    pub(super) async fn bring_some_forward(
+    pub(super) async fn promote_selected(
         &self,
         queue: QueueName,
         selection: Selection,
@@ -120,20 +126,20 @@ impl Services {
         Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
     }
 
-    /// Shows `found` those of these messages that are there, in their order.
+    /// Calls `found` for each of `sequences` that is in the queue, in ascending order.
     pub(super) async fn find(
         &self,
         queue: &QueueName,
         sequences: Vec<u64>,
         mut found: impl FnMut(PeekedMessage),
     ) -> Result<(), Status> {
-        let mut left: Vec<_> = sequences.into_iter().map(Sequence).collect();
-        left.sort_unstable();
-        left.dedup();
-        while !left.is_empty() {
-            let page = self.broker.find(queue.clone(), left.clone(), PAGE_BYTES).await?;
+        let mut remaining: Vec<_> = sequences.into_iter().map(Sequence).collect();
+        remaining.sort_unstable();
+        remaining.dedup();
+        while !remaining.is_empty() {
+            let page = self.broker.find(queue.clone(), remaining.clone(), PAGE_BYTES).await?;
             page.items.into_iter().for_each(&mut found);
-            left.retain(|&sequence| page.next.is_some_and(|next| sequence >= next));
+            remaining.retain(|&sequence| page.next.is_some_and(|next| sequence >= next));
         }
         Ok(())
     }

@@ -1,47 +1,53 @@
-//! The bounds of what may be asked.
+//! The `[limits]` section of the configuration.
+//!
+//! The services enforce the limits on single requests, and the middleware those across calls. A *shared*
+//! limit is divided between token names: each name may use at most as much as it leaves free for the others.
 
 use serde::{Deserialize, Serialize};
 
 use super::proto;
 
-/// The bounds of what may be asked.
+/// Limits on requests and concurrent calls.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RequestLimits {
-    /// The largest body, in bytes. Stock clients take answers of 4 MiB; larger bodies need clients that are told so.
+    /// The maximum size of a message body, in bytes. Default: 4 MiB. Above that, generic gRPC clients must
+    /// raise their receive limit.
     pub message_bytes: usize,
-    /// The largest request, in bytes. Each call under way may hold that much memory.
+    /// The maximum size of a request, in bytes. Default: 16 MiB. Each call in flight can use this much
+    /// memory.
     pub request_bytes: usize,
-    /// The most messages of a publish, and receipts of a settlement. More make calls that hold up others.
+    /// The maximum number of messages or receipts per request. Default: 10,000. Larger batches delay other
+    /// calls.
     pub batch_items: usize,
-    /// After how long without a message a stream gets an empty one, in milliseconds; 0 for never. Proxies close streams that are
-    /// silent for minutes, and the work of their consumers goes to others.
+    /// The idle time after which a stream sends an empty response to keep proxies from closing it, in
+    /// milliseconds. Default: 30 s. 0 disables heartbeats.
     pub stream_heartbeat_ms: u64,
-    /// After how long the server asks clients to connect anew, in milliseconds, a tenth more or less; 0 for never. Load balancers
-    /// spread connections, not the streams in them.
+    /// The maximum age of a connection, in milliseconds, with 10 % jitter. Reconnecting lets a load balancer
+    /// rebalance long-lived streams. Default: 0, which means no limit.
     pub connection_age_ms: u64,
-    /// The most messages that a stream may ask to hold. More cost memory for each stream.
+    /// The largest `max_in_flight` that a subscriber may request. Default: 10,000.
     pub in_flight_messages: u32,
-    /// The most bytes of requests under way at once, of which each caller may have as many as are left for others. They lie in
-    /// memory until their calls are answered.
+    /// The total size of the requests in flight, in bytes (shared). Default: 512 MiB. A request counts until
+    /// its response starts.
     pub upload_bytes: usize,
-    /// How long a request may pause, in milliseconds, before it is refused. Raising it lets dead ones hold their place longer.
+    /// How long an upload may stall before it is aborted, in milliseconds. Default: 30 s.
     pub upload_idle_ms: u64,
-    /// The most bytes that a stream may ask to hold. They may lie in memory until the client takes them.
+    /// The largest `max_in_flight_bytes` that a subscriber may request. Default: 256 MiB.
     pub in_flight_bytes: u64,
-    /// The most calls under way at once, streams among them, of which each caller may have as many as are left for others. Each
-    /// costs some KiB.
+    /// The number of authenticated calls in flight, including streams (shared). Default: 40,000. Each uses a
+    /// few KiB.
     pub calls: usize,
-    /// The most calls under way at once that need no token: health and reflection. They take no room from the others; one more
-    /// ends the oldest of the address that has the most.
+    /// The number of health and reflection calls in flight. Default: 512. At the limit, a new call evicts the
+    /// oldest call of the address that has the most.
     pub unauthenticated_calls: usize,
-    /// The most calls to the `AdminService` that admins may have under way beyond `calls`. More let them take more room.
+    /// Extra capacity for admins' `AdminService` calls once `calls` is exhausted (shared). Default: 16.
     pub admin_calls: usize,
 }
 
 impl RequestLimits {
-    /// Those that a client has to keep to.
-    pub(super) fn shown(&self) -> proto::ServerLimits {
+    /// The limits that `GetServer` reports.
+    pub(super) fn to_proto(&self) -> proto::ServerLimits {
         let size = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
         proto::ServerLimits {
             message_bytes: size(self.message_bytes),

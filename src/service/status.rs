@@ -1,40 +1,32 @@
-//! Errors as gRPC statuses with `google.rpc` details. With the middleware's refusals the only maker of a `Status`.
+//! Converts the services' errors to gRPC statuses.
 //!
-//! Every status has an ErrorInfo with a stable reason in the domain `bbq.v1`; a bad field has a BadRequest, what may be
-//! tried again a RetryInfo.
+//! Each error is mapped to a [`Reason`], which determines its code and retry delay. This file adds the
+//! message and the metadata.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use bbq_types::{QueueName, ReceiptFailure, SettingsError};
+use bbq_types::{ReceiptFailure, SettingsError};
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
 
-use super::cluster::ClusterError;
-use super::tokens::TokenError;
 use crate::broker::BrokerError;
+use crate::reason::{self, Reason};
 
-/// The domain of all reasons.
-pub const DOMAIN: &str = "bbq.v1";
+/// How long a worker should wait before it retries a transaction that failed for lack of capacity.
+const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// When to try again what the server could not do now.
-const RETRY: Duration = Duration::from_millis(500);
-/// The same while a leader is chosen: after a handover there is one at once.
-const RETRY_LEADER: Duration = Duration::from_millis(20);
-
-/// A field that is not as it must be.
+/// A request field that failed validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Invalid {
-    /// Its name on the wire, such as `messages[3].body`.
+pub struct InvalidField {
+    /// The path of the field, such as `messages[3].body`.
     pub field: String,
-    /// Names the mistake, the bound, and the way out.
+    /// Describes the problem, the limit and the remedy.
     pub problem: String,
-    /// Whether it is well formed but more than a limit allows.
+    /// Whether the value is well formed but exceeds a limit.
     pub over_limit: bool,
 }
 
-impl Invalid {
-    pub(super) fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
+impl InvalidField {
+    pub(crate) fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self { field: field.into(), problem: problem.into(), over_limit: false }
     }
 
@@ -42,13 +34,13 @@ impl Invalid {
         Self { over_limit: true, ..Self::new(field, problem) }
     }
 
-    /// The same as a part of something larger: `field` becomes `whole.field`.
-    pub(super) fn within(self, whole: &str) -> Self {
-        Self { field: format!("{whole}.{}", self.field), ..self }
+    /// Prefixes the field path: `field` becomes `parent.field`.
+    pub(super) fn within(self, parent: &str) -> Self {
+        Self { field: format!("{parent}.{}", self.field), ..self }
     }
 }
 
-impl From<SettingsError> for Invalid {
+impl From<SettingsError> for InvalidField {
     fn from(error: SettingsError) -> Self {
         let problem = error.to_string();
         match error {
@@ -58,237 +50,152 @@ impl From<SettingsError> for Invalid {
     }
 }
 
-impl From<Invalid> for Status {
-    fn from(invalid: Invalid) -> Self {
-        let Invalid { field, problem, over_limit } = invalid;
-        let (code, reason) = if over_limit {
-            (Code::ResourceExhausted, "LIMIT_EXCEEDED")
-        } else {
-            (Code::InvalidArgument, "INVALID_FIELD")
-        };
-        let message = format!("{field}: {problem}");
-        let mut details = info(reason, [("field", field.as_str())]);
-        details.add_bad_request_violation(field, problem);
-        Status::with_error_details(code, message, details)
+impl From<InvalidField> for Status {
+    fn from(invalid: InvalidField) -> Self {
+        let InvalidField { field, problem, over_limit } = invalid;
+        let reason = if over_limit { Reason::LimitExceeded } else { Reason::InvalidField };
+        reason.error(format!("{field}: {problem}")).with("field", &field).violation(field, problem).into()
     }
 }
 
 impl From<BrokerError> for Status {
     fn from(error: BrokerError) -> Self {
-        use Code::{
-            Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted,
-        };
         let message = error.to_string();
-        let about = |reason, queue: &QueueName| info(reason, [("queue", queue.as_str())]);
-        let bad_delay = |reason, queue: &QueueName| {
-            let mut details = info(reason, [("queue", queue.as_str()), ("field", "delay")]);
-            details.add_bad_request_violation("delay", message.as_str());
-            details
-        };
-        let (code, details) = match error {
-            BrokerError::NoQueue(queue) => (NotFound, about("QUEUE_NOT_FOUND", &queue)),
-            BrokerError::OtherSettings(queue, _) => (AlreadyExists, about("QUEUE_EXISTS", &queue)),
-            BrokerError::NotEmpty(queue, field) => (
-                FailedPrecondition,
-                info("QUEUE_NOT_EMPTY", [("queue", queue.as_str()), ("field", field.name())]),
-            ),
-            BrokerError::DeadWait { queue, waits_for, .. } => {
-                let metadata = [("queue", queue.as_str()), ("dead_letter_queue", waits_for.as_str())];
-                (FailedPrecondition, info("DEAD_LETTERS_PENDING", metadata))
+        let new = |reason: Reason| reason.error(&message);
+        let bad_delay = |reason| new(reason).with("field", "delay").violation("delay", &message);
+        let over_share = |reason, key: &str| new(reason).with("key", key);
+        let error = match error {
+            BrokerError::NoQueue(queue) => new(Reason::QueueNotFound).with("queue", queue),
+            BrokerError::OtherSettings(queue, _) => new(Reason::QueueExists).with("queue", queue),
+            BrokerError::NotEmpty(queue, field) => {
+                new(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
-            BrokerError::Cycle(_) => (FailedPrecondition, info("DEAD_LETTER_CYCLE", [])),
-            BrokerError::InUse { queue, by } => (
-                FailedPrecondition,
-                info("QUEUE_IN_USE", [("queue", queue.as_str()), ("used_by", by.as_str())]),
-            ),
+            BrokerError::DeadWait { queue, waits_for, .. } => {
+                new(Reason::DeadLettersPending).with("queue", queue).with("dead_letter_queue", waits_for)
+            }
+            BrokerError::Cycle(_) => new(Reason::DeadLetterCycle),
+            BrokerError::InUse { queue, by } => {
+                new(Reason::QueueInUse).with("queue", queue).with("used_by", by)
+            }
             BrokerError::DiskLow { free, needed } => {
-                let (free, needed) = (free.to_string(), needed.to_string());
-                (ResourceExhausted, info("DISK_LOW", [("free_bytes", &free), ("needed_bytes", &needed)]))
+                new(Reason::DiskLow).with("free_bytes", free).with("needed_bytes", needed)
             }
             BrokerError::TooManyDeleted { queue, .. } => {
-                let metadata = [("queue", queue.as_str()), ("key", "broker.tracked_messages_max")];
-                (ResourceExhausted, info("TOO_MANY_DELETED_MESSAGES", metadata))
+                over_share(Reason::TooManyDeletedMessages, "broker.tracked_messages_max").with("queue", queue)
             }
-            BrokerError::OldNode => (FailedPrecondition, info("UPGRADE_REQUIRED", [])),
-            BrokerError::ClusterFull => (ResourceExhausted, info("DISK_LOW", [])),
-            BrokerError::Quota(quota) => {
-                (ResourceExhausted, info("QUOTA_EXCEEDED", [("namespace", quota.namespace.as_str())]))
-            }
-            BrokerError::Full(queue, _) => (ResourceExhausted, about("QUEUE_FULL", &queue)),
-            BrokerError::NoDeduplication(queue) => {
-                (FailedPrecondition, about("DEDUPLICATION_DISABLED", &queue))
-            }
-            BrokerError::NoPriorities(queue) => (FailedPrecondition, about("PRIORITY_NOT_SUPPORTED", &queue)),
-            BrokerError::NoKeys(queue) => (FailedPrecondition, about("ORDERING_KEY_NOT_SUPPORTED", &queue)),
-            BrokerError::NoDelays(queue) => (InvalidArgument, bad_delay("DELAY_NOT_SUPPORTED", &queue)),
-            BrokerError::LateDelay { queue, .. } => (InvalidArgument, bad_delay("DELAY_TOO_LONG", &queue)),
+            BrokerError::OldNode => new(Reason::UpgradeRequired),
+            BrokerError::ClusterFull => new(Reason::DiskLow),
+            BrokerError::Quota(quota) => new(Reason::QuotaExceeded).with("namespace", &quota.namespace),
+            BrokerError::Full(queue, _) => new(Reason::QueueFull).with("queue", queue),
+            BrokerError::NoDeduplication(queue) => new(Reason::DeduplicationDisabled).with("queue", queue),
+            BrokerError::NoPriorities(queue) => new(Reason::PriorityNotSupported).with("queue", queue),
+            BrokerError::NoKeys(queue) => new(Reason::OrderingKeyNotSupported).with("queue", queue),
+            BrokerError::NoDelays(queue) => bad_delay(Reason::DelayNotSupported).with("queue", queue),
+            BrokerError::LateDelay { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
-                let (limit, key) = (limit.to_string(), "broker.delayed_messages_max");
-                let metadata = [("queue", queue.as_str()), ("limit", &limit), ("key", key)];
-                (ResourceExhausted, info("TOO_MANY_DELAYED_MESSAGES", metadata))
+                over_share(Reason::TooManyDelayedMessages, "broker.delayed_messages_max")
+                    .with("queue", queue)
+                    .with("limit", limit)
             }
             BrokerError::TooManyIds { queue, limit, .. } => {
-                let (limit, key) = (limit.to_string(), "broker.deduplication_ids_max");
-                let metadata = [("queue", queue.as_str()), ("limit", &limit), ("key", key)];
-                (ResourceExhausted, info("TOO_MANY_DEDUPLICATION_IDS", metadata))
+                over_share(Reason::TooManyDeduplicationIds, "broker.deduplication_ids_max")
+                    .with("queue", queue)
+                    .with("limit", limit)
             }
             BrokerError::TooManyQueues { limit, .. } => {
-                let metadata = [("limit", &*limit.to_string()), ("key", "broker.queues_max")];
-                (ResourceExhausted, info("TOO_MANY_QUEUES", metadata))
+                over_share(Reason::TooManyQueues, "broker.queues_max").with("limit", limit)
             }
             BrokerError::TooManyTopics { limit, .. } => {
-                let metadata = [("limit", &*limit.to_string()), ("key", "broker.bindings_max")];
-                (ResourceExhausted, info("TOO_MANY_TOPICS", metadata))
+                over_share(Reason::TooManyTopics, "broker.bindings_max").with("limit", limit)
             }
-            BrokerError::NoTopic(topic) => (NotFound, info("TOPIC_NOT_FOUND", [("topic", topic.as_str())])),
+            BrokerError::NoTopic(topic) => new(Reason::TopicNotFound).with("topic", topic),
             BrokerError::NoBinding { topic, queue, .. } => {
-                (NotFound, info("BINDING_NOT_FOUND", [("topic", topic.as_str()), ("queue", queue.as_str())]))
+                new(Reason::BindingNotFound).with("topic", topic).with("queue", queue)
             }
-            BrokerError::TooManyBindings { topic, .. } => {
-                (ResourceExhausted, info("TOO_MANY_BINDINGS", [("topic", topic.as_str())]))
-            }
+            BrokerError::TooManyBindings { topic, .. } => new(Reason::TooManyBindings).with("topic", topic),
             BrokerError::QueueBound { queue, topic, pattern, .. } => {
-                let bound =
-                    [("queue", queue.as_str()), ("topic", topic.as_str()), ("pattern", pattern.as_str())];
-                (FailedPrecondition, info("QUEUE_BOUND", bound))
+                new(Reason::QueueBound).with("queue", queue).with("topic", topic).with("pattern", pattern)
             }
-            BrokerError::OtherTransaction(id) => {
-                (InvalidArgument, info("TRANSACTION_ID_REUSED", [("transaction_id", id.as_str())]))
-            }
-            BrokerError::SessionTaken => (Aborted, info("SESSION_TAKEN", [])),
-            BrokerError::OtherCall(_) => (InvalidArgument, info("SEQUENCE_REUSED", [])),
-            BrokerError::CallOver(_) => (FailedPrecondition, info("SEQUENCE_TOO_OLD", [])),
-            // A code that nobody takes for "nothing was stored".
-            BrokerError::CallForgotten(_) => (Code::Internal, info("OUTCOME_UNKNOWN", [])),
-            BrokerError::TooManyProducers { .. } => (ResourceExhausted, info("TOO_MANY_PRODUCERS", [])),
-            BrokerError::BackupRunning => (FailedPrecondition, info("BACKUP_RUNNING", [])),
-            BrokerError::Settings(error) => return Invalid::from(error).into(),
+            BrokerError::OtherTransaction(id) => new(Reason::TransactionIdReused).with("transaction_id", id),
+            BrokerError::SessionTaken => new(Reason::SessionTaken),
+            BrokerError::OtherCall(_) => new(Reason::SequenceReused),
+            BrokerError::CallOver(_) => new(Reason::SequenceTooOld),
+            // Its code is INTERNAL, so that no client concludes that nothing was stored.
+            BrokerError::CallForgotten(_) => new(Reason::OutcomeUnknown),
+            BrokerError::TooManyProducers { .. } => new(Reason::TooManyProducers),
+            BrokerError::BackupRunning => new(Reason::BackupRunning),
+            BrokerError::Settings(error) => return InvalidField::from(error).into(),
             BrokerError::Stale { queue, why, .. } => return stale_receipt(queue.as_str(), "", why, &message),
-            BrokerError::LargeTransaction { .. } => return Invalid::over_limit("publishes", message).into(),
+            BrokerError::LargeTransaction { .. } => {
+                return InvalidField::over_limit("publishes", message).into();
+            }
             BrokerError::RoutedMessages { .. }
             | BrokerError::RoutedBytes { .. }
-            | BrokerError::Comparisons(_) => return Invalid::over_limit("messages", message).into(),
-            BrokerError::Behind => return unavailable("STORE_BEHIND", message),
-            BrokerError::Draining => return unavailable("DRAINING", message),
-            BrokerError::LeaderChanged => return again("LEADER_CHANGED", message, RETRY_LEADER),
-            BrokerError::StoreFailed => return unavailable("STORE_FAILED", message),
-            BrokerError::Backup => return unavailable("BACKUP_FAILED", message),
-            BrokerError::Read => return unavailable("STORE_READ_FAILED", message),
+            | BrokerError::Comparisons(_) => return InvalidField::over_limit("messages", message).into(),
+            BrokerError::Behind => new(Reason::StoreBehind),
+            BrokerError::Draining => new(Reason::Draining),
+            BrokerError::LeaderChanged => new(Reason::LeaderChanged),
+            BrokerError::StoreFailed => new(Reason::StoreFailed),
+            BrokerError::Backup => new(Reason::BackupFailed),
+            BrokerError::Read => new(Reason::StoreReadFailed),
         };
-        Status::with_error_details(code, message, details)
+        error.into()
     }
 }
 
-impl From<TokenError> for Status {
-    fn from(error: TokenError) -> Self {
-        let message = error.to_string();
-        match error {
-            TokenError::NotFound(id) => Status::with_error_details(
-                Code::NotFound,
-                message,
-                info("TOKEN_NOT_FOUND", [("token", id.as_str())]),
-            ),
-            TokenError::LastAdmin(id) => {
-                let details = info("LAST_ADMIN_TOKEN", [("token", id.as_str())]);
-                Status::with_error_details(Code::FailedPrecondition, message, details)
-            }
-            TokenError::Pattern { place, problem } => {
-                Invalid::new(format!("grants[{place}].queue_pattern"), problem).into()
-            }
-            TokenError::Invalid { field, problem } => Invalid::new(field, problem).into(),
-            TokenError::TooMany(_) => {
-                Status::with_error_details(Code::ResourceExhausted, message, info("TOO_MANY_TOKENS", []))
-            }
-            TokenError::Store(_) => unavailable("TOKEN_NOT_STORED", message),
-        }
-    }
-}
-
-/// A receipt that aborts a transaction.
-pub(super) fn stale_receipt(queue: &str, receipt: &str, why: ReceiptFailure, message: &str) -> Status {
-    let details = info("STALE_RECEIPT", [("queue", queue), ("receipt", receipt), ("failure", why_word(why))]);
-    let message =
-        if receipt.is_empty() { message.to_owned() } else { format!("receipt {receipt}: {message}") };
-    Status::with_error_details(Code::Aborted, message, details)
-}
-
-/// A receipt's failure as the wire calls it.
-fn why_word(why: ReceiptFailure) -> &'static str {
-    match why {
+/// The error for a receipt that aborts a transaction. `receipt` is empty if its text is not known.
+pub(super) fn stale_receipt(queue: &str, receipt: &str, failure: ReceiptFailure, message: &str) -> Status {
+    let failure = match failure {
         ReceiptFailure::Superseded => "SUPERSEDED",
         ReceiptFailure::Expired => "EXPIRED",
         ReceiptFailure::Gone => "GONE",
         ReceiptFailure::Invalid => "INVALID",
-    }
+    };
+    let message =
+        if receipt.is_empty() { message.to_owned() } else { format!("receipt {receipt}: {message}") };
+    let error = Reason::StaleReceipt.error(message);
+    error.with("queue", queue).with("receipt", receipt).with("failure", failure).into()
 }
 
-/// The same refusal, of something that may pass.
-pub(super) fn worth_waiting(status: &Status) -> Status {
-    let mut details = status.get_error_details();
-    details.set_retry_info(Some(RETRY));
-    Status::with_error_details(status.code(), status.message(), details)
+/// Adds `RetryInfo` to an error about a full queue, quota or disk.
+pub(super) fn retry_when_not_full(status: &Status) -> Status {
+    reason::with_retry_delay(status, CAPACITY_RETRY_DELAY)
 }
 
-/// The same refusal in other words, and without details that name anything.
-pub(super) fn unnamed(status: &Status, message: String) -> Status {
-    let details = status.get_error_details();
-    let reason = details.error_info().map_or("", |info| info.reason.as_str());
-    Status::with_error_details(status.code(), message, info(reason, []))
+/// Replaces the message and drops the metadata, but keeps the reason.
+pub(super) fn redacted(status: &Status, message: String) -> Status {
+    Reason::from_status(status).unwrap_or(Reason::Internal).status(message)
 }
 
-/// There is no such method, or none that can be called so.
-#[must_use]
-pub fn no_method(message: String) -> Status {
-    Status::with_error_details(Code::Unimplemented, message, info("METHOD_NOT_FOUND", []))
+/// The error for a caller that has none of the permissions `any_of`.
+///
+/// `object` is the kind (`queue` or `topic`) and the name of the object, or `None` for a server-wide
+/// permission.
+pub(super) fn denied(caller: &str, any_of: &[&str], object: Option<(&str, &str)>) -> Status {
+    let on = object.map_or(String::new(), |(kind, name)| format!(" on {kind} {name}"));
+    let permissions = any_of.join(" or ");
+    let message = format!("token {caller} lacks the permission {permissions}{on}; use a token that has it");
+    let (kind, name) = object.unwrap_or(("queue", ""));
+    let first = any_of.first().copied().unwrap_or_default();
+    Reason::PermissionMissing.error(message).with("permission", first).with(kind, name).into()
 }
 
-/// A browser asked for a name that is not this server's, or from a page that is not.
-#[must_use]
-pub fn foreign_page(message: String) -> Status {
-    Status::with_error_details(Code::PermissionDenied, message, info("ORIGIN_NOT_ALLOWED", []))
-}
-
-/// A mistake of the server's own.
-pub(super) fn internal(what: &str) -> Status {
-    Status::with_error_details(Code::Internal, what, info("INTERNAL", []))
-}
-
-/// A stream that was given up because nobody took it.
-pub(super) fn stalled(message: &str) -> Status {
-    unavailable("BACKUP_STALLED", message.to_owned())
-}
-
-/// A caller that is known but may not do this, to a `queue` or a `topic` of that name if it is about one.
-/// Any of the permissions `wanted` would do.
-pub(super) fn denied(caller: &str, wanted: &[&str], at: Option<(&str, &str)>) -> Status {
-    let on = at.map_or(String::new(), |(what, name)| format!(" on {what} {name}"));
-    let any = wanted.join(" or ");
-    let message = format!("token {caller} lacks the permission {any}{on}; ask for a token that has it");
-    let at = at.unwrap_or(("queue", ""));
-    let details =
-        info("PERMISSION_MISSING", [("permission", wanted.first().copied().unwrap_or_default()), at]);
-    Status::with_error_details(Code::PermissionDenied, message, details)
-}
-
-/// A request that came past the middleware that names callers.
 pub(super) fn no_caller() -> Status {
-    let message = "the call carries no identity; send `authorization: Bearer <token>`";
-    Status::with_error_details(Code::Unauthenticated, message, info("NO_IDENTITY", []))
+    Reason::NoIdentity.status("the call carries no identity; send `authorization: Bearer <token>`")
 }
 
-/// An autoscaler's trigger without a token that is good.
 pub(super) fn no_trigger_token() -> Status {
-    let message = "the trigger's metadata has no valid token; `bbq token create` makes one";
-    Status::with_error_details(Code::Unauthenticated, message, info("BAD_TOKEN", []))
+    Reason::BadToken.status("the trigger's metadata has no valid token; `bbq token create` makes one")
 }
 
-/// The end of a stream whose connection the server ends.
-pub(super) fn old_connection() -> Status {
-    let message = "this connection has lasted as long as it may (limits.connection_age_ms, or its client certificate has expired); subscribe again on a new one";
-    Status::with_error_details(Code::Unavailable, message, info("MAX_CONNECTION_AGE", []))
+pub(super) fn max_connection_age() -> Status {
+    Reason::MaxConnectionAge.status(
+        "the connection has reached its maximum age (limits.connection_age_ms), or its client certificate \
+         has expired; subscribe again on a new connection",
+    )
 }
 
-/// Whether tonic refused a request because it is larger than `limit`, which it calls OUT_OF_RANGE.
+/// Recognizes the OUT_OF_RANGE error with which tonic rejects a request above `limit` bytes.
 #[must_use]
 pub fn is_oversize(code: Code, message: &str, limit: usize) -> bool {
     code == Code::OutOfRange
@@ -296,70 +203,31 @@ pub fn is_oversize(code: Code, message: &str, limit: usize) -> bool {
         && message.ends_with(&format!("the limit is: {limit} bytes"))
 }
 
-/// Replaces that refusal, and names the limit.
 #[must_use]
 pub fn oversize(limit: usize) -> Status {
-    let message =
-        format!("the request is larger than {limit} bytes (limits.request_bytes); send it in parts");
-    Status::with_error_details(Code::ResourceExhausted, message, info("REQUEST_TOO_LARGE", []))
+    let message = format!("the request is larger than {limit} bytes (limits.request_bytes); split it");
+    Reason::RequestTooLarge.status(message)
 }
 
 #[must_use]
-pub fn too_many_parts(limit: usize) -> Status {
-    let message = format!("the request has more than {limit} parts; send it in several calls");
-    Status::with_error_details(Code::ResourceExhausted, message, info("REQUEST_TOO_LARGE", []))
+pub fn too_many_fields(limit: usize) -> Status {
+    Reason::RequestTooLarge.status(format!("the request has more than {limit} fields; split it"))
 }
 
-/// A caller has as many large answers under way as it may have.
 pub(super) fn too_many_reads(caller: &str) -> Status {
     let message =
-        format!("{caller} reads topics and messages in too many calls at once; try again in a moment");
-    let mut details = info("TOO_MANY_READS", [("caller", caller)]);
-    details.set_retry_info(Some(RETRY));
-    Status::with_error_details(Code::ResourceExhausted, message, details)
+        format!("{caller} has too many concurrent calls that read topics or messages; retry shortly");
+    Reason::TooManyReads.error(message).with("caller", caller).into()
 }
 
-/// Nobody leads the cluster, as far as this node knows, or the leader can't be reached. Nothing was done.
+/// The error for a call that was not forwarded, because this node cannot reach a leader.
 #[must_use]
-pub fn no_leader(why: &str) -> Status {
-    again("NO_LEADER", why.to_owned(), RETRY_LEADER)
+pub fn no_leader(message: &str) -> Status {
+    Reason::NoLeader.status(message)
 }
 
-/// The leader did not answer a call that it may have carried out.
+/// The error for a forwarded call that got no response, and may have been applied.
 #[must_use]
-pub fn leader_lost(why: String) -> Status {
-    again("LEADER_CHANGED", why, RETRY_LEADER)
-}
-
-impl From<ClusterError> for Status {
-    fn from(error: ClusterError) -> Self {
-        let message = error.to_string();
-        match error {
-            ClusterError::Invalid { field, problem } => Invalid::new(field, problem).into(),
-            ClusterError::NoNode(node) => {
-                let details = info("NODE_NOT_FOUND", [("node", &node.to_string())]);
-                Status::with_error_details(Code::NotFound, message, details)
-            }
-            ClusterError::NotNow(_) => {
-                Status::with_error_details(Code::FailedPrecondition, message, info("CLUSTER_NOT_READY", []))
-            }
-            ClusterError::Unavailable(_) => unavailable("CLUSTER_BUSY", message),
-        }
-    }
-}
-
-fn unavailable(reason: &str, message: String) -> Status {
-    again(reason, message, RETRY)
-}
-
-fn again(reason: &str, message: String, after: Duration) -> Status {
-    let mut details = info(reason, []);
-    details.set_retry_info(Some(after));
-    Status::with_error_details(Code::Unavailable, message, details)
-}
-
-fn info<const N: usize>(reason: &str, metadata: [(&str, &str); N]) -> ErrorDetails {
-    let metadata: HashMap<String, String> =
-        metadata.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-    ErrorDetails::with_error_info(reason, DOMAIN, metadata)
+pub fn leader_lost(message: String) -> Status {
+    Reason::LeaderChanged.status(message)
 }

@@ -1,107 +1,230 @@
-//! Tokens as the service sees them. The server says where they are kept.
+//! The token RPCs of `AdminService`, and the store that they use.
+//!
+//! The handlers in `admin_service` have already required the ADMIN permission. The server implements
+//! [`TokenStore`] on top of the middleware's token table, so the two layers do not depend on each other.
 
 use std::sync::Arc;
 
 use bbq_types::{CertificatePattern, Duration, Permission, WallTime};
 use futures_util::future::BoxFuture;
+use tonic::Status;
 
-/// One permission on some queues: a name, or a prefix followed by `*`; empty for all.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenGrant {
-    pub permission: Permission,
-    /// The pattern of the queues that the grant applies to.
-    pub queues: String,
-}
-
-/// The permissions of a caller.
-pub trait Authority: Send + Sync {
-    /// Whether the caller may do this to this queue; `None` for what concerns no single queue.
-    fn allows(&self, permission: Permission, queue: Option<&str>) -> bool;
-    fn grants(&self) -> Vec<TokenGrant>;
-    /// How the caller is called, for error messages.
-    fn name(&self) -> &str;
-    /// Whether its streams end because its time is over.
-    fn has_expired(&self) -> bool;
-}
+use super::caller::{Caller, Principal, TokenGrant};
+use super::status::InvalidField;
+use super::validate::{PAGE_DEFAULT, PAGE_MAX};
+use super::wire::timestamp;
+use super::{Services, proto, validate};
+use crate::reason::Reason;
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenRecord {
-    /// Names the token; not secret.
+    /// The unique ID. It is not secret.
     pub id: String,
-    /// The name that its creator gave it.
     pub name: String,
     pub grants: Vec<TokenGrant>,
-    /// When it was made.
     pub created_at: WallTime,
-    /// When it ends, if ever.
+    /// `None` if the token never expires.
     pub expires_at: Option<WallTime>,
-    /// The client certificates that it is for.
+    /// The client certificates that the token applies to. Such a token has no secret.
     pub certificate: Option<CertificatePattern>,
-    /// When a call last began with it.
     pub last_used_at: Option<WallTime>,
 }
 
-/// A token that was just made.
+/// A newly created token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
     pub token: TokenRecord,
-    /// The secret that a caller sends. The server never stores it.
+    /// The bearer secret. The server stores only its hash.
     pub secret: String,
 }
 
-/// Why a token could not be made or revoked.
+/// The reason a token operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("there is no token {0}; ListTokens (`bbq token list`) shows the ids")]
+    #[error("there is no token {0}; ListTokens (`bbq token list`) lists the IDs")]
     NotFound(String),
-    /// It is the last one that may do everything.
     #[error("token {0} is the last with admin permission; create another before you revoke it")]
     LastAdmin(String),
-    #[error("grant {place}: {problem}")]
+    #[error("grant {index}: {problem}")]
     Pattern {
         /// The index of the grant, from 0.
-        place: usize,
+        index: usize,
         problem: String,
     },
     #[error("{field}: {problem}")]
     Invalid {
-        /// The field's name on the wire.
+        /// The protobuf field name.
         field: &'static str,
         problem: String,
     },
-    /// There are as many as there may be.
+    /// The token limit has been reached.
     #[error("{0}")]
     TooMany(String),
     #[error("the token could not be stored: {0}")]
     Store(String),
 }
 
-/// Where tokens are kept. Calls may block on a small file.
-pub trait Tokens: Send + Sync {
-    /// Makes a token.
+/// Persistent token storage. Methods that change tokens block on file I/O.
+pub trait TokenStore: Send + Sync {
+    /// Creates a token. A `time_to_live` of `None` selects the longest allowed lifetime.
     ///
     /// # Errors
-    /// If it can't be stored.
+    /// If an argument is invalid, the token limit is reached, or the token cannot be stored.
     fn create(
         &self,
         name: &str,
         grants: &[TokenGrant],
-        lasts: Option<Duration>,
+        time_to_live: Option<Duration>,
         certificate: Option<CertificatePattern>,
     ) -> Result<NewToken, TokenError>;
-    /// Makes a token like this one, which ends after `overlap`.
+    /// Creates a replacement for token `id`, which then expires after `overlap`.
     ///
     /// # Errors
-    /// If there is no such token, it has no secret or a successor, or the change can't be stored.
+    /// If the token does not exist, has no secret or was already rotated, or the change cannot be stored.
     fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError>;
-    /// The permissions for this secret. `None` if it is unknown, expired or revoked.
-    fn bearer<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Authority>>>;
-    /// All tokens, by id.
+    /// Authenticates a secret or JWT. Returns `None` if it is unknown, expired or revoked.
+    fn bearer<'a>(&'a self, secret: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>>;
+    /// Returns all tokens, ordered by ID.
     fn list(&self) -> Vec<TokenRecord>;
-    /// Ends a token: calls that begin from now on are refused.
+    /// Revokes a token.
     ///
     /// # Errors
-    /// If there is no such token, it is the last admin's, or the change can't be stored.
+    /// If the token does not exist or is the last admin token, or the change cannot be stored.
     fn revoke(&self, id: &str) -> Result<(), TokenError>;
+}
+
+impl From<TokenError> for Status {
+    fn from(error: TokenError) -> Self {
+        let message = error.to_string();
+        match error {
+            TokenError::NotFound(id) => Reason::TokenNotFound.error(message).with("token", id).into(),
+            TokenError::LastAdmin(id) => Reason::LastAdminToken.error(message).with("token", id).into(),
+            TokenError::Pattern { index, problem } => {
+                InvalidField::new(format!("grants[{index}].queue_pattern"), problem).into()
+            }
+            TokenError::Invalid { field, problem } => InvalidField::new(field, problem).into(),
+            TokenError::TooMany(_) => Reason::TooManyTokens.status(message),
+            TokenError::Store(_) => Reason::TokenNotStored.status(message),
+        }
+    }
+}
+
+/// The default of `RotateTokenRequest.overlap`: one hour.
+const OVERLAP: Duration = Duration(3_600_000);
+
+impl Services {
+    pub(super) async fn add_token(
+        &self,
+        caller: &Caller,
+        request: proto::CreateTokenRequest,
+    ) -> Result<proto::CreateTokenResponse, Status> {
+        let proto::CreateTokenRequest { name, grants, time_to_live, certificate_name } = request;
+        if name.is_empty() || name.len() > 128 {
+            return Err(
+                InvalidField::new("name", format!("must be 1 to 128 bytes, got {}", name.len())).into()
+            );
+        }
+        if name.starts_with("jwt:") {
+            return Err(InvalidField::new("name", "the prefix jwt: is reserved for JWTs").into());
+        }
+        if grants.is_empty() || grants.len() > 100 {
+            return Err(InvalidField::new(
+                "grants",
+                format!("must have 1 to 100 items, got {}", grants.len()),
+            )
+            .into());
+        }
+        let grants = grants.into_iter().enumerate().map(parse_grant).collect::<Result<Vec<_>, _>>()?;
+        let time_to_live =
+            time_to_live.map(|time_to_live| validate::duration("time_to_live", time_to_live)).transpose()?;
+        let pattern = (!certificate_name.is_empty()).then(|| certificate_name.parse::<CertificatePattern>());
+        let pattern =
+            pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
+        let tokens = self.tokens.clone();
+        let created = blocking(move || tokens.create(&name, &grants, time_to_live, pattern)).await??;
+        caller.audit.set_detail(describe(&created.token));
+        Ok(proto::CreateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
+    }
+
+    pub(super) async fn replace_token(
+        &self,
+        caller: &Caller,
+        request: proto::RotateTokenRequest,
+    ) -> Result<proto::RotateTokenResponse, Status> {
+        let overlap =
+            request.overlap.map_or(Ok(OVERLAP), |overlap| validate::duration("overlap", overlap))?;
+        let tokens = self.tokens.clone();
+        let created = blocking(move || tokens.rotate(&request.id, overlap)).await??;
+        caller.audit.set_detail(describe(&created.token));
+        Ok(proto::RotateTokenResponse { token: Some(token_to_proto(created.token)), secret: created.secret })
+    }
+
+    pub(super) fn tokens(
+        &self,
+        request: &proto::ListTokensRequest,
+    ) -> Result<proto::ListTokensResponse, Status> {
+        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        let mut rest = self.tokens.list().into_iter().filter(|token| token.id >= request.page_token);
+        let count = usize::try_from(count).unwrap_or(1);
+        let tokens = rest.by_ref().take(count).map(token_to_proto).collect();
+        let next_page_token = rest.next().map(|token| token.id).unwrap_or_default();
+        Ok(proto::ListTokensResponse { tokens, next_page_token })
+    }
+}
+
+/// Describes a new token for the audit log.
+fn describe(token: &TokenRecord) -> String {
+    let text = |grant: &TokenGrant| {
+        format!("{}:{}", grant.permission.as_str(), grant.queues).trim_end_matches(':').to_owned()
+    };
+    let grants: Vec<_> = token.grants.iter().map(text).collect();
+    let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
+    format!("new token {}{}: {}", token.id, certificate.unwrap_or_default(), grants.join(" "))
+}
+
+fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<TokenGrant, InvalidField> {
+    let field = |name| format!("grants[{index}].{name}");
+    let permission = match proto::Permission::try_from(grant.permission) {
+        Ok(proto::Permission::Publish) => Permission::Publish,
+        Ok(proto::Permission::Consume) => Permission::Consume,
+        Ok(proto::Permission::Manage) => Permission::Manage,
+        Ok(proto::Permission::Admin) => Permission::Admin,
+        Ok(proto::Permission::Unspecified) | Err(_) => {
+            return Err(InvalidField::new(field("permission"), "must be PUBLISH, CONSUME, MANAGE or ADMIN"));
+        }
+    };
+    Ok(TokenGrant { permission, queues: grant.queue_pattern })
+}
+
+/// Runs file I/O on the blocking thread pool.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| Reason::Internal.status("the token table's task failed"))
+}
+
+pub(super) fn grant_to_proto(grant: TokenGrant) -> proto::Grant {
+    let permission = match grant.permission {
+        Permission::Publish => proto::Permission::Publish,
+        Permission::Consume => proto::Permission::Consume,
+        Permission::Manage => proto::Permission::Manage,
+        Permission::Admin => proto::Permission::Admin,
+    };
+    proto::Grant { permission: permission.into(), queue_pattern: grant.queues }
+}
+
+fn token_to_proto(record: TokenRecord) -> proto::Token {
+    let grants = record.grants.into_iter().map(grant_to_proto).collect();
+    proto::Token {
+        id: record.id,
+        name: record.name,
+        grants,
+        created_at: Some(timestamp(record.created_at)),
+        expires_at: record.expires_at.map(timestamp),
+        certificate_name: record.certificate.map(Into::into).unwrap_or_default(),
+        last_used_at: record.last_used_at.map(timestamp),
+    }
 }

@@ -1,28 +1,31 @@
-//! Topics: made, bound, listed, and published to.
+//! The topic and binding RPCs of `AdminService`.
+//!
+//! Invariants: a binding stays within one namespace, and a response includes only the topics and bound queues
+//! that the caller may see.
 
-use bbq_types::{Attributes, RoutingKey, RoutingPattern, TopicName};
+use bbq_types::{Attributes, RoutingPattern, TopicName};
 use prost::Message as _;
 use tonic::Status;
 
-use super::access::{Caller, Permission};
-use super::check::{PAGE, PAGE_BYTES, PAGE_MAX};
-use super::status::Invalid;
-use super::{Services, check, proto, time};
-use crate::broker::{ClockView, NamedBinding, TopicResult, TopicView, Window};
+use super::caller::{Caller, Permission};
+use super::status::InvalidField;
+use super::validate::{PAGE_BYTES, PAGE_DEFAULT, PAGE_MAX};
+use super::{Services, proto, validate, wire};
+use crate::broker::{ClockView, NamedBinding, TopicView, Window};
 
-/// How many topics one look at the broker lists.
+/// The number of topics fetched per broker request while listing.
 const LIST_STEP: usize = 100;
 
 impl Services {
-    pub(super) async fn make_topic(
+    pub(super) async fn add_topic(
         &self,
         caller: &Caller,
         request: &proto::CreateTopicRequest,
     ) -> Result<proto::CreateTopicResponse, Status> {
-        let name = topic_name("name", &request.name)?;
-        caller.may_at(&[Permission::Manage], "topic", name.as_str())?;
+        let name = validate::topic_name("name", &request.name)?;
+        caller.authorize_name(&[Permission::Manage], "topic", name.as_str())?;
         let view = self.broker.create_topic(name).await?;
-        Ok(proto::CreateTopicResponse { topic: Some(shown(caller, view, self.broker.clock())) })
+        Ok(proto::CreateTopicResponse { topic: Some(topic_to_proto(caller, view, self.broker.clock())) })
     }
 
     pub(super) async fn remove_topic(
@@ -30,29 +33,29 @@ impl Services {
         caller: &Caller,
         request: &proto::DeleteTopicRequest,
     ) -> Result<proto::DeleteTopicResponse, Status> {
-        let name = topic_name("name", &request.name)?;
-        caller.may_at(&[Permission::Manage], "topic", name.as_str())?;
+        let name = validate::topic_name("name", &request.name)?;
+        caller.authorize_name(&[Permission::Manage], "topic", name.as_str())?;
         self.broker.delete_topic(name).await?;
         Ok(proto::DeleteTopicResponse {})
     }
 
-    /// A page of those that the caller may see: no more than asked for, and than fit into an answer.
+    /// Returns a page of the topics that the caller may see, limited by `page_size` and `PAGE_BYTES`.
     pub(super) async fn topics(
         &self,
         caller: &Caller,
         request: proto::ListTopicsRequest,
     ) -> Result<proto::ListTopicsResponse, Status> {
-        let count = check::bounded("page_size", request.page_size, PAGE, PAGE_MAX)?;
+        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
         let count = usize::try_from(count).unwrap_or(1);
         if !request.page_token.is_empty() {
-            topic_name("page_token", &request.page_token)?;
+            validate::topic_name("page_token", &request.page_token)?;
         }
         let mut from = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let (mut topics, mut bytes) = (Vec::<proto::Topic>::new(), 0);
         loop {
             let page = self.broker.topics(Window { from, count: LIST_STEP }).await?;
-            for view in page.items.into_iter().filter(|view| caller.sees_name(view.name.as_str())) {
-                let topic = shown(caller, view, self.broker.clock());
+            for view in page.items.into_iter().filter(|view| caller.can_see_name(view.name.as_str())) {
+                let topic = topic_to_proto(caller, view, self.broker.clock());
                 bytes += topic.encoded_len();
                 if topics.len() == count || (bytes > PAGE_BYTES && !topics.is_empty()) {
                     let next_page_token = topics.last().map(|topic| topic.name.clone()).unwrap_or_default();
@@ -68,59 +71,42 @@ impl Services {
     }
 }
 
-/// A topic and a binding of it, of a caller that may manage both the topic and the queue.
+/// Validates a binding, and requires the MANAGE permission on both the topic and the queue.
 pub(super) fn binding(
     caller: &Caller,
     topic: &str,
     binding: Option<proto::Binding>,
 ) -> Result<(TopicName, NamedBinding), Status> {
-    let topic = topic_name("topic", topic)?;
+    let topic = validate::topic_name("topic", topic)?;
     let Some(proto::Binding { queue, pattern, attributes }) = binding else {
-        return Err(Invalid::new("binding", "name the queue to bind").into());
+        return Err(InvalidField::new("binding", "is required").into());
     };
-    let queue = check::queue_name("binding.queue", &queue)?;
+    let queue = validate::queue_name("binding.queue", &queue)?;
     let pattern = pattern.parse::<RoutingPattern>();
-    let pattern = pattern.map_err(|error| Invalid::new("binding.pattern", error.to_string()))?;
-    let attributes = wanted(attributes)?;
+    let pattern = pattern.map_err(|error| InvalidField::new("binding.pattern", error.to_string()))?;
+    let attributes = binding_attributes(attributes)?;
     if queue.namespace() != topic.namespace() {
-        let problem =
-            format!("{queue} is not in the namespace of topic {topic}; a topic serves its own only");
-        return Err(Invalid::new("binding.queue", problem).into());
+        let problem = format!("{queue} must be in the same namespace as topic {topic}");
+        return Err(InvalidField::new("binding.queue", problem).into());
     }
-    caller.may_at(&[Permission::Manage], "topic", topic.as_str())?;
-    caller.may(&[Permission::Manage], &queue)?;
+    caller.authorize_name(&[Permission::Manage], "topic", topic.as_str())?;
+    caller.authorize(&[Permission::Manage], &queue)?;
     Ok((topic, NamedBinding { queue, pattern, attributes }))
 }
 
-fn wanted(attributes: std::collections::HashMap<String, String>) -> Result<Attributes, Invalid> {
+fn binding_attributes(
+    attributes: std::collections::HashMap<String, String>,
+) -> Result<Attributes, InvalidField> {
     let field = "binding.attributes";
-    let attributes = check::wanted_attributes(field, attributes)?;
-    check::attributes(field, &attributes)?;
+    let attributes = validate::match_attributes(field, attributes)?;
+    validate::attributes(field, &attributes)?;
     Ok(attributes)
 }
 
-/// A topic's name.
-pub(super) fn topic_name(field: &str, name: &str) -> Result<TopicName, Invalid> {
-    name.parse().map_err(|error: bbq_types::NameError| Invalid::new(field, error.to_string()))
-}
-
-/// Parses a routing key.
-pub(super) fn key(field: &str, key: &str) -> Result<RoutingKey, Invalid> {
-    key.parse().map_err(|error: bbq_types::RoutingError| Invalid::new(field, error.to_string()))
-}
-
-/// Where a message went, as far as the caller may know.
-pub(super) fn result(caller: &Caller, result: TopicResult) -> proto::PublishResult {
-    let TopicResult { routed, duplicate } = result;
-    let routed = caller.seen(routed).into_iter();
-    let routed = routed.map(|(queue, sequence)| proto::RoutedMessage { queue, sequence }).collect();
-    proto::PublishResult { routed, duplicate, ..Default::default() }
-}
-
-/// A topic with those of its bindings whose queues the caller may see.
-fn shown(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
+/// Converts a topic, omitting bindings to queues that the caller may not see.
+fn topic_to_proto(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
     let TopicView { name, created_at, bindings } = view;
-    let bindings = bindings.into_iter().filter(|binding| caller.sees(&binding.queue));
+    let bindings = bindings.into_iter().filter(|binding| caller.can_see(&binding.queue));
     let binding = |NamedBinding { queue, pattern, attributes }| proto::Binding {
         queue: queue.to_string(),
         pattern: pattern.to_string(),
@@ -129,6 +115,6 @@ fn shown(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
     proto::Topic {
         name: name.to_string(),
         bindings: bindings.map(binding).collect(),
-        created_at: Some(time::timestamp(clock.wall(created_at))),
+        created_at: Some(wire::timestamp(clock.wall(created_at))),
     }
 }

@@ -1,7 +1,7 @@
-//! WatchStats: what queues hold and do, again and again.
+//! `WatchStats`: periodic reports of queue depths and rates.
 //!
-//! It computes rates from the broker's stats, which is shared by all watchers, and remembers of the report before only the activities of
-//! the queues in it.
+//! All watchers share the broker's statistics snapshot. Each one keeps only the counters from its previous
+//! report, from which it computes the rates.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,41 +12,39 @@ use futures_util::stream::try_unfold;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::access::{Caller, SEE};
-use super::status::Invalid;
-use super::visible::Names;
-use super::{Services, check, proto, time, wire};
+use super::caller::{Caller, NameRange, VIEW_PERMISSIONS};
+use super::status::InvalidField;
+use super::{Services, proto, validate, wire};
 use crate::broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
 
-/// How often reports may come.
+/// The minimum, maximum and default report interval.
 const INTERVAL_MIN: Duration = Duration(100);
 const INTERVAL_MAX: Duration = Duration::seconds(60 * 60);
 const INTERVAL: Duration = Duration::seconds(1);
-/// The most queues of a report: some 100 KiB.
+/// The maximum number of queues per report, which is then about 100 KiB.
 const QUEUES_MAX: usize = 1000;
 
 /// The queues being watched.
 enum Scope {
     One(QueueName),
-    /// All of these.
-    Several(Vec<Names>),
+    Several(Vec<NameRange>),
 }
 
-/// One watch.
+/// The state of one `WatchStats` stream.
 struct Watcher {
     services: Services,
     scope: Scope,
     interval: Duration,
     watch: Watch,
-    /// How old messages on disk are.
+    /// Provides the cached ages of messages that are on disk.
     ages: QueueMetrics,
-    /// When the next report is due; none before the first.
-    due: Option<Instant>,
-    before: Option<Before>,
+    /// When the next report is due; `None` before the first.
+    next_report_at: Option<Instant>,
+    previous: Option<PreviousReport>,
 }
 
 /// The state kept from the previous report.
-struct Before {
+struct PreviousReport {
     at: Timestamp,
     activities: HashMap<QueueId, Activity>,
 }
@@ -58,26 +56,27 @@ impl Services {
         request: proto::WatchStatsRequest,
     ) -> Result<impl Stream<Item = Result<proto::WatchStatsResponse, Status>> + use<>, Status> {
         let proto::WatchStatsRequest { queue, interval, prefix } = request;
-        let interval = interval.map_or(Ok(INTERVAL), |interval| check::duration("interval", interval))?;
+        let interval = interval.map_or(Ok(INTERVAL), |interval| validate::duration("interval", interval))?;
         if interval < INTERVAL_MIN || interval > INTERVAL_MAX {
-            let problem = format!("it is {interval}; it must be 100ms to 1h");
-            return Err(Invalid::new("interval", problem).into());
+            let problem = format!("must be 100ms to 1h, got {interval}");
+            return Err(InvalidField::new("interval", problem).into());
         }
         let scope = if queue.is_empty() {
             Scope::Several(caller.visible(&prefix))
         } else {
             if !prefix.is_empty() {
-                return Err(Invalid::new("prefix", "leave it empty, or leave queue empty").into());
+                return Err(InvalidField::new("prefix", "cannot be combined with queue").into());
             }
-            let name = check::queue_name("queue", &queue)?;
-            caller.may(&SEE, &name)?;
+            let name = validate::queue_name("queue", &queue)?;
+            caller.authorize(&VIEW_PERMISSIONS, &name)?;
             self.broker.show(name.clone()).await?;
             Scope::One(name)
         };
         let watch = self.broker.watch().await?;
         let services = self.clone();
         let ages = services.broker.queue_metrics();
-        let watcher = Watcher { services, scope, interval, watch, ages, due: None, before: None };
+        let watcher =
+            Watcher { services, scope, interval, watch, ages, next_report_at: None, previous: None };
         Ok(try_unfold(watcher, async |mut watcher: Watcher| {
             let report = watcher.report().await?;
             Ok(Some((report, watcher)))
@@ -88,39 +87,39 @@ impl Services {
 impl Watcher {
     async fn report(&mut self) -> Result<proto::WatchStatsResponse, Status> {
         let mut after = None;
-        if let Some(due) = self.due {
-            self.watch.until(due).await?;
-            // Figures that another watcher got a moment ago are recent enough.
+        if let Some(next_report_at) = self.next_report_at {
+            self.watch.until(next_report_at).await?;
+            // Reuse a snapshot that another watcher requested within the last tenth of the interval.
             let now = self.services.broker.clock().now();
             after = Some(Timestamp(now.0.saturating_sub(self.interval.0 / 10)));
         }
         let stats = self.watch.stats(after).await?;
         let next = next(stats.at, self.interval);
-        self.due = Some(Instant::now() + self.services.broker.clock().until(next).into());
-        let (rows, more) = self.rows(&stats)?;
+        self.next_report_at = Some(Instant::now() + self.services.broker.clock().until(next).into());
+        let (rows, truncated) = self.rows(&stats)?;
         let mut queues = Vec::with_capacity(rows.len());
         let clock = self.services.broker.clock();
         for row in &rows {
-            queues.push(report(row, self.before.as_ref(), stats.at, clock));
+            queues.push(report(row, self.previous.as_ref(), stats.at, clock));
         }
         if let (Scope::One(name), [row], [report]) = (&self.scope, &rows[..], &mut queues[..])
             && row.oldest.is_none()
             && let Some(stats) = &mut report.stats
         {
-            // It is on disk, or there is none. Whatever is ready and was leased before is older, but not new.
+            // The snapshot has no age if the oldest undelivered message is on disk, so read it.
             let oldest = self.services.oldest(name.clone()).await?;
-            stats.oldest_published_at = oldest.map(time::timestamp);
+            stats.oldest_published_at = oldest.map(wire::timestamp);
         }
         let activities = rows.iter().map(|row| (row.id, row.activity)).collect();
-        self.before = Some(Before { at: stats.at, activities });
+        self.previous = Some(PreviousReport { at: stats.at, activities });
         Ok(proto::WatchStatsResponse {
-            at: Some(time::timestamp(clock.wall(stats.at))),
+            at: Some(wire::timestamp(clock.wall(stats.at))),
             queues,
-            truncated: more,
+            truncated: truncated,
         })
     }
 
-    /// The queues of a report, and whether there are more.
+    /// Returns the rows for a report, and whether the list was truncated.
     fn rows(&self, stats: &Arc<Stats>) -> Result<(Vec<StatsRow>, bool), BrokerError> {
         match &self.scope {
             Scope::One(name) => {
@@ -128,36 +127,41 @@ impl Watcher {
                 Ok((vec![row.clone()], false))
             }
             Scope::Several(ranges) => {
-                let mut seen = ranges.iter().flat_map(|names| {
-                    stats.prefixed(names.beginning()).take_while(move |row| names.contain(row.name.as_str()))
+                let mut visible = ranges.iter().flat_map(|range| {
+                    stats.prefixed(range.prefix()).take_while(move |row| range.contains(row.name.as_str()))
                 });
-                let mut rows: Vec<_> = seen.by_ref().take(QUEUES_MAX).cloned().collect();
+                let mut rows: Vec<_> = visible.by_ref().take(QUEUES_MAX).cloned().collect();
                 self.ages.fill(&mut rows);
-                Ok((rows, seen.next().is_some()))
+                Ok((rows, visible.next().is_some()))
             }
         }
     }
 }
 
-/// When the report after this one is due. All watchers with the same interval get theirs at the same times, so that what is made for one
-/// is made for all.
+/// The time of the next report. It is aligned to a multiple of `interval`, so that watchers with the same
+/// interval share one snapshot.
 fn next(at: Timestamp, interval: Duration) -> Timestamp {
-    let whole = Timestamp((at.0 / interval.0 + 1) * interval.0);
-    // Not right behind the one before.
-    if whole.since(at) < Duration(interval.0 / 2) { whole.after(interval) } else { whole }
+    let aligned = Timestamp((at.0 / interval.0 + 1) * interval.0);
+    // Skip a tick that is less than half an interval away.
+    if aligned.since(at) < Duration(interval.0 / 2) { aligned.after(interval) } else { aligned }
 }
 
-fn report(row: &StatsRow, before: Option<&Before>, at: Timestamp, clock: &ClockView) -> proto::QueueReport {
+fn report(
+    row: &StatsRow,
+    previous: Option<&PreviousReport>,
+    at: Timestamp,
+    clock: &ClockView,
+) -> proto::QueueReport {
     let mut stats = wire::stats(row.depth, row.consumers);
-    stats.oldest_published_at = row.oldest.map(|at| time::timestamp(clock.wall(at)));
-    let passed = before.and_then(|before| {
-        // Everything in a new queue happened since then.
-        let new = row.created_at > before.at;
-        let activity = before.activities.get(&row.id).copied().or(new.then(Activity::default))?;
-        Some((activity, at.since(before.at)))
+    stats.oldest_published_at = row.oldest.map(|at| wire::timestamp(clock.wall(at)));
+    let baseline = previous.and_then(|previous| {
+        // The counters of a queue created since the previous report start at zero.
+        let new = row.created_at > previous.at;
+        let activity = previous.activities.get(&row.id).copied().or(new.then(Activity::default))?;
+        Some((activity, at.since(previous.at)))
     });
     let rate = |part: fn(&Activity) -> u64| {
-        passed
+        baseline
             .as_ref()
             .map_or(0.0, |(activity, elapsed)| per_second(part(&row.activity) - part(activity), *elapsed))
     };
@@ -193,27 +197,27 @@ mod tests {
         }
     }
 
-    fn before(at: u64, row: Option<&StatsRow>) -> Before {
+    fn previous(at: u64, row: Option<&StatsRow>) -> PreviousReport {
         let activities = row.into_iter().map(|row| (row.id, row.activity)).collect();
-        Before { at: Timestamp(at), activities }
+        PreviousReport { at: Timestamp(at), activities }
     }
 
     #[test]
-    fn watchers_get_their_reports_together() {
+    fn reports_are_aligned_to_the_interval() {
         let next = |at| next(Timestamp(at), Duration(1000)).0;
         assert_eq!([2000, 2100, 2500, 2501, 2999].map(next), [3000, 3000, 3000, 4000, 4000]);
     }
 
     #[test]
-    fn a_rate_is_what_happened_since_the_report_before() {
-        let rate = |before: Option<Before>, at| {
-            let report = report(&row(30), before.as_ref(), Timestamp(at), &ClockView::default());
+    fn rates_are_measured_since_the_previous_report() {
+        let rate = |previous: Option<PreviousReport>, at| {
+            let report = report(&row(30), previous.as_ref(), Timestamp(at), &ClockView::default());
             assert_eq!(report.stats.unwrap().ready, 7);
             report.published_per_second.to_string()
         };
-        assert_eq!(rate(Some(before(2000, Some(&row(10)))), 2500), "40");
+        assert_eq!(rate(Some(previous(2000, Some(&row(10)))), 2500), "40");
         assert_eq!(rate(None, 2500), "0", "the first report has nothing to compare with");
-        assert_eq!(rate(Some(before(500, None)), 1500), "30", "the queue was made since");
-        assert_eq!(rate(Some(before(2000, None)), 2500), "0", "the queue was beyond the limit before");
+        assert_eq!(rate(Some(previous(500, None)), 1500), "30", "the queue is new");
+        assert_eq!(rate(Some(previous(2000, None)), 2500), "0", "the previous report omitted the queue");
     }
 }

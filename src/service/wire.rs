@@ -1,95 +1,12 @@
-//! The broker's words as protobuf messages.
+//! Converts broker types to protobuf messages.
+//!
+//! The broker's timestamps are on its own clock, so conversions take a `ClockView` to map them to wall time.
 
-use bbq_types::{LeaseOwner, Receipt, ReceiptFailure, Sequence};
+use bbq_types::{Duration, LeaseOwner, Sequence, WallTime};
+use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
-use super::access::Permission;
-use super::time::{duration, timestamp};
-use super::tokens::{TokenGrant, TokenRecord};
-use super::{proto, queue_settings};
-use crate::broker::{
-    ClockView, Delivery, Depth, FailedReceipt, LeaseView, MessageState, PeekedMessage, QueueView,
-};
-
-/// As long as receipts are as a rule; a few are longer.
-const RECEIPT_BYTES: usize = 24;
-
-/// A permission on some queues.
-pub(super) fn grant(grant: TokenGrant) -> proto::Grant {
-    let permission = match grant.permission {
-        Permission::Publish => proto::Permission::Publish,
-        Permission::Consume => proto::Permission::Consume,
-        Permission::Manage => proto::Permission::Manage,
-        Permission::Admin => proto::Permission::Admin,
-    };
-    proto::Grant { permission: permission.into(), queue_pattern: grant.queues }
-}
-
-pub(super) fn delivery(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
-    let Delivery { receipt, attempt, is_last_attempt, lease_expires_at, message } = delivery;
-    proto::Delivery {
-        receipt: if lease_expires_at.is_some() { text(&receipt) } else { String::new() },
-        sequence: message.sequence.0,
-        attempt,
-        published_at: Some(timestamp(clock.wall(message.published_at))),
-        lease_expires_at: lease_expires_at.map(|at| timestamp(clock.wall(at))),
-        message: message.content.message(),
-        lease_remaining: lease_expires_at.map(|at| duration(clock.until(at))),
-        last_attempt: is_last_attempt,
-    }
-}
-
-/// A receipt's text, in one allocation: one for each message that is delivered.
-fn text(receipt: &Receipt) -> String {
-    use std::fmt::Write as _;
-    let mut text = String::with_capacity(RECEIPT_BYTES);
-    // A string takes everything.
-    let _ = write!(text, "{receipt}");
-    text
-}
-
-fn reason(why: ReceiptFailure) -> proto::ReceiptFailureReason {
-    match why {
-        ReceiptFailure::Superseded => proto::ReceiptFailureReason::Superseded,
-        ReceiptFailure::Expired => proto::ReceiptFailureReason::Expired,
-        ReceiptFailure::Gone => proto::ReceiptFailureReason::Gone,
-        ReceiptFailure::Invalid => proto::ReceiptFailureReason::Invalid,
-    }
-}
-
-/// A message that a consumer no longer holds.
-pub(super) fn lost((receipt, why): &(Receipt, ReceiptFailure)) -> proto::ReceiptFailure {
-    proto::ReceiptFailure { receipt: text(receipt), reason: reason(*why).into() }
-}
-
-/// The failures of a settlement, with the receipts as they were sent.
-pub(super) fn failures(refused: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
-    refused
-        .iter()
-        .map(|&(place, why)| proto::ReceiptFailure {
-            receipt: receipts.get(place).cloned().unwrap_or_default(),
-            reason: reason(why).into(),
-        })
-        .collect()
-}
-
-pub(super) fn queue(view: &QueueView, clock: &ClockView) -> proto::Queue {
-    let QueueView { record, depth, consumers } = view;
-    proto::Queue {
-        name: record.name.to_string(),
-        settings: Some(queue_settings::shown(&record.settings)),
-        created_at: Some(timestamp(clock.wall(record.created_at))),
-        stats: Some(proto::QueueStats {
-            ready: depth.ready,
-            delayed: depth.delayed,
-            leased: depth.leased,
-            dead: depth.dead,
-            blocked: depth.blocked,
-            bytes: depth.bytes,
-            consumers: *consumers,
-            oldest_published_at: None,
-        }),
-    }
-}
+use super::proto;
+use crate::broker::{ClockView, Depth, LeaseView, MessageState, PeekedMessage};
 
 pub(super) fn stats(depth: Depth, consumers: u64) -> proto::QueueStats {
     proto::QueueStats {
@@ -136,20 +53,26 @@ pub(super) fn lease(view: LeaseView, clock: &ClockView) -> proto::Lease {
     }
 }
 
-pub(super) fn token(record: TokenRecord) -> proto::Token {
-    let grants = record.grants.into_iter().map(grant).collect();
-    proto::Token {
-        id: record.id,
-        name: record.name,
-        grants,
-        created_at: Some(timestamp(record.created_at)),
-        expires_at: record.expires_at.map(timestamp),
-        certificate_name: record.certificate.map(Into::into).unwrap_or_default(),
-        last_used_at: record.last_used_at.map(timestamp),
-    }
+/// Encodes a page token, which is empty after the last page.
+pub(super) fn page_token(next: Option<Sequence>) -> String {
+    next.map(|sequence| sequence.to_string()).unwrap_or_default()
 }
 
-/// The page token for the next call.
-pub(super) fn token_of(next: Option<Sequence>) -> String {
-    next.map(|sequence| sequence.to_string()).unwrap_or_default()
+pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
+    let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
+    WireTimestamp { seconds, nanos: nanos(at.0) }
+}
+
+/// Formats a time as RFC 3339, truncated to seconds.
+pub(super) fn time_text(at: WallTime) -> String {
+    timestamp(WallTime(at.0 / 1000 * 1000)).to_string()
+}
+
+pub(super) fn duration(time_to_live: Duration) -> WireDuration {
+    let seconds = i64::try_from(time_to_live.0 / 1000).unwrap_or(i64::MAX);
+    WireDuration { seconds, nanos: nanos(time_to_live.0) }
+}
+
+fn nanos(ms: u64) -> i32 {
+    i32::try_from(ms % 1000 * 1_000_000).unwrap_or(0)
 }

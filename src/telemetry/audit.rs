@@ -1,6 +1,7 @@
-//! The audit log: who did what. One JSON object a line, in a file of its own.
+//! The audit log: one JSON object per line, in its own file.
 //!
-//! A thread writes it. If the disk is slower than the calls, lines are dropped, and the server goes on. It never holds a body or a secret.
+//! Invariants: the log never contains a message body or a secret, and never blocks a call. A background
+//! thread writes it, and lines are dropped and counted if the disk cannot keep up.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -13,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// Lines that wait to be written.
+/// The number of lines buffered for the writer thread.
 const LINES_MAX: usize = 10_000;
-/// Refused calls that are written each second. Whoever guesses tokens must not fill the disk.
-const REFUSED_MAX: u64 = 10;
+/// The number of denied calls logged per second, so that guessing tokens cannot fill the disk.
+const DENIED_PER_SECOND_MAX: u64 = 10;
 
 const LOST: &str = "bbq_audit_lines_lost_total";
 
@@ -24,18 +25,18 @@ const LOST: &str = "bbq_audit_lines_lost_total";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuditSettings {
-    /// Where it is written; without a file, nowhere.
+    /// The file to append to. Unset, the default, disables the audit log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<PathBuf>,
 }
 
-/// A call, as the log tells it.
+/// One audited call.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct AuditEntry<'a> {
-    /// When it ended.
+    /// When the call ended.
     #[serde(serialize_with = "rfc3339")]
     pub time: SystemTime,
-    /// The name of the caller's token, if it was good.
+    /// The caller's token name, if authentication succeeded.
     pub token: Option<&'a str>,
     pub token_id: Option<&'a str>,
     /// The first name in the caller's client certificate.
@@ -44,12 +45,12 @@ pub struct AuditEntry<'a> {
     /// The caller's address.
     pub peer: &'a str,
     pub call: &'a str,
-    /// The queue, topic, token or node that the action was about.
+    /// The queue, topic, token or node that the call acted on.
     pub object: Option<&'a str>,
-    /// More about it.
+    /// Extra information, such as the grants of a new token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<&'a str>,
-    /// How it ended, as gRPC names it.
+    /// The name of the gRPC status code.
     pub outcome: &'a str,
 }
 
@@ -58,20 +59,20 @@ pub struct AuditEntry<'a> {
 struct AuditLine<'a> {
     #[serde(flatten)]
     entry: AuditEntry<'a>,
-    /// Refused calls before this one that were left out, because they were too many.
+    /// The number of denied calls that the rate limit suppressed before this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<u64>,
 }
 
-/// The refused calls of the current second.
+/// The rate limiter state for the current second.
 #[derive(Default)]
-struct RefusedCalls {
+struct DeniedCalls {
     since: Option<Instant>,
     written: u64,
     left_out: u64,
 }
 
-/// Tells of failed writes, which the writer's thread would keep to itself.
+/// Reports write errors, which `tracing_appender`'s thread would swallow.
 struct AuditFile {
     file: File,
     is_failing: bool,
@@ -83,7 +84,7 @@ impl Write for AuditFile {
         if let Err(error) = &written {
             metrics::counter!(LOST, "reason" => "write").increment(1);
             if !self.is_failing {
-                tracing::error!(%error, "the audit log can't be written, and loses lines (audit.file)");
+                tracing::error!(%error, "cannot write the audit log (audit.file); lines are being lost");
             }
         }
         self.is_failing = written.is_err();
@@ -97,55 +98,55 @@ impl Write for AuditFile {
 
 pub struct AuditLog {
     writer: NonBlocking,
-    /// Of strangers, and of callers with a token: the first must not hide the second.
-    refused: [Mutex<RefusedCalls>; 2],
+    /// Separate limits for unauthenticated and authenticated callers, so that the first cannot hide the
+    /// second.
+    denied: [Mutex<DeniedCalls>; 2],
 }
 
 impl AuditLog {
-    /// Opens the file, if there is to be one. Dropping the guard writes what still waits.
+    /// Opens the file, if one is configured. Dropping the guard flushes the buffered lines.
     ///
     /// # Errors
-    /// If the file can't be written.
+    /// If the file cannot be opened for appending.
     pub fn open(settings: &AuditSettings) -> io::Result<Option<(Self, WorkerGuard)>> {
         let Some(path) = &settings.file else { return Ok(None) };
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
-            io::Error::new(error.kind(), format!("{} can't be written (audit.file): {error}", path.display()))
+            io::Error::new(error.kind(), format!("cannot write {} (audit.file): {error}", path.display()))
         })?;
         let (writer, guard) = NonBlockingBuilder::default()
             .buffered_lines_limit(LINES_MAX)
             .finish(AuditFile { file, is_failing: false });
         metrics::counter!(LOST, "reason" => "write").increment(0);
-        Ok(Some((Self { writer, refused: Default::default() }, guard)))
+        Ok(Some((Self { writer, denied: Default::default() }, guard)))
     }
 
-    /// Writes a call.
     pub fn write(&self, entry: AuditEntry<'_>) {
         self.write_line(entry, None);
     }
 
-    /// Writes a call that was refused, unless there are too many of them.
-    pub fn write_refused(&self, entry: AuditEntry<'_>) {
-        let mut refused =
-            self.refused[usize::from(entry.token.is_some())].lock().unwrap_or_else(PoisonError::into_inner);
-        let is_over = refused.since.is_none_or(|since| since.elapsed().as_secs() > 0);
+    /// Logs a call that failed authentication or authorization, subject to the rate limit.
+    pub fn write_denied(&self, entry: AuditEntry<'_>) {
+        let mut denied =
+            self.denied[usize::from(entry.token.is_some())].lock().unwrap_or_else(PoisonError::into_inner);
+        let is_over = denied.since.is_none_or(|since| since.elapsed().as_secs() > 0);
         if is_over {
-            (refused.since, refused.written) = (Some(Instant::now()), 0);
+            (denied.since, denied.written) = (Some(Instant::now()), 0);
         }
-        if refused.written == REFUSED_MAX {
-            refused.left_out += 1;
+        if denied.written == DENIED_PER_SECOND_MAX {
+            denied.left_out += 1;
             return;
         }
-        refused.written += 1;
-        let left_out = Some(std::mem::take(&mut refused.left_out)).filter(|&count| count > 0);
-        drop(refused);
+        denied.written += 1;
+        let left_out = Some(std::mem::take(&mut denied.left_out)).filter(|&count| count > 0);
+        drop(denied);
         self.write_line(entry, left_out);
     }
 
     fn write_line(&self, entry: AuditEntry<'_>, left_out: Option<u64>) {
         if let Ok(mut line) = serde_json::to_vec(&AuditLine { entry, left_out }) {
             line.push(b'\n');
-            // It takes the line, or drops it.
+            // The writer is lossy, so this never blocks or fails.
             _ = self.writer.clone().write_all(&line);
             metrics::counter!(LOST, "reason" => "slow")
                 .absolute(self.writer.error_counter().dropped_lines() as u64);
@@ -162,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_refusals_is_counted_and_not_written() {
+    async fn denied_calls_are_rate_limited_and_counted() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("audit.log");
         let (log, guard) = AuditLog::open(&AuditSettings { file: Some(file.clone()) }).unwrap().unwrap();
@@ -178,11 +179,11 @@ mod tests {
             outcome: "UNAUTHENTICATED",
         };
         for _ in 0..100 {
-            log.write_refused(entry);
+            log.write_denied(entry);
         }
-        log.write_refused(AuditEntry { token: Some("known"), ..entry });
+        log.write_denied(AuditEntry { token: Some("known"), ..entry });
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
-        log.write_refused(entry);
+        log.write_denied(entry);
         drop((log, guard));
         let text = std::fs::read_to_string(file).unwrap();
         let lines: Vec<serde_json::Value> =

@@ -1,10 +1,9 @@
-//! Logs: what goes to standard error, and in which shape.
+//! Logging to standard error: human-readable on a terminal, and JSON lines otherwise.
 //!
-//! Lines for people on a terminal, one JSON object a line for everything else. Standard output stays free for what a
-//! command prints. A filter that would silently select nothing is an error.
+//! Libraries' warnings about misbehaving clients are suppressed by default, so that one client cannot flood
+//! the log.
 //!
-//! A thread of its own writes them. If nobody reads standard error, lines are dropped, and the server goes on. Warnings of libraries
-//! about clients are left out, or one client could fill the log.
+//! Invariants: logging never blocks. A background thread writes the lines, and drops them if nobody reads.
 
 use std::io::{self, IsTerminal as _};
 
@@ -19,41 +18,39 @@ use tracing_subscriber::{EnvFilter, fmt};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSettings {
-    /// The log level, or directives such as `info,bbq::store=debug`. `debug` and `trace` log every call.
+    /// A level, or directives such as `info,bbq_store=debug`. Default: `info`. `debug` logs every call.
     pub level: String,
-    /// In which shape.
+    /// Default: `auto`.
     pub format: Format,
 }
 
-/// The shape of a log line.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
     /// `human` on a terminal, else `json`.
     #[default]
     Auto,
-    /// For people.
     Human,
-    /// For machines.
     Json,
 }
 
-/// Why there will be no logs.
+/// An error setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LogsError {
     #[error(
-        "log.level is {level:?}: {reason}; use off, error, warn, info, debug or trace, or target=level, joined by \
-         commas"
+        "log.level is {level:?}: {reason}; use off, error, warn, info, debug or trace, or target=level, \
+         joined by commas"
     )]
     Level { level: String, reason: String },
-    #[error("logs are installed already")]
+    #[error("a logger is already installed")]
     Installed,
 }
 
-/// Lines that wait to be written.
+/// The number of lines buffered for the writer thread.
 const LINES_MAX: usize = 10_000;
-/// Libraries that warn of what clients do.
-const OF_CLIENTS: [&str; 4] = ["h2=error", "hyper=error", "quinn_proto=error", "rustls=error"];
+/// Libraries that log a warning when a client misbehaves.
+const NOISY_LIBRARIES: [&str; 4] = ["h2=error", "hyper=error", "quinn_proto=error", "rustls=error"];
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -64,14 +61,14 @@ impl Default for LogSettings {
 }
 
 impl LogSettings {
-    /// Whether these settings can be installed.
+    /// Validates `level`.
     pub fn check(&self) -> Result<(), LogsError> {
         self.filter().map(drop)
     }
 
     fn filter(&self) -> Result<EnvFilter, LogsError> {
         let bad = |reason: String| LogsError::Level { level: self.level.clone(), reason };
-        // A word that is no level would count as the name of a module, and nothing would be logged.
+        // `EnvFilter` would take a misspelled level for a module name, and silently log nothing.
         let is_word = |part: &&str| !part.contains(['=', '[']);
         let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
         let mut words = self.level.split(',').map(str::trim).filter(is_word);
@@ -79,49 +76,53 @@ impl LogSettings {
             return Err(bad(format!("{word:?} is not a level")));
         }
         let filter = EnvFilter::try_new(&self.level).map_err(|error| bad(error.to_string()))?;
-        // For debugging, their warnings matter.
+        // Keep the library warnings when debugging.
         if !matches!(filter.max_level_hint(), Some(LevelFilter::INFO | LevelFilter::WARN)) {
             return Ok(filter);
         }
         let is_named = |directive: &str| self.level.contains(directive.trim_end_matches("error"));
-        let quiet = OF_CLIENTS.iter().filter(|directive| !is_named(directive));
+        let quiet = NOISY_LIBRARIES.iter().filter(|directive| !is_named(directive));
         let quiet = quiet.filter_map(|directive| directive.parse().ok());
         Ok(quiet.fold(filter, EnvFilter::add_directive))
     }
 
-    fn shape(&self) -> LogShape {
+    fn resolved_format(&self) -> ResolvedFormat {
         match self.format {
-            Format::Human => LogShape::Human,
-            Format::Json => LogShape::Json,
-            Format::Auto if io::stderr().is_terminal() => LogShape::Human,
-            Format::Auto => LogShape::Json,
+            Format::Human => ResolvedFormat::Human,
+            Format::Json => ResolvedFormat::Json,
+            Format::Auto if io::stderr().is_terminal() => ResolvedFormat::Human,
+            Format::Auto => ResolvedFormat::Json,
         }
     }
 }
 
 #[derive(Clone, Copy)]
-enum LogShape {
+enum ResolvedFormat {
     Human,
     Json,
 }
 
-/// Sends this process's logs to standard error, until the returned guard is dropped: that writes what still waits.
+/// Installs the global logger. Dropping the guard flushes the buffered lines.
 pub fn install(settings: &LogSettings) -> Result<WorkerGuard, LogsError> {
     let filter = settings.filter()?;
     let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).finish(io::stderr());
-    let subscriber = subscriber(filter, settings.shape(), writer);
+    let subscriber = subscriber(filter, settings.resolved_format(), writer);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogsError::Installed)?;
     Ok(guard)
 }
 
-fn subscriber<W>(filter: EnvFilter, shape: LogShape, writer: W) -> Box<dyn Subscriber + Send + Sync>
+fn subscriber<W>(
+    filter: EnvFilter,
+    resolved_format: ResolvedFormat,
+    writer: W,
+) -> Box<dyn Subscriber + Send + Sync>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let builder = fmt().with_env_filter(filter).with_writer(writer);
-    match shape {
-        LogShape::Human => Box::new(builder.with_ansi(io::stderr().is_terminal()).finish()),
-        LogShape::Json => {
+    match resolved_format {
+        ResolvedFormat::Human => Box::new(builder.with_ansi(io::stderr().is_terminal()).finish()),
+        ResolvedFormat::Json => {
             Box::new(builder.json().flatten_event(true).with_span_list(false).with_ansi(false).finish())
         }
     }
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_is_none_is_an_error() {
+    fn an_invalid_level_is_an_error() {
         for good in ["info", "WARN", "off", "info,bbq::store=debug", "bbq=trace, warn", "[call]=debug"] {
             at_level(good).check().expect(good);
         }
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_can_not_fill_the_log() {
+    fn library_warnings_are_suppressed_unless_requested() {
         let directives = |level: &str| at_level(level).filter().expect(level).to_string();
         assert!(directives("info").contains("h2=error"));
         assert!(!directives("debug").contains("h2"));
@@ -170,10 +171,11 @@ mod tests {
         }
     }
 
-    fn logged(shape: LogShape) -> String {
+    fn logged(resolved_format: ResolvedFormat) -> String {
         let lines = Lines::default();
         let writer = lines.clone();
-        let subscriber = subscriber(at_level("info").filter().unwrap(), shape, move || writer.clone());
+        let subscriber =
+            subscriber(at_level("info").filter().unwrap(), resolved_format, move || writer.clone());
         tracing::subscriber::with_default(subscriber, || {
             tracing::info_span!("call", peer = "192.0.2.1:5").in_scope(|| {
                 tracing::info!(count = 3, "it happened");
@@ -185,8 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_object_a_line() {
-        let text = logged(LogShape::Json);
+    fn the_json_format_has_one_object_per_line() {
+        let text = logged(ResolvedFormat::Json);
         let lines = text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
         let lines = lines.collect::<Vec<_>>();
         assert_eq!(lines.len(), 1, "{text}");
@@ -196,8 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_people_holds_the_same() {
-        let text = logged(LogShape::Human);
+    fn the_human_format_has_the_same_fields() {
+        let text = logged(ResolvedFormat::Human);
         assert_eq!(text.lines().count(), 1, "{text}");
         for part in ["INFO", "it happened", "count=3", "192.0.2.1:5"] {
             assert!(text.contains(part), "{text}");

@@ -1,14 +1,13 @@
-//! Metrics: where everything recorded with the `metrics` crate goes, and how it reads in Prometheus' text format.
+//! The Prometheus recorder for the `metrics` crate. [`super::operations`] serves its output.
 //!
-//! It never listens; [`super::operations`] shows what it holds. A histogram's buckets follow from the end of its name:
-//! `_seconds`, `_bytes` or `_messages`.
+//! A histogram's buckets are chosen by the suffix of its name: `_seconds`, `_bytes` or `_messages`.
 
 use std::time::Duration;
 
 pub use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-/// From a reply out of memory to a call that should have been a stream.
+/// From an in-memory response to the longest long poll.
 const SECONDS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 20.0,
     60.0,
@@ -26,21 +25,21 @@ const BYTES: [f64; 10] = [
     16_777_216.0,
     67_108_864.0,
 ];
-/// From one message to the most in one request.
+/// From one message to the largest batch.
 const MESSAGES: [f64; 9] = [1.0, 2.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1000.0, 10_000.0];
 
-/// Observations wait in memory until they are read or this has passed.
+/// How often buffered samples are folded into their histograms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why there will be no metrics.
+/// An error installing the recorder.
 #[derive(Debug, thiserror::Error)]
-#[error("metrics can't be recorded: {0}")]
+#[error("cannot install the metrics recorder: {0}")]
 pub struct MetricsError(#[from] BuildError);
 
-/// Records this process's metrics from now on. Handles made before this lead nowhere, so it comes first.
+/// Installs the global recorder. Call it first: metric handles created earlier record nothing.
 pub fn install() -> Result<PrometheusHandle, MetricsError> {
     let handle = builder()?.install_recorder()?;
-    metrics::describe_gauge!("bbq_build_info", "Always 1; the labels say what runs");
+    metrics::describe_gauge!("bbq_build_info", "Always 1; the label gives the version");
     metrics::gauge!("bbq_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     Ok(handle)
 }
@@ -52,8 +51,8 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
         .set_buckets_for_metric(Matcher::Suffix("_messages".to_owned()), &MESSAGES)
 }
 
-/// Folds observations into their buckets for as long as it is polled, so that a server that nobody scrapes does not
-/// grow. Never ends; it may be dropped at any time.
+/// Folds samples into their buckets, so that memory stays bounded without scrapes. Never returns. Cancel
+/// safe.
 pub async fn upkeep(handle: PrometheusHandle) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     loop {

@@ -1,7 +1,7 @@
-//! How an operator sees a running server: logs, metrics, traces, health.
+//! Observability: logs, metrics, traces, the audit log and health checks.
 //!
-//! It knows nothing of queues; whoever has something to tell uses `tracing`, `metrics` or the [`operations::Readiness`]
-//! switch.
+//! This module knows nothing about queues. Other code reports through `tracing`, `metrics` and
+//! [`operations::Readiness`].
 
 pub mod audit;
 pub mod logs;

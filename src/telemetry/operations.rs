@@ -1,8 +1,8 @@
 //! The operations listener: `/healthz`, `/readyz` and `/metrics` over plain HTTP.
 //!
-//! Healthy means that the process lives and answers; ready means that it takes calls, and else one word says why not.
-//! Metrics name queues' totals but no message, token or certificate; still, the listener belongs on an address that only
-//! operators reach.
+//! `/healthz` succeeds while the process responds. `/readyz` succeeds while the server accepts calls, and its
+//! body gives the [`Phase`]. There is no authentication, and the metrics include queue names, so only
+//! operators should be able to reach this listener.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,25 +17,25 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// Whether the server takes calls.
+/// The server's life cycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It reads its data.
+    /// Recovering its data.
     Starting,
-    /// It is a node of a cluster, and reaches no leader.
+    /// A cluster member that cannot reach a leader.
     Leaderless,
-    /// It takes calls.
+    /// Accepting calls.
     Ready,
-    /// It finishes what is in flight and takes nothing new.
+    /// Finishing calls in flight and rejecting new ones.
     Draining,
-    /// Its store has failed; it will exit.
+    /// The store has failed, and the process is about to exit.
     Failed,
 }
 
 impl Phase {
-    /// The word that `/readyz` says.
+    /// The body of the `/readyz` response.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Leaderless => "no leader",
@@ -46,18 +46,18 @@ impl Phase {
     }
 }
 
-/// The switch that `/readyz` shows. Clones are the same switch.
+/// The phase that `/readyz` reports. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Readiness(watch::Sender<Phase>);
 
 impl Readiness {
-    /// A switch that says `starting`.
+    /// Starts in [`Phase::Starting`].
     #[must_use]
     pub fn new() -> Self {
         Self(watch::Sender::new(Phase::Starting))
     }
 
-    /// Sets the phase. There is no way back from `Failed`.
+    /// Sets the phase. `Failed` is final.
     pub fn set(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
             let changes = *current != Phase::Failed && *current != phase;
@@ -68,8 +68,8 @@ impl Readiness {
         });
     }
 
-    /// Sets the phase, unless the end has begun.
-    pub fn show(&self, phase: Phase) {
+    /// Sets the phase, unless the server is draining or has failed.
+    pub fn set_unless_stopping(&self, phase: Phase) {
         self.0.send_if_modified(|current| {
             let changes =
                 matches!(current, Phase::Starting | Phase::Leaderless | Phase::Ready) && *current != phase;
@@ -80,16 +80,9 @@ impl Readiness {
         });
     }
 
-    /// The phase now.
     #[must_use]
     pub fn phase(&self) -> Phase {
         *self.0.borrow()
-    }
-
-    /// Follows the phase, for who mirrors it elsewhere, such as in gRPC's health service.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<Phase> {
-        self.0.subscribe()
     }
 }
 
@@ -99,14 +92,13 @@ impl Default for Readiness {
     }
 }
 
-/// Why the listener can't be had.
+/// An error binding the operations listener.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "operations can't listen on {address}: {error}; set operations_listen (BBQ_OPERATIONS_LISTEN, \
-     --operations-listen) to a free address, or to nothing to do without"
+    "cannot listen on {address} for health and metrics: {error}; set operations_listen \
+     (BBQ_OPERATIONS_LISTEN, --operations-listen) to a free address, or to an empty string to disable it"
 )]
 pub struct ListenError {
-    /// Where it should have listened.
     pub address: SocketAddr,
     pub error: io::Error,
 }
@@ -115,8 +107,8 @@ pub struct ListenError {
 #[derive(Clone)]
 pub struct Exported {
     pub recorded: PrometheusHandle,
-    /// More metrics to append, in the same format. They come and go, and a recorder would keep them for ever.
-    pub more: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Renders the per-queue metrics. They bypass the recorder, which would keep deleted queues forever.
+    pub per_queue: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
 /// The listener, bound but not yet served.
@@ -127,7 +119,6 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Takes the address. Cancel safe.
     pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
         let failed = |error| ListenError { address, error };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
@@ -135,13 +126,13 @@ impl Operations {
         Ok(Self { listener, address })
     }
 
-    /// Where it listens; says the port even if 0 was asked for.
+    /// The bound address, with the actual port if 0 was requested.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The listener, for whoever serves [`router`] on it.
+    /// Returns the socket on which to serve [`router`].
     #[must_use]
     pub fn into_listener(self) -> TcpListener {
         self.listener
@@ -163,11 +154,11 @@ async fn ready(State(readiness): State<Readiness>) -> impl IntoResponse {
             StatusCode::SERVICE_UNAVAILABLE
         }
     };
-    (code, format!("{}\n", phase.word()))
+    (code, format!("{}\n", phase.as_str()))
 }
 
 async fn exported(State(metrics): State<Exported>) -> impl IntoResponse {
-    let text = metrics.recorded.render() + &(metrics.more)();
+    let text = metrics.recorded.render() + &(metrics.per_queue)();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
@@ -194,8 +185,8 @@ mod tests {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || metrics::counter!("things_total").increment(3));
         let readiness = Readiness::new();
-        let more = Arc::new(|| "other_things 4\n".to_owned());
-        let exported = Exported { recorded: recorder.handle(), more };
+        let per_queue = Arc::new(|| "other_things 4\n".to_owned());
+        let exported = Exported { recorded: recorder.handle(), per_queue };
         let router = router(readiness.clone(), exported);
 
         assert_eq!(fetch(&router, "/healthz").await, (200, "ok\n".into()));
@@ -218,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_address_is_named_with_the_way_out() {
+    async fn a_bind_error_names_the_address_and_the_setting() {
         let taken = Operations::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let error = Operations::bind(taken.address()).await.unwrap_err().to_string();
         assert!(error.contains(&taken.address().to_string()), "{error}");

@@ -1,10 +1,9 @@
-//! Traces: a span for each call whose caller is traced, sent to a collector over OTLP.
+//! Exports a server span over OTLP for each call with a sampled `traceparent` header.
 //!
-//! A caller says so in the header `traceparent`. Other calls have no span, and neither have those without a valid token, or strangers
-//! could fill the buffer.
+//! Calls that fail authentication get no span, so that anonymous callers cannot fill the buffer.
 //!
-//! Always true: a slow or dead collector holds up nobody. Spans wait in a buffer of a fixed length. What finds no room there, or can't
-//! be sent, is dropped and counted.
+//! Invariants: a slow or unreachable collector never delays a call. The buffer is bounded, and spans that do
+//! not fit or cannot be sent are dropped and counted.
 
 use std::time::{Duration, SystemTime};
 
@@ -29,22 +28,22 @@ use tonic::transport::ClientTlsConfig;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceSettings {
-    /// Where a collector takes OTLP over gRPC, such as `http://localhost:4317`; empty for no traces.
+    /// The collector's OTLP/gRPC URL, such as `http://localhost:4317`. Empty, the default, disables tracing.
     pub otlp_endpoint: String,
-    /// Spans that may wait to be sent, of about 500 bytes each. More are dropped.
+    /// The number of spans buffered for export, about 500 bytes each. Default: 10,000.
     pub buffer_spans: usize,
 }
 
-/// The most spans in one call to the collector.
+/// The maximum number of spans per export request.
 const BATCH: usize = 512;
-/// How long spans are gathered after a call that was not full.
-const GATHERING: Duration = Duration::from_millis(200);
-/// How long a server that ends waits for its last spans to be taken.
-const FAREWELL: Duration = Duration::from_secs(2);
-/// The longest `tracestate` that is kept: what everybody has to pass on, by the W3C.
+/// The pause after a partial batch, which lets more spans accumulate.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+/// How long shutdown waits for the remaining spans to be exported.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest `tracestate` that is kept. W3C Trace Context asks vendors to propagate at least this much.
 const STATE_BYTES_MAX: usize = 512;
-/// How the conventions for calls name errors that are the server's.
-const SERVERS_FAULT: [&str; 6] =
+/// The codes that OpenTelemetry's RPC conventions treat as server errors.
+const SERVER_ERRORS: [&str; 6] =
     ["UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"];
 
 impl Default for TraceSettings {
@@ -61,36 +60,34 @@ impl TraceSettings {
         if endpoint.is_empty() || endpoint.parse().is_ok_and(is_address) {
             return Ok(());
         }
-        Err(format!(
-            "is {endpoint:?}; give the address where a collector takes gRPC, such as http://localhost:4317"
-        ))
+        Err(format!("is {endpoint:?}; use the URL of an OTLP/gRPC collector, such as http://localhost:4317"))
     }
 }
 
-/// Begins spans. Clones fill the same buffer.
+/// Starts call spans. Clones share one export buffer.
 #[derive(Clone, Debug)]
 pub struct Spans {
     buffer: mpsc::Sender<SpanData>,
     dropped: Counter,
 }
 
-/// The span of a call that goes on.
+/// The span of a call in flight.
 #[derive(Debug)]
 pub struct CallSpan {
     caller: SpanContext,
     method: &'static str,
-    begun: SystemTime,
+    start: SystemTime,
     spans: Spans,
 }
 
-/// Sends spans until it is told to finish.
+/// The handle of the export task.
 #[derive(Debug)]
 pub struct Exporter {
     end: CancellationToken,
     task: JoinHandle<()>,
 }
 
-/// Starts to send spans, if the settings say where.
+/// Starts the export task. Returns `None` if no endpoint is configured.
 pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, ExporterBuildError> {
     let endpoint = &settings.otlp_endpoint;
     if endpoint.is_empty() {
@@ -102,7 +99,7 @@ pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, Expo
     }
     let mut collector = builder.build()?;
     collector.set_resource(&resource());
-    metrics::describe_counter!("bbq_spans_dropped_total", "Spans that no collector got");
+    metrics::describe_counter!("bbq_spans_dropped_total", "Spans that could not be exported");
     let dropped = metrics::counter!("bbq_spans_dropped_total");
     let (buffer, waiting) = mpsc::channel(settings.buffer_spans);
     let end = CancellationToken::new();
@@ -121,7 +118,7 @@ fn resource() -> Resource {
 }
 
 impl Spans {
-    /// Begins the span of a call, if its caller is traced.
+    /// Starts a span if the request has a sampled `traceparent`.
     #[must_use]
     pub fn begin(&self, method: &'static str, headers: &HeaderMap) -> Option<CallSpan> {
         if !headers.contains_key("traceparent") {
@@ -129,25 +126,25 @@ impl Spans {
         }
         let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers));
         let caller = context.span().span_context().clone();
-        let begun = now();
-        caller.is_sampled().then(|| CallSpan { caller, method, begun, spans: self.clone() })
+        let start = now();
+        caller.is_sampled().then(|| CallSpan { caller, method, start, spans: self.clone() })
     }
 }
 
 impl CallSpan {
-    /// The call has ended with this code of gRPC.
+    /// Ends the span. `code` is the name of the gRPC status code.
     pub fn end(self, code: &'static str) {
         if code == "UNAUTHENTICATED" {
             return;
         }
-        let Self { caller, method, begun, spans } = self;
+        let Self { caller, method, start, spans } = self;
         let method = method.trim_start_matches('/');
         let mut attributes = vec![
             KeyValue::new("rpc.system.name", "grpc"),
             KeyValue::new("rpc.method", method),
             KeyValue::new("rpc.response.status_code", code),
         ];
-        let failed = SERVERS_FAULT.contains(&code);
+        let failed = SERVER_ERRORS.contains(&code);
         if failed {
             attributes.push(KeyValue::new("error.type", code));
         }
@@ -159,7 +156,7 @@ impl CallSpan {
             parent_span_is_remote: true,
             span_kind: SpanKind::Server,
             name: method.into(),
-            start_time: begun,
+            start_time: start,
             end_time: now(),
             attributes,
             dropped_attributes_count: 0,
@@ -194,21 +191,21 @@ impl Extractor for Headers<'_> {
 }
 
 impl Exporter {
-    /// Sends what still waits, but not for long.
+    /// Flushes the buffered spans, waiting at most [`FLUSH_TIMEOUT`].
     pub async fn finish(self) {
         self.end.cancel();
-        let _ = tokio::time::timeout(FAREWELL, self.task).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
     }
 }
 
-/// Sends spans, many to a call: while one is under way, the next ones gather.
+/// The export task. The next batch accumulates while one is being sent.
 async fn send(
     mut waiting: mpsc::Receiver<SpanData>,
     collector: SpanExporter,
     dropped: Counter,
     end: CancellationToken,
 ) {
-    let mut is_reached = true;
+    let mut is_healthy = true;
     loop {
         let mut batch = Vec::new();
         if end.run_until_cancelled(waiting.recv_many(&mut batch, BATCH)).await.is_none() {
@@ -222,15 +219,15 @@ async fn send(
         let sent = collector.export(batch).await;
         if let Err(error) = &sent {
             dropped.increment(count as u64);
-            if is_reached {
-                tracing::warn!(%error, "spans are dropped: the collector does not take them (tracing.otlp_endpoint)");
+            if is_healthy {
+                tracing::warn!(%error, "cannot export spans (tracing.otlp_endpoint); dropping them");
             }
-        } else if !is_reached {
-            tracing::info!("the collector takes spans again");
+        } else if !is_healthy {
+            tracing::info!("exporting spans succeeded again");
         }
-        is_reached = sent.is_ok();
+        is_healthy = sent.is_ok();
         if count < BATCH {
-            end.run_until_cancelled(tokio::time::sleep(GATHERING)).await;
+            end.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
         }
     }
 }
@@ -244,8 +241,8 @@ mod tests {
     const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
     const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331";
 
-    fn spans(room: usize) -> (Spans, mpsc::Receiver<SpanData>) {
-        let (buffer, waiting) = mpsc::channel(room);
+    fn spans(capacity: usize) -> (Spans, mpsc::Receiver<SpanData>) {
+        let (buffer, waiting) = mpsc::channel(capacity);
         (Spans { buffer, dropped: metrics::counter!("bbq_spans_dropped_total") }, waiting)
     }
 
@@ -260,7 +257,7 @@ mod tests {
         for headers in [HeaderMap::new(), headers("nonsense"), headers(&format!("{TRACE}-00"))] {
             assert!(spans.begin(PUBLISH, &headers).is_none(), "{headers:?}");
         }
-        // A stranger.
+        // Unauthenticated calls get no span.
         spans.begin(PUBLISH, &traced).unwrap().end("UNAUTHENTICATED");
         for (code, status) in
             [("OK", Status::Unset), ("NOT_FOUND", Status::Unset), ("UNAVAILABLE", Status::error(""))]
@@ -277,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_dropped_and_counted() {
+    fn spans_beyond_the_buffer_are_dropped_and_counted() {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             let (spans, _waiting) = spans(2);
@@ -290,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_none_is_named() {
+    fn an_invalid_endpoint_is_named_in_the_error() {
         let at =
             |endpoint: &str| TraceSettings { otlp_endpoint: endpoint.to_owned(), ..TraceSettings::default() };
         for good in ["", "http://localhost:4317", "https://collector.example.com"] {

@@ -1,4 +1,8 @@
-//! One call: from JSON over HTTP to gRPC, and its answer back.
+//! Translates one call between the Connect protocol with JSON (<https://connectrpc.com/docs/protocol>) and
+//! gRPC.
+//!
+//! Unary and server-streaming calls are supported. Only the `authorization` and `user-agent` headers and the
+//! timeout are forwarded.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,18 +20,18 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
 
-use super::answer::WebResponse;
-use super::envelope::{Envelopes, end};
-use super::error::{self, shown};
-use super::schema::{self, Schema};
-use super::upload::{Wrapping, Wrong, upload};
-use crate::service::status::{Invalid, leader_lost, no_method};
+use super::response::{Envelopes, WebResponse, end, error_json, error_response};
+use super::schema;
+use super::schema::Schema;
+use super::upload::{ErrorSlot, Framing, upload};
+use crate::reason::Reason;
+use crate::service::status::{InvalidField, leader_lost};
 
 const UNARY: &str = "application/json";
 const STREAM: &str = "application/connect+json";
 const TIMEOUT: &str = "connect-timeout-ms";
 
-/// Translates calls.
+/// The state shared by all translated calls.
 pub(super) struct Translator {
     pub(super) schema: Schema,
     envelopes: Envelopes,
@@ -35,46 +39,46 @@ pub(super) struct Translator {
 }
 
 impl Translator {
-    /// For requests of at most so many bytes.
+    /// `request_bytes` limits the size of a JSON request.
     pub(super) fn new(request_bytes: usize) -> Result<Self, DescriptorError> {
         Ok(Self { schema: Schema::new()?, envelopes: Envelopes::default(), request_bytes })
     }
 
-    /// Hands a call on, and its answer back.
-    pub(super) async fn answer<S>(self: &Arc<Self>, calls: S, request: Request<Body>) -> Response<Body>
+    /// Translates `request`, sends it to `calls`, and translates the response.
+    pub(super) async fn handle<S>(self: &Arc<Self>, calls: S, request: Request<Body>) -> Response<Body>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
         let Some(method) = self.schema.method(request.uri().path()) else {
             let message = format!("there is no method {:?}", request.uri().path());
-            return error::response(&no_method(message), &self.schema);
+            return error_response(&Reason::MethodNotFound.status(message), &self.schema);
         };
         if method.is_client_streaming() {
-            let message = format!("{} takes a stream, which browsers can't send", method.full_name());
-            return error::response(&no_method(message), &self.schema);
+            let message = format!("{} is client-streaming, which is not supported", method.full_name());
+            return error_response(&Reason::MethodNotFound.status(message), &self.schema);
         }
-        let (wrapping, expected) = match method.is_server_streaming() {
-            true => (Wrapping::Envelope, STREAM),
-            false => (Wrapping::None, UNARY),
+        let (framing, expected) = match method.is_server_streaming() {
+            true => (Framing::Envelope, STREAM),
+            false => (Framing::None, UNARY),
         };
         if !is_type(request.headers(), expected) {
-            return other_type(expected);
+            return unsupported_media_type(expected);
         }
-        let wrong = Wrong::default();
-        let answer = match translated(request, (wrapping, &method), self.request_bytes, &wrong) {
+        let error_slot = ErrorSlot::default();
+        let reply = match translated(request, (framing, &method), self.request_bytes, &error_slot) {
             Ok(request) => {
                 let response = calls.oneshot(request).await.unwrap_or_else(|never| match never {});
-                // Another node only hears that the request broke off.
-                WebResponse::new(response).map_err(|status| wrong.get().cloned().unwrap_or(status))
+                // Prefer the local error, because a leader only sees an aborted upload.
+                WebResponse::new(response).map_err(|status| error_slot.get().cloned().unwrap_or(status))
             }
             Err(status) => Err(status),
         };
-        let mut response = match wrapping {
-            Wrapping::None => match whole(answer, method.output()).await {
+        let mut response = match framing {
+            Framing::None => match unary_json(reply, method.output()).await {
                 Ok(json) => Response::new(Body::new(Full::new(Bytes::from(json)))),
-                Err(status) => error::response(&status, &self.schema),
+                Err(status) => error_response(&status, &self.schema),
             },
-            Wrapping::Envelope => Response::new(stream(answer, method.output(), Arc::clone(self))),
+            Framing::Envelope => Response::new(stream(reply, method.output(), Arc::clone(self))),
         };
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(expected));
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -82,25 +86,25 @@ impl Translator {
     }
 }
 
-/// Other sites' pages can't send these types without asking first, and they are never allowed to.
+/// These content types require a CORS preflight, which is never granted, so other sites cannot send them.
 fn is_type(headers: &HeaderMap, expected: &str) -> bool {
     let given = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     given.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(expected)
 }
 
-fn other_type(expected: &'static str) -> Response<Body> {
+fn unsupported_media_type(expected: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     response.headers_mut().insert("accept-post", HeaderValue::from_static(expected));
     response
 }
 
-/// The call as a client would send it over HTTP/2, with what the transport knows of the caller.
+/// Builds the gRPC request, keeping the transport's extensions.
 fn translated(
     request: Request<Body>,
-    (wrapping, method): (Wrapping, &MethodDescriptor),
+    (framing, method): (Framing, &MethodDescriptor),
     limit: usize,
-    wrong: &Wrong,
+    error_slot: &ErrorSlot,
 ) -> Result<Request<Body>, Status> {
     let (mut head, body) = request.into_parts();
     let mut headers = HeaderMap::new();
@@ -116,47 +120,50 @@ fn translated(
     }
     head.headers = headers;
     head.version = Version::HTTP_2;
-    Ok(Request::from_parts(head, upload(body, (wrapping, method.input()), limit, Arc::clone(wrong))))
+    Ok(Request::from_parts(head, upload(body, (framing, method.input()), limit, Arc::clone(error_slot))))
 }
 
-/// A deadline in gRPC's words, which have 8 digits at most.
+/// Converts `connect-timeout-ms` to `grpc-timeout`, which allows at most 8 digits.
 fn timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
     let digits = value.to_str().ok().filter(|digits| digits.len() <= 10);
     let ms = digits.and_then(|digits| digits.parse::<u64>().ok());
     let text = ms.map(|ms| if ms < 100_000_000 { format!("{ms}m") } else { format!("{}S", ms / 1000) });
     text.and_then(|text| HeaderValue::try_from(text).ok()).ok_or_else(|| {
-        let problem = format!("{value:?} is not a number of milliseconds, 10 digits at most");
-        Invalid { field: TIMEOUT.to_owned(), problem, over_limit: false }.into()
+        let problem = format!("must be a number of milliseconds with at most 10 digits, got {value:?}");
+        InvalidField::new(TIMEOUT, problem).into()
     })
 }
 
-/// The JSON of an answer that is one message.
-async fn whole(answer: Result<WebResponse, Status>, message: MessageDescriptor) -> Result<Vec<u8>, Status> {
-    let mut answer = answer?;
-    let first = answer.next().await?;
+/// Reads a unary response and converts it to JSON.
+async fn unary_json(
+    reply: Result<WebResponse, Status>,
+    message: MessageDescriptor,
+) -> Result<Vec<u8>, Status> {
+    let mut reply = reply?;
+    let first = reply.next().await?;
     let json = first.and_then(|first| schema::json(message, &first, 0)).ok_or_else(unreadable)?;
-    // How the call ended comes behind the message.
-    answer.next().await?;
+    // The status follows the message and can still be an error.
+    reply.next().await?;
     Ok(json)
 }
 
 fn unreadable() -> Status {
-    leader_lost("the answer can't be read: another version of the server may have given it".to_owned())
+    leader_lost("cannot decode the response; the leader may run a different version".to_owned())
 }
 
-/// The messages of a stream as they come, each in an envelope, and one that says how it ended.
+/// Converts a streaming response to one envelope per message, followed by the end-of-stream envelope.
 fn stream(
-    answer: Result<WebResponse, Status>,
+    reply: Result<WebResponse, Status>,
     message: MessageDescriptor,
     translator: Arc<Translator>,
 ) -> Body {
-    let envelopes = unfold(Some(answer), move |answer| {
+    let envelopes = unfold(Some(reply), move |reply| {
         let (message, translator) = (message.clone(), Arc::clone(&translator));
         async move {
-            let (envelope, rest) = match next(answer?, &message, &translator.envelopes).await {
-                Ok(Some((envelope, answer))) => (envelope, Some(Ok(answer))),
+            let (envelope, rest) = match next(reply?, &message, &translator.envelopes).await {
+                Ok(Some((envelope, reply))) => (envelope, Some(Ok(reply))),
                 Ok(None) => (end(&json!({})), None),
-                Err(status) => (end(&json!({ "error": shown(&status, &translator.schema) })), None),
+                Err(status) => (end(&json!({ "error": error_json(&status, &translator.schema) })), None),
             };
             Some((Ok::<_, Infallible>(Frame::data(envelope)), rest))
         }
@@ -164,14 +171,14 @@ fn stream(
     Body::new(StreamBody::new(envelopes))
 }
 
-/// The next message of an answer, and what is left of it; none if it has ended.
+/// Returns the next envelope and the rest of the response, or `None` at the end.
 async fn next(
-    answer: Result<WebResponse, Status>,
+    reply: Result<WebResponse, Status>,
     message: &MessageDescriptor,
     envelopes: &Envelopes,
 ) -> Result<Option<(Bytes, WebResponse)>, Status> {
-    let mut answer = answer?;
-    let Some(bytes) = answer.next().await? else { return Ok(None) };
+    let mut reply = reply?;
+    let Some(bytes) = reply.next().await? else { return Ok(None) };
     let envelope = envelopes.of(message, bytes).ok_or_else(unreadable)?;
-    Ok(Some((envelope, answer)))
+    Ok(Some((envelope, reply)))
 }

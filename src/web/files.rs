@@ -1,4 +1,6 @@
-//! The page's files, from `web/`. They are in the binary; a debug build reads them anew each time.
+//! Serves the static files in `web/`.
+//!
+//! A release build embeds them in the binary. A debug build reads them from disk on each request.
 
 use std::fmt::Write as _;
 
@@ -13,8 +15,8 @@ use tonic::body::Body;
 #[folder = "web/"]
 struct Files;
 
-/// The file that is asked for. Browsers ask each time whether theirs is still the newest.
-pub(super) fn answer<B>(request: &Request<B>) -> Response<Body> {
+/// Serves the requested file. Browsers revalidate it on every load with its ETag.
+pub(super) fn serve<B>(request: &Request<B>) -> Response<Body> {
     let name = match request.uri().path() {
         "/" => "index.html",
         path => path.trim_start_matches('/'),
@@ -37,7 +39,7 @@ pub(super) fn answer<B>(request: &Request<B>) -> Response<Body> {
 fn tag(file: &EmbeddedFile) -> HeaderValue {
     let mut tag = String::from("\"");
     for byte in file.metadata.sha256_hash() {
-        // A string takes everything.
+        // Writing to a `String` cannot fail.
         let _ = write!(tag, "{byte:02x}");
     }
     tag.push('"');

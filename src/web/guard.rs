@@ -1,16 +1,17 @@
-//! Admits only browser requests that name this server and come from its own page.
+//! Checks the `Host` and `Origin` headers against DNS rebinding and cross-site requests.
 //!
-//! Another site can point its name to this machine (DNS rebinding). Its page could then read the answers.
-//! On loopback, the host name that the browser asked for reveals this. Elsewhere the certificate does.
+//! In a rebinding attack, another site points its own name at this machine so that its page can read the
+//! responses. On loopback there is no TLS, so the host name is checked. Elsewhere the certificate covers
+//! this.
 
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Method, Request, Uri};
 use tonic::Status;
 
-use crate::service::status::foreign_page;
+use crate::reason::Reason;
 
-/// The names under which browsers may ask.
+/// The host names and origins that the web listener accepts.
 #[derive(Clone, Debug)]
 pub struct Guard {
     on_loopback: bool,
@@ -18,22 +19,22 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Lets in who asks for one of `names`, besides the usual ones of a listener on loopback or elsewhere.
+    /// Accepts `names` in addition to the loopback names, and to the request's own host as an origin.
     #[must_use]
     pub fn new(on_loopback: bool, names: Vec<String>) -> Self {
         Self { on_loopback, names }
     }
 
-    /// Whether this request may be answered.
+    /// Fails with `ORIGIN_NOT_ALLOWED` for an unknown host, or a POST from another origin.
     pub(super) fn admit<B>(&self, request: &Request<B>) -> Result<(), Status> {
-        let asked = request.uri().authority().cloned().or_else(|| authority(request.headers(), &HOST));
-        let Some(asked) = asked else {
-            return Err(foreign_page("the request names no host; send the header `host`".to_owned()));
+        let host_header = request.uri().authority().cloned().or_else(|| authority(request.headers(), &HOST));
+        let Some(host_header) = host_header else {
+            return Err(Reason::OriginNotAllowed.status("the request has no `host` header"));
         };
-        if self.on_loopback && !is_loopback(asked.host()) && !self.knows(asked.host()) {
-            return Err(foreign_page(format!(
-                "this server does not go by the name {:?}; ask for localhost, or add the name to tls.names",
-                asked.host()
+        if self.on_loopback && !is_loopback(host_header.host()) && !self.knows(host_header.host()) {
+            return Err(Reason::OriginNotAllowed.status(format!(
+                "the host name {:?} is not allowed; use localhost, or add the name to tls.names",
+                host_header.host()
             )));
         }
         let Some(origin) = request.headers().get(ORIGIN).filter(|_| *request.method() == Method::POST) else {
@@ -41,11 +42,11 @@ impl Guard {
         };
         let from = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
         let from = from.as_ref().and_then(Uri::authority);
-        if from.is_some_and(|from| *from == asked || self.knows(from.host())) {
+        if from.is_some_and(|from| *from == host_header || self.knows(from.host())) {
             return Ok(());
         }
-        Err(foreign_page(format!(
-            "a page of {origin:?} may not call this server; open the server's own page, or add that name to tls.names"
+        Err(Reason::OriginNotAllowed.status(format!(
+            "the origin {origin:?} is not allowed; use the server's own page, or add its name to tls.names"
         )))
     }
 
@@ -63,7 +64,7 @@ fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
-/// A host without the brackets of IPv6.
+/// Strips the brackets from an IPv6 host.
 fn bare(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
@@ -89,7 +90,7 @@ mod tests {
         for host in ["evil.example:6791", "localhost.evil.example", "10.0.0.1", ""] {
             assert!(!admits(&guard, host, None), "{host}");
         }
-        assert!(admits(&Guard::new(false, Vec::new()), "10.0.0.1:6791", None), "its certificate tells");
+        assert!(admits(&Guard::new(false, Vec::new()), "10.0.0.1:6791", None), "TLS verifies the name");
     }
 
     #[test]
@@ -97,10 +98,7 @@ mod tests {
         let guard = Guard::new(true, vec!["queue.example".to_owned()]);
         let host = "localhost:6791";
         assert!(admits(&guard, host, Some("http://localhost:6791")));
-        assert!(
-            admits(&guard, host, Some("https://queue.example")),
-            "a proxy may name this machine its own way"
-        );
+        assert!(admits(&guard, host, Some("https://queue.example")), "a proxy may rewrite the host");
         for origin in ["http://evil.example", "http://localhost:8080", "null", ""] {
             assert!(!admits(&guard, host, Some(origin)), "{origin}");
         }

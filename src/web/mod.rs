@@ -1,17 +1,15 @@
-//! Serves browsers: the page, and every call of the API as JSON, in the Connect protocol.
+//! The web listener: the static page, and every RPC as JSON over the Connect protocol.
 //!
-//! It translates calls and hands them on. It never knows who may call, or what a call does.
+//! It only translates. Authentication and the RPCs themselves are handled by the regular gRPC stack.
 //!
-//! Always true:
-//! - no other site's page reads or asks anything here;
-//! - a call that is dropped here is dropped further in, too.
+//! Invariants:
+//! - A page from another origin can neither call the API nor read its responses.
+//! - Cancelling a web request cancels the gRPC call behind it.
 
-mod answer;
 mod call;
-mod envelope;
-mod error;
 mod files;
 mod guard;
+mod response;
 mod schema;
 mod upload;
 
@@ -26,14 +24,16 @@ use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use http::{HeaderValue, Method, Request, Response, StatusCode};
+use response::error_response;
 use tonic::body::Body;
 use tower_service::Service;
 
-/// The page loads nothing from elsewhere, runs no inline script, and is never a part of another page.
+/// Security headers: no external resources, no inline scripts and no framing.
 const HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,
-        "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; \
+         frame-ancestors 'none'",
     ),
     (X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (REFERRER_POLICY, "no-referrer"),
@@ -42,7 +42,7 @@ const HEADERS: [(HeaderName, &str); 6] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// Answers browsers. Clones are the same one.
+/// The HTTP service of the web listener.
 #[derive(Clone)]
 pub struct Web<S> {
     calls: S,
@@ -55,10 +55,10 @@ struct WebContext {
 }
 
 impl<S> Web<S> {
-    /// Hands calls on to `calls`, with requests of at most `request_bytes`, if `guard` lets them in.
+    /// Forwards the requests that `guard` admits to `calls`. `request_bytes` limits the size of a request.
     ///
     /// # Errors
-    /// If the API's own description can't be read.
+    /// If the built-in protobuf descriptors cannot be decoded.
     pub fn new(calls: S, guard: Guard, request_bytes: usize) -> Result<Self, prost_reflect::DescriptorError> {
         let translator = Arc::new(Translator::new(request_bytes)?);
         Ok(Self { calls, shared: Arc::new(WebContext { guard, translator }) })
@@ -81,7 +81,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let Self { calls, shared } = self.clone();
         Box::pin(async move {
-            let mut response = shared.answer(calls, request).await;
+            let mut response = shared.handle(calls, request).await;
             for (name, value) in HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
@@ -91,16 +91,16 @@ where
 }
 
 impl WebContext {
-    async fn answer<S>(&self, calls: S, request: Request<Body>) -> Response<Body>
+    async fn handle<S>(&self, calls: S, request: Request<Body>) -> Response<Body>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
-        if let Err(refusal) = self.guard.admit(&request) {
-            return error::response(&refusal, &self.translator.schema);
+        if let Err(status) = self.guard.admit(&request) {
+            return error_response(&status, &self.translator.schema);
         }
         match *request.method() {
-            Method::GET | Method::HEAD => files::answer(&request),
-            Method::POST => self.translator.answer(calls, request).await,
+            Method::GET | Method::HEAD => files::serve(&request),
+            Method::POST => self.translator.handle(calls, request).await,
             _ => {
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;

@@ -1,4 +1,4 @@
-//! The API's own description, and with it JSON from protobuf and back, whatever the message is.
+//! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
@@ -9,10 +9,10 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::service::proto;
-use crate::service::status::Invalid;
+use crate::service::status::InvalidField;
 
 /// The size of gRPC's message prefix: the compression flag and the length.
-pub(super) const HEAD: usize = 5;
+pub(super) const PREFIX_LEN: usize = 5;
 
 /// The descriptors of the services and of the error details.
 pub(super) struct Schema {
@@ -31,42 +31,44 @@ impl Schema {
         })
     }
 
-    /// The method of a path such as `/bbq.v1.AdminService/ListQueues`.
+    /// Looks up a path such as `/bbq.v1.AdminService/ListQueues`.
     pub(super) fn method(&self, path: &str) -> Option<MethodDescriptor> {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;
         let service = self.services.iter().find_map(|pool| pool.get_service_by_name(service))?;
         service.methods().find(|known| known.name() == method)
     }
 
-    /// A detail of an error as JSON, if its type is known.
+    /// Converts an error detail to JSON, if its type is known.
     pub(super) fn detail(&self, name: &str, bytes: &[u8]) -> Option<Value> {
         let message = DynamicMessage::decode(self.details.get_message_by_name(name)?, bytes).ok()?;
         serde_json::to_value(&message).ok()
     }
 }
 
-/// A request as gRPC frames it, from its JSON.
+/// Converts a JSON request to a length-prefixed gRPC message.
 pub(super) fn framed(message: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let name = message.full_name().to_owned();
-    let wrong = |error: serde_json::Error| {
-        let problem = format!("it is not the JSON of {name}: {error}");
-        Status::from(Invalid { field: "request".to_owned(), problem, over_limit: false })
+    let invalid = |error: serde_json::Error| {
+        let problem = format!("not valid JSON for {name}: {error}");
+        Status::from(InvalidField::new("request", problem))
     };
     let mut json = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize(message, &mut json).map_err(wrong)?;
-    json.end().map_err(wrong)?;
+    let message = DynamicMessage::deserialize(message, &mut json).map_err(invalid)?;
+    json.end().map_err(invalid)?;
     let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(HEAD + length);
+    let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
     framed.put_u8(0);
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     framed.put_slice(&message.encode_to_vec());
     Ok(framed.freeze())
 }
 
-/// An answer as JSON behind `head` bytes of zero. None if it is not what the description says, which only another version's may be.
-pub(super) fn json(message: MessageDescriptor, bytes: &[u8], head: usize) -> Option<Vec<u8>> {
+/// Converts a response to JSON, after `prefix_len` zero bytes that the caller fills in.
+///
+/// Returns `None` if it does not match the descriptor, which can happen if the leader runs another version.
+pub(super) fn json(message: MessageDescriptor, bytes: &[u8], prefix_len: usize) -> Option<Vec<u8>> {
     let message = DynamicMessage::decode(message, bytes).ok()?;
-    let mut json = vec![0; head];
+    let mut json = vec![0; prefix_len];
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &SerializeOptions::new())
         .ok()?;

@@ -1,6 +1,7 @@
-//! A request on its way in: JSON until its end, then one message as gRPC frames it.
+//! Converts a JSON request body to a gRPC request body.
 //!
-//! It is read only when whoever answers the call asks for it. So nobody fills memory who may not call.
+//! Invariants: the JSON is read lazily, when the service polls the body, so a caller that fails
+//! authentication cannot make the server buffer it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,26 +14,26 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::schema::{HEAD, framed};
-use crate::service::status::{Invalid, oversize, too_many_parts};
+use super::schema::{PREFIX_LEN, framed};
+use crate::service::status::{InvalidField, oversize, too_many_fields};
 
-/// The most values in a request. An empty object is 3 bytes of JSON, and over 100 in memory.
+/// The maximum number of JSON values in a request. An empty object takes 3 bytes, but over 100 in memory.
 const VALUES_MAX: usize = 100_000;
-/// A larger request takes long enough to hold up others, the cluster's heartbeats among them.
+/// Converting a larger request on the async runtime would delay other tasks, including Raft heartbeats.
 const SMALL_MAX: usize = 16 << 10;
 
-/// Large requests are translated one at a time, on another thread.
-static TURN: Semaphore = Semaphore::const_new(1);
+/// Large requests are converted one at a time, on the blocking thread pool.
+static CONVERSION: Semaphore = Semaphore::const_new(1);
 
-/// The request's error, once it is known. Another node only sees that the upload broke off.
-pub(super) type Wrong = Arc<OnceLock<Status>>;
+/// Records a conversion error, because a leader that the call is forwarded to only sees an aborted upload.
+pub(super) type ErrorSlot = Arc<OnceLock<Status>>;
 
-/// How the JSON comes.
+/// How the JSON is framed in the request body.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wrapping {
-    /// As it is.
+pub(super) enum Framing {
+    /// Plain JSON, for unary calls.
     None,
-    /// Behind a byte of flags and its length.
+    /// One Connect envelope, for streaming calls.
     Envelope,
 }
 
@@ -40,31 +41,31 @@ struct UploadReader {
     body: Body,
     read: BytesMut,
     limit: usize,
-    wrapping: Wrapping,
+    framing: Framing,
     message: MessageDescriptor,
 }
 
-/// The request as it goes on.
+/// Wraps `body` so that it yields one gRPC message.
 pub(super) fn upload(
     body: Body,
-    (wrapping, message): (Wrapping, MessageDescriptor),
+    (framing, message): (Framing, MessageDescriptor),
     limit: usize,
-    wrong: Wrong,
+    error_slot: ErrorSlot,
 ) -> Body {
-    let reading = UploadReader { body, read: BytesMut::new(), limit, wrapping, message };
+    let reading = UploadReader { body, read: BytesMut::new(), limit, framing, message };
     let frames = try_unfold(Some(reading), move |reading| {
-        let wrong = Arc::clone(&wrong);
+        let error_slot = Arc::clone(&error_slot);
         async move {
             let Some(reading) = reading else { return Ok(None) };
             let next = reading.next().await;
-            next.map(Some).inspect_err(|status| _ = wrong.set(status.clone()))
+            next.map(Some).inspect_err(|status| _ = error_slot.set(status.clone()))
         }
     });
     Body::new(StreamBody::new(frames))
 }
 
 impl UploadReader {
-    /// An empty frame for each part that comes, which shows that something does. The last one has the message.
+    /// Yields an empty frame per chunk, which resets the upload idle timer, and finally the whole message.
     async fn next(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
         let Some(frame) = self.body.frame().await else {
             return Ok((Frame::data(self.finish().await?), None));
@@ -82,27 +83,27 @@ impl UploadReader {
         if self.read.len() <= SMALL_MAX {
             return self.message();
         }
-        let turn = TURN.acquire().await;
+        let permit = CONVERSION.acquire().await;
         let translated = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             self.message()
         });
         translated.await.unwrap_or_else(|error| Err(Status::from_error(error.into())))
     }
 
     fn message(&self) -> Result<Bytes, Status> {
-        let json = match self.wrapping {
-            Wrapping::None => &self.read[..],
-            Wrapping::Envelope => unwrap(&self.read)?,
+        let json = match self.framing {
+            Framing::None => &self.read[..],
+            Framing::Envelope => unwrap(&self.read)?,
         };
         if values(json) > VALUES_MAX {
-            return Err(too_many_parts(VALUES_MAX));
+            return Err(too_many_fields(VALUES_MAX));
         }
         framed(self.message.clone(), json)
     }
 }
 
-/// About how many values there are: the commas and opening brackets outside of strings.
+/// Estimates the number of values by counting commas and opening brackets outside strings.
 fn values(json: &[u8]) -> usize {
     let (mut count, mut is_string, mut bytes) = (0, false, json.iter());
     while let Some(byte) = bytes.next() {
@@ -116,19 +117,17 @@ fn values(json: &[u8]) -> usize {
     count
 }
 
-/// The JSON of the one envelope that a request is.
+/// Extracts the JSON from a body that must consist of exactly one envelope.
 fn unwrap(read: &[u8]) -> Result<&[u8], Status> {
-    let wrong = |problem: &str| {
-        Err(Invalid { field: "request".to_owned(), problem: problem.to_owned(), over_limit: false }.into())
-    };
-    let Some((&[flags, ref length @ ..], json)) = read.split_first_chunk::<HEAD>() else {
-        return wrong("it must be an envelope: a byte of flags, 4 bytes of length, JSON");
+    let error_slot = |problem: &str| Err(InvalidField::new("request", problem).into());
+    let Some((&[flags, ref length @ ..], json)) = read.split_first_chunk::<PREFIX_LEN>() else {
+        return error_slot("must be an envelope: a byte of flags, 4 bytes of length, JSON");
     };
     if flags != 0 {
-        return wrong("the flags of its envelope must be 0: it can't be compressed");
+        return error_slot("the envelope flags must be 0; compression is not supported");
     }
     if usize::try_from(u32::from_be_bytes(*length)) != Ok(json.len()) {
-        return wrong("it must be one envelope, as long as that says");
+        return error_slot("must be exactly one envelope of the declared length");
     }
     Ok(json)
 }

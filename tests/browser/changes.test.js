@@ -9,7 +9,7 @@ test("a queue and each of its messages explain why they are not delivered", asyn
   await createQueue("explained");
   await publish("explained", "now", { body: "later", delay: "3600s" });
   await open("/queues/explained", async (page) => {
-    await page.getByText("Nobody consumes from queue explained.").waitFor();
+    await page.getByText("Queue explained has no consumers.").waitFor();
     await button(page, "2").click();
     await page
       .getByRole("region", { name: "Message" })

@@ -1,10 +1,13 @@
-//! A server that refuses every Publish with the row of the error table in `docs/protocol.md` that the queue's name asks for.
+//! A server that fails every Publish with the error reason that the queue name selects.
+//!
+//! The clients' `errors` scenario uses it to check that each reason reaches the application unchanged.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq::reason::{Reason, code_name};
 use bbq::service::proto::publish_request::Target;
 use bbq::service::proto::queue_service_server::{QueueService, QueueServiceServer};
 use bbq::service::proto::{
@@ -24,8 +27,6 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
-
-use super::root;
 
 /// What a row with RetryInfo asks to wait: longer than the deadline of the calls, so that none is tried again.
 const RETRY: Duration = Duration::from_secs(30);
@@ -121,37 +122,25 @@ fn by_queue() -> HashMap<String, Row> {
     rows().into_iter().map(|row| (row.queue(), row)).collect()
 }
 
-/// The rows of the table. One that can't be read is an error, so that none is lost.
+/// One row per reason, plus the two codes that the gRPC layer sends without a reason.
 fn rows() -> Vec<Row> {
-    let page = std::fs::read_to_string(root().join("docs/protocol.md")).expect("the page is there");
-    let (_, table) =
-        page.split_once("| code | reason | when | details |\n|---|---|---|---|\n").expect("the table");
-    let mut last = String::new();
-    let row = |line: &str| {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [_, code, reason, _, details, _] = cells[..] else { panic!("not a row: {line}") };
-        if !code.is_empty() {
-            code.clone_into(&mut last);
-        }
-        let reason = match reason.split('`').nth(1) {
-            Some(word) => Some(word.to_owned()),
-            None if reason == "none" => None,
-            None => panic!("no reason: {line}"),
-        };
-        let retry = details.contains("RetryInfo").then_some(RETRY);
-        Row { code: code_of(&last), code_name: last.clone(), reason, retry }
+    let row = |code, reason: Option<&str>, has_retry_info: bool| Row {
+        code,
+        code_name: code_name(code).to_owned(),
+        reason: reason.map(str::to_owned),
+        retry: has_retry_info.then_some(RETRY),
     };
-    let rows: Vec<Row> = table.lines().take_while(|line| line.starts_with('|')).map(row).collect();
+    // Clients retry UNAVAILABLE until their deadline unless RetryInfo asks for a longer wait, so every such
+    // row gets one. The real server omits it only when it ends a stream.
+    let specs = Reason::ALL.iter().map(|reason| reason.spec());
+    let rows = specs.map(|spec| {
+        row(spec.code, Some(spec.name), spec.retry_ms.is_some() || spec.code == Code::Unavailable)
+    });
+    let rows: Vec<Row> =
+        rows.chain([Code::Unimplemented, Code::Internal].map(|code| row(code, None, false))).collect();
     let codes: std::collections::BTreeSet<&str> = rows.iter().map(|row| row.code_name.as_str()).collect();
-    assert_eq!(codes.len(), 12, "scenarios.md says how many codes the table has: {codes:?}");
+    assert_eq!(codes.len(), 12, "update the number of codes in scenarios.md: {codes:?}");
     rows
-}
-
-fn code_of(name: &str) -> Code {
-    let all = (0..=16).map(Code::from_i32);
-    let wanted = name.replace('_', "").to_lowercase();
-    let mut found = all.filter(|code| format!("{code:?}").to_lowercase() == wanted);
-    found.next().unwrap_or_else(|| panic!("{name} is no code of gRPC"))
 }
 
 struct Rows(HashMap<String, Row>);

@@ -60,6 +60,6 @@ async fn the_audit_log_has_each_administrative_call_and_each_refusal() {
 async fn an_audit_log_on_a_full_disk_says_that_it_loses_lines() {
     let server = Setup::new().args(&["--set=audit.file=/dev/full"]).start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
-    server.process.stderr.contains("the audit log can't be written").await;
+    server.process.stderr.contains("cannot write the audit log").await;
     assert!(server.get("/metrics").await.1.contains("bbq_audit_lines_lost_total{reason=\"write\"} 1"));
 }

@@ -85,7 +85,7 @@ async fn an_explanation_names_what_is_in_the_way() {
     assert!(text.contains("worker-7"), "{text}");
     let (blocked_reason, text) = explained(&server, &["jobs", "2"]).await;
     assert_eq!(blocked_reason, "order");
-    assert!(text.contains("Message 1 is with worker-7"), "{text}");
+    assert!(text.contains("Message 1 is leased to worker-7"), "{text}");
 
     server.run(&["queue", "pause", "jobs"]).await.ok();
     let (blocked_reason, text) = explained(&server, &["jobs", "3"]).await;

@@ -57,8 +57,8 @@ async fn a_draining_server_is_alive_but_not_ready() {
     within("the call that was under way", uploading).await.unwrap();
     assert_eq!(server.process.ended().await.code(), Some(0));
     let log = server.log();
-    assert!(!log.contains("are cut"), "{log}");
-    assert!(log.contains("draining") && log.contains("everything is in a checkpoint"), "{log}");
+    assert!(!log.contains("aborting calls"), "{log}");
+    assert!(log.contains("draining") && log.contains("stopped after a final checkpoint"), "{log}");
 }
 
 /// A publish whose upload waits for a word, and its answer.

@@ -108,7 +108,7 @@ async fn a_request_over_the_limit_is_refused_with_the_limit() {
         let client = server.client_over(transport).await;
         let error = client.publish_all("q", (0..5).map(|_| four()).collect()).await.unwrap_err();
         assert!(matches!(&error, Error::ResourceExhausted(_)), "{transport:?}: {error:?}");
-        says(&error.to_string(), &["16777216", "limits.request_bytes", "in parts"]);
+        says(&error.to_string(), &["16777216", "limits.request_bytes", "split it"]);
         assert_eq!(error.reason(), Some("REQUEST_TOO_LARGE"));
     }
     let mut raw = Raw::connect(&server).await;

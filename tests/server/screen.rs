@@ -56,7 +56,7 @@ async fn keys_open_a_queue_and_delete_a_message() {
     };
     shows("letters").await;
     person.write_all(b"\r").unwrap();
-    shows("Nobody consumes").await;
+    shows("has no consumers").await;
     person.write_all(b"d").unwrap();
     shows("Delete message 1?").await;
     person.write_all(b"y").unwrap();

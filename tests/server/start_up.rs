@@ -251,7 +251,7 @@ async fn a_start_makes_no_second_admin_and_keeps_secrets_to_itself() {
     assert!(!server.profile_path().exists());
     assert_eq!(std::fs::metadata(&tokens).unwrap().permissions().mode() & 0o777, 0o600);
     let log = server.log();
-    for told in ["the admin's profile is gone", "other users could have written this file"] {
+    for told in ["the admin profile is missing", "other users could have written this file"] {
         assert!(log.contains(told), "{told}: {log}");
     }
 }

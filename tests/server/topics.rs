@@ -362,7 +362,7 @@ async fn a_refusal_names_nothing_that_the_caller_may_not_see() {
     let client = within("connecting", Client::connect(profile)).await.unwrap();
 
     for (reason, outcome, told) in [
-        ("QUEUE_IN_USE", client.delete_queue("a-dead").await, "another one that you may not see"),
+        ("QUEUE_IN_USE", client.delete_queue("a-dead").await, "of a queue that you may not see"),
         ("QUEUE_BOUND", client.delete_queue("a-bound").await, "a topic that you may not see"),
         (
             "QUEUE_FULL",

@@ -252,7 +252,7 @@ async fn a_million_empty_objects_are_refused_before_they_are_built() {
     page.server.run(&["queue", "create", "q"]).await.ok();
     let flood = format!(r#"{{"queue":"q\"","messages":[{}{{}}]}}"#, "{},".repeat(1_000_000));
     let (_, refusal) = json(page.send(page.post("QueueService/Publish"), flood.as_bytes()).await).await;
-    assert!(refusal["message"].as_str().unwrap().contains("more than 100000 parts"), "{refusal}");
+    assert!(refusal["message"].as_str().unwrap().contains("more than 100000 fields"), "{refusal}");
     let messages = vec![json!({ "attributes": { "a": ",".repeat(200) } }); 1000];
     let (status, answer) =
         page.call("QueueService/Publish", &json!({ "queue": "q", "messages": messages })).await;

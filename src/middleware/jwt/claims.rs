@@ -1,4 +1,6 @@
-//! Checks one JWT, and reads who its bearer is. No claim is looked at before the signature holds.
+//! Verifies one JWT (RFC 7519) and builds an [`Identity`] from its claims.
+//!
+//! Invariants: no claim is read before the signature has been verified.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,10 +14,10 @@ use super::keys::IssuerKey;
 use super::settings::JwtSettings;
 
 pub(super) const MALFORMED: &str = "it is malformed, or not signed with RSA, ES256, ES384 or EdDSA";
-/// As OpenID Connect bounds `sub`.
+/// The limit on `sub` in OpenID Connect Core, section 2.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The bearer and when it ends, or why the JWT does not count.
+/// Returns the identity and its expiry time including leeway, or the reason the JWT is invalid.
 pub(super) fn verify(
     jwt: &str,
     key: &IssuerKey,
@@ -30,28 +32,28 @@ pub(super) fn verify(
     validation.set_issuer(&[&settings.issuer]);
     validation.set_audience(&[&settings.audience]);
     validation.set_required_spec_claims(&["iss", "aud"]);
-    // The library would ask a clock of its own.
+    // Check `exp` below against `now`; the library would use the system clock.
     validation.validate_exp = false;
     let decoded = jsonwebtoken::decode::<Value>(jwt, &key.decoding, &validation);
-    let claims = decoded.map_err(|error| why(error.kind(), settings))?.claims;
+    let claims = decoded.map_err(|error| problem(error.kind(), settings))?.claims;
 
     let leeway = Duration::from_millis(settings.leeway_ms);
-    let ends_at =
-        time(&claims["exp"]).and_then(|at| at.checked_add(leeway)).ok_or("it needs a time in `exp`")?;
-    if ends_at <= now {
+    let expires_at =
+        time(&claims["exp"]).and_then(|at| at.checked_add(leeway)).ok_or("`exp` is missing or invalid")?;
+    if expires_at <= now {
         return Err("it has expired; get a new one".to_owned());
     }
     if claims.get("nbf").is_some_and(|from| time(from).is_none_or(|from| from > now + leeway)) {
         return Err("it is not valid yet (`nbf`); check the clocks, or raise jwt.leeway_ms".to_owned());
     }
-    Ok((identity(&claims, settings)?, ends_at))
+    Ok((identity(&claims, settings)?, expires_at))
 }
 
-fn why(error: &ErrorKind, settings: &JwtSettings) -> String {
+fn problem(error: &ErrorKind, settings: &JwtSettings) -> String {
     match error {
-        ErrorKind::InvalidSignature => "its signature is wrong".to_owned(),
+        ErrorKind::InvalidSignature => "its signature is invalid".to_owned(),
         ErrorKind::InvalidIssuer => format!("its `iss` must be {} (jwt.issuer)", settings.issuer),
-        ErrorKind::InvalidAudience => format!("its `aud` must have {} (jwt.audience)", settings.audience),
+        ErrorKind::InvalidAudience => format!("its `aud` must include {} (jwt.audience)", settings.audience),
         ErrorKind::MissingRequiredClaim(claim) => format!("it lacks the claim `{claim}`"),
         _ => MALFORMED.to_owned(),
     }
@@ -83,11 +85,12 @@ fn identity(
             "it needs 1 to {GRANTS_MAX} grants such as publish:jobs in `{grants_claim}` (jwt.grants_claim)"
         ));
     }
-    // The issuer chooses names. None of them may share sessions and limits with one of the server's tokens.
+    // The issuer chooses the name. The prefix keeps it from sharing sessions and limits with a local token.
     Ok(Identity::new(text("jti").unwrap_or_default().to_owned(), format!("jwt:{name}"), grants))
 }
 
-/// The claim may have words for other services. A word that only resembles a grant, such as `admin:billing`, gives nothing.
+/// Parses one grant. The claim may contain scopes for other services, so anything else, including a
+/// near match such as `admin:billing`, is ignored.
 fn grant(word: &str) -> Option<Grant> {
     let (name, queues) = word.split_once(':').unwrap_or((word, "*"));
     let permission = Permission::ALL.into_iter().find(|permission| permission.as_str() == name)?;

@@ -1,14 +1,13 @@
-//! JWTs: tokens that an issuer signs, such as an OpenID Connect provider.
+//! Authentication with JWTs from an external issuer, such as an OpenID Connect provider.
 //!
-//! It does no I/O and reads no clock. Somebody else fetches the issuer's keys, and is asked to when a JWT names an unknown one.
-//! A signature is checked once; after that, the JWT is known by its hash.
+//! This module does no I/O. When a JWT names an unknown key, it asks the server to refresh the keys through
+//! [`KeyRequests`]. A signature is verified once, and the result is cached by the JWT's SHA-256.
 //!
-//! Always true: a stream ends when its JWT expires, or when the issuer withdraws the key.
+//! Invariants: a stream is aborted when its JWT expires or the issuer withdraws the signing key.
 
 mod claims;
 mod keys;
 mod settings;
-mod signature;
 #[cfg(test)]
 mod tests;
 
@@ -24,134 +23,144 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::identity::Identity;
-use super::refusal::{Refusal, SharedLimit};
+use super::rejection::{Rejection, SharedLimit};
 use crate::limits::FairSemaphore;
 
-/// So many JWTs are remembered besides those of open calls, which `limits.calls` bounds.
-const KNOWN_MAX: usize = 10_000;
-/// Calls that may wait for their JWT to be checked, shared by address. Others are told to try again.
+/// The cache size, not counting the JWTs of calls in flight, which `limits.calls` bounds.
+const CACHE_MAX: usize = 10_000;
+/// The number of calls that may wait for verification, shared fairly by address.
 const WAITING_MAX: usize = 512;
 
-/// Calls that wait for the keys to be fetched. Dropping one tells it that the fetch failed.
+/// Requests to refresh the keys. Send `()` on success, or drop the sender to report a failure.
 pub type KeyRequests = mpsc::Receiver<oneshot::Sender<()>>;
 
-/// Knows the keys of one issuer, and the JWTs in use.
-pub struct Jwts {
+/// Holds one issuer's keys and the cache of verified JWTs.
+pub struct JwtVerifier {
     settings: JwtSettings,
-    known: Mutex<KnownJwts>,
+    cache: Mutex<JwtCache>,
     waiting: FairSemaphore<Owner>,
-    turn: Semaphore,
+    verifying: Semaphore,
     requests: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 #[derive(Default)]
-struct KnownJwts {
+struct JwtCache {
     keys: KeySet,
     by_hash: HashMap<[u8; 32], Verified>,
-    /// How many were in use when the others were last forgotten.
+    /// The number of entries that survived the last eviction because they were in use.
     in_use: usize,
 }
 
 struct Verified {
     identity: Arc<Identity>,
-    ends_at: SystemTime,
+    expires_at: SystemTime,
     key: Arc<IssuerKey>,
 }
 
-impl Jwts {
-    /// Has no keys yet.
+impl JwtVerifier {
+    /// Creates a verifier without keys; see [`Self::set_keys`].
     #[must_use]
     pub fn new(settings: JwtSettings) -> (Self, KeyRequests) {
-        signature::install();
-        let (requests, asked) = mpsc::channel(WAITING_MAX);
+        keys::install();
+        let (requests, received) = mpsc::channel(WAITING_MAX);
         let waiting = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
-        (Self { settings, known: Mutex::default(), waiting, turn: Semaphore::new(1), requests }, asked)
+        (
+            Self { settings, cache: Mutex::default(), waiting, verifying: Semaphore::new(1), requests },
+            received,
+        )
     }
 
-    /// From now on, only these keys count.
+    /// Replaces the keys, and aborts the streams of JWTs whose key was removed.
     pub fn set_keys(&self, keys: KeySet) {
-        let mut known = self.known();
-        if known.keys != keys {
-            known.forget(|jwt| !keys.contains(&jwt.key));
-            known.keys = keys;
+        let mut cache = self.cache();
+        if cache.keys != keys {
+            cache.evict(|jwt| !keys.contains(&jwt.key));
+            cache.keys = keys;
         }
     }
 
-    /// The bearer of a JWT that was checked before.
-    pub(super) fn recall(&self, jwt: &str, now: SystemTime) -> Option<Arc<Identity>> {
+    /// Returns the identity of a JWT that is cached and has not expired.
+    pub(super) fn cached(&self, jwt: &str, now: SystemTime) -> Option<Arc<Identity>> {
         let hash: [u8; 32] = Sha256::digest(jwt).into();
-        self.known()
+        self.cache()
             .by_hash
             .get(&hash)
-            .filter(|known| now < known.ends_at)
-            .map(|known| Arc::clone(&known.identity))
+            .filter(|cache| now < cache.expires_at)
+            .map(|cache| Arc::clone(&cache.identity))
     }
 
-    /// Anybody can send a forged JWT. So they are checked one at a time, and everything else runs in between.
-    pub(super) async fn check(
+    /// Verifies a JWT. Anyone can send forged JWTs, so they are verified one at a time to limit the CPU cost.
+    pub(super) async fn verify(
         &self,
         jwt: &str,
         from: &Owner,
         clock: fn() -> SystemTime,
-    ) -> Result<Arc<Identity>, Refusal> {
-        let no_share = |room| Refusal::NoShare { of: SharedLimit::NEW_JWTS, owner: from.clone(), room };
-        let waits = self.waiting.try_acquire(from, 1).map_err(no_share)?;
-        match self.in_turn(jwt, clock).await {
-            Err(Refusal::UnknownKey) => drop(waits),
+    ) -> Result<Arc<Identity>, Rejection> {
+        let no_share =
+            |usage| Rejection::ShareExceeded { limit: SharedLimit::NEW_JWTS, owner: from.clone(), usage };
+        let permit = self.waiting.try_acquire(from, 1).map_err(no_share)?;
+        match self.verify_serially(jwt, clock).await {
+            Err(Rejection::UnknownKey) => drop(permit),
             checked => return checked,
         }
-        // This takes seconds, and has a bound of its own. Made-up key ids must not keep out JWTs with known ones.
+        // Fetching can take seconds and has its own limit. The permit was released above, so that JWTs with
+        // made-up key IDs cannot lock out valid ones.
         self.fetch_keys().await?;
-        self.in_turn(jwt, clock).await
+        self.verify_serially(jwt, clock).await
     }
 
-    async fn in_turn(&self, jwt: &str, clock: fn() -> SystemTime) -> Result<Arc<Identity>, Refusal> {
-        let _turn = self.turn.acquire().await;
+    async fn verify_serially(
+        &self,
+        jwt: &str,
+        clock: fn() -> SystemTime,
+    ) -> Result<Arc<Identity>, Rejection> {
+        let _permit = self.verifying.acquire().await;
         tokio::task::yield_now().await;
         self.authenticate(jwt, clock())
     }
 
-    fn authenticate(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Refusal> {
-        if let Some(known) = self.recall(jwt, now) {
-            return Ok(known);
+    fn authenticate(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Rejection> {
+        if let Some(cache) = self.cached(jwt, now) {
+            return Ok(cache);
         }
         let header =
-            jsonwebtoken::decode_header(jwt).map_err(|_| Refusal::BadJwt(claims::MALFORMED.to_owned()))?;
-        let key = self.known().keys.find(header.kid.as_deref()).ok_or(Refusal::UnknownKey)?;
-        let (identity, ends_at) =
-            claims::verify(jwt, &key, header.alg, &self.settings, now).map_err(Refusal::BadJwt)?;
+            jsonwebtoken::decode_header(jwt).map_err(|_| Rejection::BadJwt(claims::MALFORMED.to_owned()))?;
+        let key = self.cache().keys.find(header.kid.as_deref()).ok_or(Rejection::UnknownKey)?;
+        let (identity, expires_at) =
+            claims::verify(jwt, &key, header.alg, &self.settings, now).map_err(Rejection::BadJwt)?;
 
-        let mut known = self.known();
-        // It may have been withdrawn meanwhile.
-        if !known.keys.contains(&key) {
-            return Err(Refusal::UnknownKey);
+        let mut cache = self.cache();
+        // The key may have been withdrawn during verification.
+        if !cache.keys.contains(&key) {
+            return Err(Rejection::UnknownKey);
         }
-        if known.by_hash.len() >= known.in_use + KNOWN_MAX {
-            known.forget(|jwt| Arc::strong_count(&jwt.identity) == 1 && !jwt.identity.ended.is_awaited());
-            known.in_use = known.by_hash.len();
+        if cache.by_hash.len() >= cache.in_use + CACHE_MAX {
+            cache
+                .evict(|jwt| Arc::strong_count(&jwt.identity) == 1 && !jwt.identity.abort_signal.is_in_use());
+            cache.in_use = cache.by_hash.len();
         }
-        let verified = Verified { identity: Arc::new(identity), ends_at, key };
-        Ok(Arc::clone(&known.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).identity))
+        let verified = Verified { identity: Arc::new(identity), expires_at, key };
+        Ok(Arc::clone(&cache.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).identity))
     }
 
-    /// Waits for a fetch that begins after now.
-    async fn fetch_keys(&self) -> Result<(), Refusal> {
+    /// Requests a key refresh and waits for it.
+    async fn fetch_keys(&self) -> Result<(), Rejection> {
         let (request, fetched) = oneshot::channel();
-        self.requests.try_send(request).map_err(|_| Refusal::NoKeys)?;
-        fetched.await.map_err(|_| Refusal::NoKeys)
+        self.requests.try_send(request).map_err(|_| Rejection::NoKeys)?;
+        fetched.await.map_err(|_| Rejection::NoKeys)
     }
 
-    pub(super) fn end_expired(&self, now: SystemTime) {
-        self.known().forget(|jwt| jwt.ends_at <= now);
+    pub(super) fn abort_expired(&self, now: SystemTime) {
+        self.cache().evict(|jwt| jwt.expires_at <= now);
     }
 
-    fn known(&self) -> MutexGuard<'_, KnownJwts> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> MutexGuard<'_, JwtCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl KnownJwts {
-    fn forget(&mut self, goes: impl Fn(&Verified) -> bool) {
-        self.by_hash.extract_if(|_, jwt| goes(jwt)).for_each(|(_, jwt)| jwt.identity.expire());
+impl JwtCache {
+    fn evict(&mut self, should_evict: impl Fn(&Verified) -> bool) {
+        self.by_hash.extract_if(|_, jwt| should_evict(jwt)).for_each(|(_, jwt)| jwt.identity.expire());
     }
 }

@@ -1,4 +1,4 @@
-//! The `[jwt]` section.
+//! The `[jwt]` section of the configuration.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -6,24 +6,24 @@ use std::path::PathBuf;
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
-/// Whose JWTs count, and how they are read.
+/// Selects the trusted issuer and the claims to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JwtSettings {
-    /// The value of `iss`; empty if no JWT counts.
+    /// The required value of `iss`. Empty, the default, disables JWTs.
     pub issuer: String,
-    /// A value of `aud`.
+    /// A value that `aud` must include. Required with `issuer`.
     pub audience: String,
-    /// The issuer's JWKS, as a file or a URL; empty to ask the issuer, as OpenID Connect does.
+    /// The path or URL of the issuer's JWKS. Empty, the default, uses OpenID Connect discovery.
     pub keys: String,
-    /// The authorities to trust for that URL in place of the system's, PEM.
+    /// A PEM file with the CAs to trust for that URL. Default: the system's CAs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
-    /// How far the issuer's clock may be off, in milliseconds. Raising it lets expired JWTs count longer.
+    /// The tolerated clock skew for `exp` and `nbf`, in milliseconds. Default: 30 s.
     pub leeway_ms: u64,
-    /// The claim that lists grants; `/a/b` for one within another.
+    /// The claim that lists the grants, or a JSON pointer such as `/a/b`. Default: `bbq_grants`.
     pub grants_claim: String,
-    /// The claim that names the caller. Limits belong to that name.
+    /// The claim that names the caller, for limits and sessions. Default: `sub`.
     pub name_claim: String,
 }
 
@@ -48,25 +48,25 @@ impl JwtSettings {
         !self.keys.is_empty() && !self.keys.contains("://")
     }
 
-    /// The first key that is wrong, and why.
+    /// Returns the first invalid setting and its problem.
     pub fn check(&self) -> Result<(), (&'static str, &'static str)> {
         if *self == Self::default() {
             Ok(())
         } else if self.issuer.is_empty() {
-            Err(("jwt.issuer", "is missing; give the `iss` of your JWTs"))
+            Err(("jwt.issuer", "is missing; set it to the `iss` of your JWTs"))
         } else if self.audience.is_empty() {
-            Err(("jwt.audience", "is missing; without it, JWTs for other services would count here"))
+            Err(("jwt.audience", "is missing; without it, JWTs for other services would be accepted"))
         } else if self.keys.is_empty() && !is_safe_url(&self.issuer) {
-            Err(("jwt.keys", "is missing, and jwt.issuer is no https URL to ask; give a JWKS file or URL"))
+            Err(("jwt.keys", "is missing, and jwt.issuer is not an https URL; set a JWKS file or URL"))
         } else if self.keys.contains("://") && !is_safe_url(&self.keys) {
-            Err(("jwt.keys", "must be a file or an https URL; http is for loopback"))
+            Err(("jwt.keys", "must be a file or an https URL; http is allowed only on loopback"))
         } else {
             Ok(())
         }
     }
 }
 
-/// Whether nobody on the way can change the keys that come from there.
+/// Whether keys from `url` are safe from tampering in transit: it must be HTTPS, or HTTP on loopback.
 #[must_use]
 pub fn is_safe_url(url: &str) -> bool {
     let Ok(url) = url.parse::<Uri>() else { return false };

@@ -1,34 +1,41 @@
-//! Tokens in memory, ready to be looked up by each call.
+//! The in-memory token entries and their secrets.
+//!
+//! A secret has the form `bbq_<id>_<random>`: 12 hexadecimal digits that identify the token, and 256 random
+//! bits as 43 characters of URL-safe base64. Only the SHA-256 of the whole string is stored. With that much
+//! entropy, a slow password hash would add no security and would slow down every call.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bbq_types::CertificatePattern;
+use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
 
 use super::super::identity::Identity;
 use super::Token;
-use super::secret::SecretHash;
 
-/// By id.
 pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
 
 #[derive(Clone, Debug)]
 pub(super) struct TokenEntry {
-    /// As the file has it.
+    /// The token as last written to the file.
     pub(super) token: Token,
     pub(super) hash: Option<SecretHash>,
     pub(super) identity: Arc<Identity>,
-    /// Seconds since the Unix epoch; 0 if it was not used since the start.
+    /// The last use in seconds since the Unix epoch; 0 if the token has not been used since startup.
     last_use: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
 pub(super) struct TokenLookup {
     pub(super) by_id: TokensById,
-    /// The newest first.
+    /// The tokens for each pattern, newest first.
     pub(super) by_certificate: HashMap<CertificatePattern, Vec<Arc<TokenEntry>>>,
 }
 
@@ -38,7 +45,7 @@ impl TokenEntry {
         Self { token, hash, identity, last_use: Arc::default() }
     }
 
-    /// With other dates. The identity stays, or its streams would never learn that it has ended.
+    /// Replaces the token's metadata but keeps its identity, which open streams watch for revocation.
     pub(super) fn with(&self, token: Token) -> Arc<Self> {
         Arc::new(Self { token, ..self.clone() })
     }
@@ -47,18 +54,18 @@ impl TokenEntry {
         self.token.expires_at.is_none_or(|end| now < end)
     }
 
-    /// Only one with a secret counts: nobody may have a fitting certificate.
+    /// Certificate tokens do not count, because there may be no matching certificate.
     pub(super) fn is_admin(&self, now: SystemTime) -> bool {
         self.identity.is_admin() && self.hash.is_some() && self.is_valid(now)
     }
 
-    pub(super) fn used(&self, now: SystemTime) -> Arc<Identity> {
+    pub(super) fn record_use(&self, now: SystemTime) -> Arc<Identity> {
         self.last_use.store(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), Ordering::Relaxed);
         Arc::clone(&self.identity)
     }
 
-    /// With its last use, saved or not.
-    pub(super) fn shown(&self) -> Token {
+    /// The token with its latest use, including one that has not been saved yet.
+    pub(super) fn with_last_use(&self) -> Token {
         let seconds = self.last_use.load(Ordering::Relaxed);
         let unsaved = (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds));
         Token { last_used_at: self.token.last_used_at.max(unsaved), ..self.token.clone() }
@@ -78,4 +85,67 @@ impl TokenLookup {
             .for_each(|same| same.sort_by_key(|entry| Reverse(entry.token.created_at)));
         Self { by_id, by_certificate }
     }
+}
+
+const PREFIX: &str = "bbq_";
+const ID_CHARACTERS: usize = 12;
+const RANDOM_CHARACTERS: usize = 43;
+
+/// The SHA-256 of a whole secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SecretHash(pub(super) [u8; 32]);
+
+impl SecretHash {
+    pub(super) fn of(secret: &str) -> Self {
+        Self(Sha256::digest(secret.as_bytes()).into())
+    }
+
+    /// Compares in constant time.
+    pub(super) fn verify(&self, secret: &str) -> bool {
+        self.0.ct_eq(&Self::of(secret).0).into()
+    }
+
+    pub(super) fn to_hexadecimal(&self) -> String {
+        hexadecimal(&self.0)
+    }
+
+    pub(super) fn from_hexadecimal(text: &str) -> Option<Self> {
+        let mut bytes = [0; 32];
+        if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+            return None;
+        }
+        for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
+            *byte = u8::from_str_radix(text.get(at..at + 2)?, 16).ok()?;
+        }
+        Some(Self(bytes))
+    }
+}
+
+/// Extracts the token ID from a well-formed secret.
+pub(super) fn id_of(secret: &str) -> Option<&str> {
+    let (id, random) = secret.strip_prefix(PREFIX)?.split_once('_')?;
+    (is_id(id) && random.len() == RANDOM_CHARACTERS).then_some(id)
+}
+
+pub(super) fn is_id(id: &str) -> bool {
+    id.len() == ID_CHARACTERS && id.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+}
+
+/// Generates an unused ID and a secret for it.
+pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
+    loop {
+        let id = hexadecimal(&rand::random::<[u8; ID_CHARACTERS / 2]>());
+        if !is_taken(&id) {
+            let random = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
+            let secret = format!("{PREFIX}{id}_{random}");
+            return (id, secret);
+        }
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writing to a string never fails");
+        text
+    })
 }

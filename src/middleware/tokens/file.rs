@@ -1,38 +1,35 @@
-//! The file that keeps the tokens: JSON, readable by its owner alone.
+//! `tokens.json`, which stores the tokens with file mode 0600.
 //!
 //! ```json
-//! {"version": 1, "xxh3": "..", "tokens": [{"id": "..", "name": "..", "sha256": "..", "created_at_ms": 0,
+//! {"version": 2, "xxh3": "..", "tokens": [{"id": "..", "name": "..", "sha256": "..", "created_at_ms": 0,
 //!   "expires_at_ms": null, "grants": [{"permission": "publish", "queues": "orders*"}]}]}
 //! ```
 //!
-//! Version 2 may have `last_used_at_ms`, `replaced_by`, and `certificate` in place of `sha256`. A file without these is version 1,
-//! so that older nodes of a cluster can read it.
+//! A token may also have `last_used_at_ms` and `replaced_by`, and `certificate` instead of `sha256`. `xxh3`
+//! is the XXH3-64 of `tokens` as compact JSON, in 16 hexadecimal digits.
 //!
-//! `xxh3` is the XXH3-64 of the tokens, written as JSON without spaces, in 16 hexadecimal digits: a disk that changes a hash, a
-//! name or a grant is found out.
-//!
-//! A change writes a new file beside it, syncs that, renames it over the old one and syncs the directory: a crash leaves
-//! the one or the other, whole.
+//! Invariants: the file is replaced atomically (write, fsync, rename, fsync the directory), and a file with a
+//! wrong checksum or an unknown version is rejected.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::{File, OpenOptions};
+use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use bbq_types::CertificatePattern;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::identity::Grant;
-use super::entry::{TokenEntry, TokensById};
-use super::secret::{SecretHash, is_id};
+use super::entry::{SecretHash, TokenEntry, TokensById, is_id};
 use super::{Token, TokenFileError};
 
 const VERSION: u32 = 2;
-/// The end of the year 9999, the last time that the API can say.
+/// The end of the year 9999, the largest `google.protobuf.Timestamp`.
 const END_MS: u64 = 253_402_300_799_999;
 
 #[derive(Serialize, Deserialize)]
@@ -73,33 +70,22 @@ pub(super) fn read(path: &Path) -> Result<TokensById, TokenFileError> {
 
 pub(super) fn parse(text: &[u8]) -> Result<TokensById, String> {
     let contents: Contents = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if contents.version > VERSION {
-        return Err(format!("its version is {}, this program knows {VERSION}", contents.version));
+    if contents.version != VERSION {
+        return Err(format!("its version is {}, but only {VERSION} is supported", contents.version));
     }
     let checksum = checksum(&contents.tokens).map_err(|error| error.to_string())?;
     if contents.xxh3 != checksum {
-        return Err(format!("its checksum is {checksum}, and it says {:?}", contents.xxh3));
+        return Err(format!("its checksum is {checksum}, but the file records {:?}", contents.xxh3));
     }
     let mut tokens = BTreeMap::new();
     for row in contents.tokens {
         let id = row.id.clone();
         let entry = row.into_entry().ok_or_else(|| format!("token {id:?} is malformed"))?;
         if tokens.insert(id.clone(), Arc::new(entry)).is_some() {
-            return Err(format!("token {id:?} is there twice"));
+            return Err(format!("token {id:?} appears twice"));
         }
     }
-    if contents.version != version(&tokens) {
-        return Err(format!("its version is {}, and its tokens are of another one", contents.version));
-    }
     Ok(tokens)
-}
-
-/// The oldest version that can hold these tokens.
-pub(super) fn version(tokens: &TokensById) -> u32 {
-    let is_newer = |token: &Token| {
-        token.certificate.is_some() || token.last_used_at.is_some() || token.replaced_by.is_some()
-    };
-    if tokens.values().any(|entry| is_newer(&entry.token)) { VERSION } else { 1 }
 }
 
 /// Hashes the rows, so the file's formatting does not matter.
@@ -148,25 +134,25 @@ impl TokenRow {
 /// Serializes the tokens for the file.
 pub(super) fn contents(tokens: &TokensById) -> io::Result<Vec<u8>> {
     let rows: Vec<TokenRow> = tokens.values().map(|entry| TokenRow::of(entry)).collect();
-    let contents = Contents { version: version(tokens), xxh3: checksum(&rows)?, tokens: rows };
+    let contents = Contents { version: VERSION, xxh3: checksum(&rows)?, tokens: rows };
     let mut text = serde_json::to_vec_pretty(&contents)?;
     text.push(b'\n');
     Ok(text)
 }
 
-/// Replaces the file.
+/// Replaces the file atomically.
 pub(super) fn write(path: &Path, tokens: &TokensById) -> io::Result<()> {
     let text = contents(tokens)?;
-    let beside = path.with_extension("json.new");
-    // A crash may have left a file with any mode.
-    match fs::remove_file(&beside) {
+    let temporary = path.with_extension("json.new");
+    // A crash may have left this file behind, and reopening it would not reset its mode.
+    match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(&text)?;
     file.sync_all()?;
-    fs::rename(&beside, path)?;
+    fs::rename(&temporary, path)?;
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         Some(_) | None => Path::new("."),
@@ -183,12 +169,12 @@ fn time(milliseconds: u64) -> Option<SystemTime> {
     (milliseconds <= END_MS).then(|| UNIX_EPOCH + Duration::from_millis(milliseconds))
 }
 
-/// The time as the file keeps it.
+/// Truncates a time to the file's precision.
 pub(super) fn whole_milliseconds(at: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(milliseconds(at))
 }
 
-/// So long after `begin`, in whole milliseconds, unless that is no time at all or past what can be kept.
+/// Returns `start + length` in whole milliseconds, or `None` if `length` is below 1 ms or the sum overflows.
 pub(super) fn end(begin: SystemTime, length: Duration) -> Option<SystemTime> {
     let length_ms = u64::try_from(length.as_millis()).ok()?;
     let end_ms = milliseconds(begin).checked_add(length_ms)?;

@@ -1,16 +1,12 @@
-//! Tokens: which exist, and who has them. A caller shows a token's secret, or a client certificate that the token is for.
+//! The token table. A caller authenticates with a token's secret, or with a client certificate that matches
+//! the token's pattern.
 //!
-//! A secret reads `bbq_<id>_<43 characters>`: the id finds the token, the rest is 256 random bits. Only the SHA-256 of the
-//! whole text is kept; a slow password hash would add nothing to so much randomness and cost every call. Hashes are
-//! compared in constant time.
+//! The table never reads a clock; callers pass the time. An expired token is rejected like an unknown one.
 //!
-//! Always true: what [`TokenTable::create`] and [`TokenTable::revoke`] returned is in the file, synced, before it counts.
-//! It never reads a clock; time is an argument. A token whose time is over is as good as gone.
+//! Invariants: a local change is replicated (in a cluster) and synced to the file before it takes effect.
 
 mod entry;
-mod error;
 mod file;
-mod secret;
 
 use std::fmt;
 use std::io;
@@ -19,40 +15,37 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockRea
 use std::time::{Duration, SystemTime};
 
 use bbq_types::{CertificateNames, CertificatePattern};
-use entry::{TokenEntry, TokenLookup, TokensById};
-pub use error::{CreateError, RevokeError, RotateError, TokenFileError};
-use secret::SecretHash;
+use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
 
 use super::identity::{Grant, Identity};
 
-/// How many tokens there may be; each costs a few hundred bytes of memory and of every change to the file.
+/// The maximum number of tokens. Every change rewrites the file, at a few hundred bytes per token.
 pub const TOKENS_MAX: usize = 10_000;
-/// The longest name, in bytes.
+/// The maximum length of a token name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
-/// How many grants a token may have; each is looked at on every call.
+/// The maximum number of grants per token. Every call scans them.
 pub const GRANTS_MAX: usize = 100;
 
 /// A token without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Names the token; not secret.
+    /// The unique ID. It is not secret.
     pub id: String,
-    /// The name that its creator gave it.
     pub name: String,
     pub grants: Vec<Grant>,
-    /// When it was made, in whole milliseconds.
+    /// The creation time, in whole milliseconds.
     pub created_at: SystemTime,
-    /// When it ends; nothing if never.
+    /// `None` if the token never expires.
     pub expires_at: Option<SystemTime>,
-    /// The client certificates that it is for. Then it has no secret.
+    /// The client certificates that the token applies to. Such a token has no secret.
     pub certificate: Option<CertificatePattern>,
-    /// When a call last began with it, in whole seconds.
+    /// When a call last used the token, in whole seconds.
     pub last_used_at: Option<SystemTime>,
-    /// The id of the token that a rotation made of it.
+    /// The ID of the replacement, if the token has been rotated.
     pub replaced_by: Option<String>,
 }
 
-/// The secret that a caller sends. It is shown once and never printed by `{:?}`.
+/// A bearer secret. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -70,43 +63,42 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// All tokens of a server, in memory and in their file.
+/// All tokens of a server, in memory and on disk. Methods that change tokens block on I/O.
 #[derive(Debug)]
 pub struct TokenTable {
     path: PathBuf,
-    /// Held while the file is written, so that changes happen one after the other and lookups never wait for a disk.
+    /// Serializes changes. It is separate from `tokens` so that lookups never wait for the disk.
     writing: Mutex<()>,
     tokens: RwLock<TokenLookup>,
-    share: OnceLock<Replicate>,
+    replicate: OnceLock<Replicate>,
 }
 
-/// Tells others of what the file will say, before it does. Blocks.
-pub struct Replicate(pub Tell);
+/// Replicates the new contents of the token file before they are written locally. It may block.
+pub struct Replicate(pub ReplicateFn);
 
-/// Takes all that the file will say.
-pub type Tell = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
+pub type ReplicateFn = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
 impl fmt::Debug for Replicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Share(..)")
+        f.write_str("Replicate(..)")
     }
 }
 
 impl TokenTable {
-    /// Reads the tokens in this file; there are none if it does not exist. Blocks.
+    /// Loads the table. A missing file gives an empty table.
     pub fn open(path: &Path) -> Result<Self, TokenFileError> {
         let tokens = file::read(path)?;
         Ok(Self {
             path: path.to_owned(),
             writing: Mutex::new(()),
             tokens: RwLock::new(TokenLookup::new(tokens)),
-            share: OnceLock::new(),
+            replicate: OnceLock::new(),
         })
     }
 
-    /// From now on, no change counts that others were not told of.
-    pub fn share(&self, share: Replicate) {
-        _ = self.share.set(share);
+    /// Installs the replication hook. From then on, a change fails unless it has been replicated.
+    pub fn set_replication(&self, replicate: Replicate) {
+        _ = self.replicate.set(replicate);
     }
 
     /// The table, serialized as in the token file.
@@ -117,7 +109,7 @@ impl TokenTable {
         file::contents(&self.snapshot())
     }
 
-    /// Others changed the tokens. They count even if the file can't be written. Blocks.
+    /// Applies contents that were replicated from the leader. They take effect even if the write fails.
     pub fn adopt(&self, contents: &[u8]) -> Result<(), TokenFileError> {
         let corrupt = |reason| TokenFileError::Corrupt { path: self.path.clone(), reason };
         let mut tokens = file::parse(contents).map_err(corrupt)?;
@@ -139,19 +131,23 @@ impl TokenTable {
     /// Finds the identity for a secret, if its token is valid at `now`.
     #[must_use]
     pub fn authenticate(&self, secret: &str, now: SystemTime) -> Option<Arc<Identity>> {
-        let entry = Arc::clone(self.read().by_id.get(secret::id_of(secret)?)?);
-        (entry.hash.as_ref()?.is_of(secret) && entry.is_valid(now)).then(|| entry.used(now))
+        let entry = Arc::clone(self.read().by_id.get(entry::id_of(secret)?)?);
+        (entry.hash.as_ref()?.verify(secret) && entry.is_valid(now)).then(|| entry.record_use(now))
     }
 
-    /// Finds the identity for a verified certificate's names. The narrowest pattern wins, and among its tokens the newest.
+    /// Finds the identity for a verified certificate: the most specific pattern, and then the newest token.
     #[must_use]
-    pub fn recognise(&self, names: &CertificateNames, now: SystemTime) -> Option<Arc<Identity>> {
+    pub fn authenticate_certificate(
+        &self,
+        names: &CertificateNames,
+        now: SystemTime,
+    ) -> Option<Arc<Identity>> {
         let tokens = self.read();
         let mut found = names.patterns().filter_map(|pattern| tokens.by_certificate.get(&pattern)).flatten();
-        found.find(|entry| entry.is_valid(now)).map(|entry| entry.used(now))
+        found.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
-    /// Makes a token that lasts for `time_to_live`, or for ever. Blocks until it is on disk.
+    /// Creates a token. A `time_to_live` of `None` means that it never expires.
     pub fn create(
         &self,
         name: &str,
@@ -159,26 +155,27 @@ impl TokenTable {
         time_to_live: Option<Duration>,
         now: SystemTime,
     ) -> Result<(Token, Secret), CreateError> {
-        self.create_once_kept(name, grants, time_to_live, now, |_| Ok(()))
+        self.create_saving_secret(name, grants, time_to_live, now, |_| Ok(()))
     }
 
-    /// The same, once `keep` has put the secret where it is found again: a stop in between must not leave a token that nobody has.
-    pub fn create_once_kept(
+    /// Like [`Self::create`], but calls `save_secret` first, so that a crash cannot leave a token whose
+    /// secret is lost.
+    pub fn create_saving_secret(
         &self,
         name: &str,
         grants: Vec<Grant>,
         time_to_live: Option<Duration>,
         now: SystemTime,
-        keep: impl FnOnce(&str) -> io::Result<()>,
+        save_secret: impl FnOnce(&str) -> io::Result<()>,
     ) -> Result<(Token, Secret), CreateError> {
         let (_writing, mut tokens) = self.begin_change();
-        let (token, secret) = draft(&mut tokens, name, grants, time_to_live, now)?;
-        keep(&secret.0).map_err(|error| CreateError::Write { path: self.path.clone(), error })?;
+        let (token, secret) = new_token(&mut tokens, name, grants, time_to_live, now)?;
+        save_secret(&secret.0).map_err(|error| CreateError::Write { path: self.path.clone(), error })?;
         self.add(tokens, &token, Some(&secret)).map(|()| (token, secret))
     }
 
-    /// Makes a token without a secret, for clients with certain certificates. Blocks until it is on disk.
-    pub fn create_for(
+    /// Creates a token without a secret, for clients whose certificate matches `certificate`.
+    pub fn create_for_certificate(
         &self,
         certificate: CertificatePattern,
         name: &str,
@@ -187,17 +184,19 @@ impl TokenTable {
         now: SystemTime,
     ) -> Result<Token, CreateError> {
         let (_writing, mut tokens) = self.begin_change();
-        let (token, _) = draft(&mut tokens, name, grants, time_to_live, now)?;
+        let (token, _) = new_token(&mut tokens, name, grants, time_to_live, now)?;
         let token = Token { certificate: Some(certificate), ..token };
         self.add(tokens, &token, None).map(|()| token)
     }
 
-    /// Makes a token like this one, which lasts as long or for `life_max`. The old one ends after `overlap`. Blocks until both are on disk.
+    /// Creates a replacement for token `id`, which then expires after `overlap`.
+    ///
+    /// The replacement has the same lifetime, capped at `ttl_max` unless it is the last admin token.
     pub fn rotate(
         &self,
         id: &str,
         overlap: Duration,
-        life_max: Option<Duration>,
+        ttl_max: Option<Duration>,
         now: SystemTime,
     ) -> Result<(Token, Secret), RotateError> {
         let (_writing, mut tokens) = self.begin_change();
@@ -209,10 +208,10 @@ impl TokenTable {
         if let Some(next) = replaced_by {
             return Err(RotateError::Replaced(next.clone()));
         }
-        let life = expires_at.and_then(|end| end.duration_since(*created_at).ok());
-        let life_max = life_max.filter(|_| !is_last_admin(&tokens, &old, now));
+        let lifetime = expires_at.and_then(|end| end.duration_since(*created_at).ok());
+        let ttl_max = ttl_max.filter(|_| !is_last_admin(&tokens, &old, now));
         let (token, secret) =
-            draft(&mut tokens, name, grants.clone(), life.into_iter().chain(life_max).min(), now)?;
+            new_token(&mut tokens, name, grants.clone(), lifetime.into_iter().chain(ttl_max).min(), now)?;
         let end = now.checked_add(overlap).map(file::whole_milliseconds);
         let (expires_at, replaced_by) = (end.into_iter().chain(*expires_at).min(), Some(token.id.clone()));
         tokens.insert(id.to_owned(), old.with(Token { expires_at, replaced_by, ..old.token.clone() }));
@@ -220,7 +219,7 @@ impl TokenTable {
         Ok((token, secret))
     }
 
-    /// Ends a token, for the streams that it has open too. Blocks until that is on disk.
+    /// Deletes a token and aborts its open streams.
     pub fn revoke(&self, id: &str, now: SystemTime) -> Result<(), RevokeError> {
         let (_writing, mut tokens) = self.begin_change();
         let Some(entry) = tokens.remove(id) else { return Err(RevokeError::NotFound { id: id.to_owned() }) };
@@ -232,17 +231,17 @@ impl TokenTable {
         Ok(())
     }
 
-    /// Saves when each token was used last, if that has changed. Blocks.
-    pub fn save_uses(&self) -> io::Result<()> {
+    /// Persists the tokens' last-use times, if any has changed.
+    pub fn save_last_use(&self) -> io::Result<()> {
         let (_writing, tokens) = self.begin_change();
-        if tokens.values().all(|entry| entry.shown() == entry.token) {
+        if tokens.values().all(|entry| entry.with_last_use() == entry.token) {
             return Ok(());
         }
-        self.commit(tokens.into_iter().map(|(id, entry)| (id, entry.with(entry.shown()))).collect())
+        self.commit(tokens.into_iter().map(|(id, entry)| (id, entry.with(entry.with_last_use()))).collect())
     }
 
-    /// Ends the streams of tokens whose time is over. To be called now and then.
-    pub fn end_expired(&self, now: SystemTime) {
+    /// Aborts the streams of expired tokens. Must be called periodically.
+    pub fn abort_expired(&self, now: SystemTime) {
         self.read()
             .by_id
             .values()
@@ -250,13 +249,13 @@ impl TokenTable {
             .for_each(|entry| entry.identity.expire());
     }
 
-    /// All tokens by id, those whose time is over too.
+    /// Returns all tokens ordered by ID, including expired ones.
     #[must_use]
     pub fn list(&self) -> Vec<Token> {
-        self.read().by_id.values().map(|entry| entry.shown()).collect()
+        self.read().by_id.values().map(|entry| entry.with_last_use()).collect()
     }
 
-    /// Whether anyone with a secret could make a token at this time.
+    /// Whether a valid admin token with a secret exists.
     #[must_use]
     pub fn has_admin(&self, now: SystemTime) -> bool {
         self.read().by_id.values().any(|entry| entry.is_admin(now))
@@ -281,8 +280,8 @@ impl TokenTable {
     }
 
     fn commit(&self, tokens: TokensById) -> io::Result<()> {
-        if let Some(Replicate(share)) = self.share.get() {
-            share(&file::contents(&tokens)?)?;
+        if let Some(Replicate(replicate)) = self.replicate.get() {
+            replicate(&file::contents(&tokens)?)?;
         }
         file::write(&self.path, &tokens)?;
         self.set(tokens);
@@ -295,8 +294,8 @@ impl TokenTable {
     }
 }
 
-/// A token that is not among `tokens` yet. Expired ones go if it needs their room.
-fn draft(
+/// Validates and builds a token without inserting it. Evicts expired tokens if the table is full.
+fn new_token(
     tokens: &mut TokensById,
     name: &str,
     grants: Vec<Grant>,
@@ -319,7 +318,7 @@ fn draft(
     if tokens.len() >= TOKENS_MAX {
         return Err(CreateError::TooMany);
     }
-    let (id, secret) = secret::draw(|id| tokens.contains_key(id));
+    let (id, secret) = entry::generate(|id| tokens.contains_key(id));
     let name = name.to_owned();
     let token = Token {
         id,
@@ -334,12 +333,69 @@ fn draft(
     Ok((token, Secret(secret)))
 }
 
-/// Whether nobody could make tokens without this one, now or later.
+/// Whether removing `entry` would leave no admin token, now or once the others expire.
 fn is_last_admin(tokens: &TokensById, entry: &TokenEntry, now: SystemTime) -> bool {
     let mut others = tokens.values().filter(|other| other.token.id != entry.token.id && other.is_admin(now));
-    // A token that ends would only put off the day on which nobody is left.
+    // A token that never expires can only be replaced by another that never expires.
     entry.is_admin(now)
         && !others.any(|other| entry.token.expires_at.is_some() || other.token.expires_at.is_none())
+}
+
+/// An error reading the token file.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenFileError {
+    #[error("cannot read tokens from {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    #[error("{} is corrupt: {reason}; {}", path.display(), Self::ADVICE)]
+    Corrupt { path: PathBuf, reason: String },
+}
+
+impl TokenFileError {
+    /// Tells the operator how to recover.
+    pub const ADVICE: &str = "change this file only with `bbq token`: put a copy of it back, or \
+        move it and client.toml away, which invalidates all tokens; the next start creates an admin token";
+}
+
+/// An error creating a token.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    #[error("name is {length} bytes, it must be 1 to {NAME_BYTES_MAX}")]
+    Name { length: usize },
+    /// A token without grants allows nothing, and too many grants slow down every call.
+    #[error("a token needs 1 to {GRANTS_MAX} grants, got {count}")]
+    Grants { count: usize },
+    #[error("time_to_live is {time_to_live:?}, it must be above 0 and end before the year 10000")]
+    TimeToLive { time_to_live: Duration },
+    #[error("the limit of {TOKENS_MAX} tokens is reached; revoke some with `bbq token revoke`")]
+    TooMany,
+    #[error("cannot write tokens to {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+}
+
+/// An error revoking a token.
+#[derive(Debug, thiserror::Error)]
+pub enum RevokeError {
+    #[error("no token {id:?}; `bbq token list` shows them")]
+    NotFound { id: String },
+    /// Without this token, nobody could create tokens any more.
+    #[error("token {id} is the last ADMIN token that never expires; create another before revoking it")]
+    LastAdmin { id: String },
+    #[error("cannot write tokens to {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+}
+
+/// An error rotating a token.
+#[derive(Debug, thiserror::Error)]
+pub enum RotateError {
+    #[error("there is no such token; `bbq token list` shows them")]
+    NotFound,
+    #[error("this token is for client certificates and has no secret; renew the certificates instead")]
+    NoSecret,
+    #[error("token {0} has replaced this one; rotate that one")]
+    Replaced(String),
+    /// The replacement cannot be created.
+    #[error(transparent)]
+    Create(#[from] CreateError),
 }
 
 #[cfg(test)]

@@ -35,12 +35,12 @@ impl Fixture {
 }
 
 #[test]
-fn a_token_is_its_bearer_after_a_restart_too() {
+fn a_token_authenticates_before_and_after_a_restart() {
     let mut fixture = Fixture::new();
     let grants = grant(Permission::Publish, "orders*");
     let (token, secret) = fixture.table.create("shop", grants.clone(), None, at(5)).unwrap();
     for _ in 0..2 {
-        let identity = fixture.table.authenticate(secret.expose(), at(6)).expect("it was just made");
+        let identity = fixture.table.authenticate(secret.expose(), at(6)).expect("the token is valid");
         assert_eq!((identity.name.as_str(), &identity.grants), ("shop", &grants));
         assert_eq!(fixture.table.list(), [Token { last_used_at: Some(at(6)), ..token.clone() }]);
         fixture.reopen();
@@ -48,7 +48,7 @@ fn a_token_is_its_bearer_after_a_restart_too() {
 }
 
 #[test]
-fn only_the_whole_secret_counts() {
+fn only_the_exact_secret_is_accepted() {
     let fixture = Fixture::new();
     let (token, secret) = fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
     let secret = secret.expose();
@@ -68,12 +68,12 @@ fn only_the_whole_secret_counts() {
         &format!("bbq_000000000000_{random}"),
         &secret.to_uppercase(),
     ] {
-        assert_eq!(fixture.table.authenticate(wrong, at(6)), None, "{wrong:?} came in");
+        assert_eq!(fixture.table.authenticate(wrong, at(6)), None, "{wrong:?} was accepted");
     }
 }
 
 #[test]
-fn a_token_ends_with_its_time_to_live() {
+fn a_token_expires_after_its_time_to_live() {
     let fixture = Fixture::new();
     let hour = Duration::from_secs(3600);
     let (token, secret) =
@@ -84,7 +84,7 @@ fn a_token_ends_with_its_time_to_live() {
 }
 
 #[test]
-fn a_revoked_token_is_refused_at_once_and_after_a_restart() {
+fn a_revoked_token_is_rejected_before_and_after_a_restart() {
     let mut fixture = Fixture::new();
     let (token, secret) = fixture.table.create("a", grant(Permission::Manage, ""), None, at(5)).unwrap();
     fixture.table.revoke(&token.id, at(6)).unwrap();
@@ -94,9 +94,9 @@ fn a_revoked_token_is_refused_at_once_and_after_a_restart() {
     assert!(matches!(fixture.table.revoke(&token.id, at(7)), Err(RevokeError::NotFound { .. })));
 }
 
-/// Locking oneself out would need access to the machine to mend.
+/// Recovering from a lockout would require access to the server's disk.
 #[test]
-fn the_last_admin_token_stays() {
+fn the_last_admin_token_cannot_be_revoked() {
     let fixture = Fixture::new();
     let admin = || grant(Permission::Admin, "");
     let (first, _) = fixture.table.create("a", admin(), None, at(5)).unwrap();
@@ -106,7 +106,7 @@ fn the_last_admin_token_stays() {
     assert!(fixture.table.has_admin(at(7)));
     fixture.table.create("ends", admin(), Some(Duration::from_secs(100)), at(7)).unwrap();
     let revoked = fixture.table.revoke(&first.id, at(7));
-    assert!(matches!(revoked, Err(RevokeError::LastAdmin { .. })), "one that ends does not count");
+    assert!(matches!(revoked, Err(RevokeError::LastAdmin { .. })), "an expiring admin does not count");
     let (second, _) = fixture.table.create("b", admin(), None, at(8)).unwrap();
     fixture.table.revoke(&first.id, at(8)).unwrap();
     assert!(matches!(fixture.table.revoke(&second.id, at(8)), Err(RevokeError::LastAdmin { .. })));
@@ -124,14 +124,15 @@ fn the_file_is_private_and_holds_no_secret() {
 }
 
 #[test]
-fn a_damaged_file_is_named() {
+fn a_corrupt_file_is_named_in_the_error() {
     let fixture = Fixture::new();
     fixture.table.create("a", grant(Permission::Admin, ""), None, at(5)).unwrap();
     let good = fs::read_to_string(fixture.path()).unwrap();
     for bad in [
         String::new(),
         good[..good.len() / 2].to_owned(),
-        good.replace("\"version\": 1", "\"version\": 2"),
+        good.replace("\"version\": 2", "\"version\": 1"),
+        good.replace("\"version\": 2", "\"version\": 3"),
         good.replace("\"sha256\": \"", "\"sha256\": \"x"),
         good.replace("admin", "root"),
         good.replace("\"name\"", "\"nom\""),
@@ -143,7 +144,7 @@ fn a_damaged_file_is_named() {
     }
 }
 
-/// Whatever bit changes at rest, it is noticed, or it says the same.
+/// Every single-bit flip is either detected or leaves the tokens unchanged.
 #[test]
 fn a_flipped_bit_never_changes_a_token() {
     let fixture = Fixture::new();
@@ -153,10 +154,10 @@ fn a_flipped_bit_never_changes_a_token() {
     fixture.table.create("ops \u{1f525}\n", grant(Permission::Admin, ""), Some(hour), at(6)).unwrap();
     let good = fs::read(fixture.path()).unwrap();
     let file = fs::File::options().write(true).open(fixture.path()).unwrap();
-    let (mut refused, mut same) = (0, 0);
+    let (mut rejected, mut same) = (0, 0);
     for bit in 0..good.len() * 8 {
-        let (place, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
-        file.write_all_at(&[byte ^ 1 << (bit % 8)], place).unwrap();
+        let (offset, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
+        file.write_all_at(&[byte ^ 1 << (bit % 8)], offset).unwrap();
         match TokenTable::open(&fixture.path()) {
             Ok(table) => {
                 same += 1;
@@ -164,7 +165,7 @@ fn a_flipped_bit_never_changes_a_token() {
                 assert!(table.authenticate(secret.expose(), at(6)).is_some(), "bit {bit}: another hash");
             }
             Err(error) => {
-                refused += 1;
+                rejected += 1;
                 let error = error.to_string();
                 assert!(
                     error.contains("tokens.json") && error.contains("move it and client.toml"),
@@ -172,15 +173,15 @@ fn a_flipped_bit_never_changes_a_token() {
                 );
             }
         }
-        file.write_all_at(&[byte], place).unwrap();
+        file.write_all_at(&[byte], offset).unwrap();
     }
-    TokenTable::open(&fixture.path()).expect("each bit was turned back");
-    assert!(refused > 40 * same, "{refused} refused, {same} the same");
+    TokenTable::open(&fixture.path()).expect("every flip was reverted");
+    assert!(rejected > 40 * same, "{rejected} refused, {same} the same");
 }
 
-/// Removing, duplicating or adding an entry by hand breaks the checksum. A file without a checksum is refused too.
+/// Removing or reordering entries by hand breaks the checksum, and the checksum is required.
 #[test]
-fn a_table_is_taken_as_it_was_written_or_not_at_all() {
+fn an_edited_file_is_rejected_but_formatting_is_ignored() {
     let fixture = Fixture::new();
     for name in ["a", "b"] {
         fixture.table.create(name, grant(Permission::Admin, ""), None, at(5)).unwrap();
@@ -202,8 +203,8 @@ fn a_table_is_taken_as_it_was_written_or_not_at_all() {
     bad.as_object_mut().unwrap().remove("xxh3");
     refuses(&bad);
     fs::write(fixture.path(), good.to_string()).unwrap();
-    let laid_out_otherwise = TokenTable::open(&fixture.path()).unwrap();
-    assert_eq!(laid_out_otherwise.list(), fixture.table.list());
+    let reformatted = TokenTable::open(&fixture.path()).unwrap();
+    assert_eq!(reformatted.list(), fixture.table.list());
 }
 
 #[test]
@@ -217,7 +218,7 @@ fn a_failed_write_changes_nothing() {
 }
 
 #[test]
-fn a_token_needs_a_name_grants_and_some_time() {
+fn a_token_needs_a_name_grants_and_a_valid_lifetime() {
     let Fixture { table, directory: _directory } = &Fixture::new();
     let grants = || grant(Permission::Publish, "");
     let name = "x".repeat(129);
@@ -232,27 +233,37 @@ fn a_token_needs_a_name_grants_and_some_time() {
 }
 
 #[test]
-fn a_certificate_has_the_token_with_the_narrowest_pattern() {
+fn a_certificate_matches_the_most_specific_pattern() {
     let mut fixture = Fixture::new();
     let minute = Some(Duration::from_secs(60));
-    for (name, pattern, life, made) in [
+    for (name, pattern, lifetime, made) in [
         ("old", "spiffe://a/mail/*", None, 1),
         ("new", "spiffe://a/mail/*", minute, 2),
         ("all", "spiffe://a/*", None, 3),
     ] {
         fixture
             .table
-            .create_for(pattern.parse().unwrap(), name, grant(Permission::Admin, ""), life, at(made))
+            .create_for_certificate(
+                pattern.parse().unwrap(),
+                name,
+                grant(Permission::Admin, ""),
+                lifetime,
+                at(made),
+            )
             .unwrap();
     }
     fixture.reopen();
-    let name =
-        |id, now| fixture.table.recognise(&CertificateNames::parse(id), at(now)).map(|it| it.name.clone());
+    let name = |id, now| {
+        fixture
+            .table
+            .authenticate_certificate(&CertificateNames::parse(id), at(now))
+            .map(|it| it.name.clone())
+    };
     assert_eq!(name("spiffe://a/mail/sa/one", 5).unwrap(), "new");
     assert_eq!(name("spiffe://a/mail/sa/one", 62).unwrap(), "old");
     assert_eq!(name("spiffe://a/mailer/one", 5).unwrap(), "all");
     assert_eq!(name("spiffe://ab/mail/one", 5), None);
-    assert!(!fixture.table.has_admin(at(5)), "a certificate that nobody may have is no way in");
+    assert!(!fixture.table.has_admin(at(5)), "certificate tokens do not count as admins");
     let guessed = format!("bbq_{}_{}", fixture.table.list()[0].id, "A".repeat(43));
     assert_eq!(fixture.table.authenticate(&guessed, at(5)), None);
 }
@@ -275,7 +286,7 @@ fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
         let valid = |now| [&old, &new].map(|secret| table.authenticate(secret.expose(), at(now)).is_some());
         assert_eq!((valid(59), valid(60)), ([true, true], [false, true]));
     }
-    follower.table.end_expired(at(60));
+    follower.table.abort_expired(at(60));
     assert!(stream.has_expired());
     assert!(matches!(
         leader.table.rotate(&first.id, seconds(10), None, at(51)),
@@ -284,7 +295,7 @@ fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
 }
 
 #[test]
-fn only_the_last_admin_outlives_the_longest_life() {
+fn rotation_caps_the_lifetime_except_for_the_last_admin() {
     let fixture = Fixture::new();
     let make = || fixture.table.create("a", grant(Permission::Admin, ""), None, at(0)).unwrap().0.id;
     let rotate = |id: String| fixture.table.rotate(&id, Duration::ZERO, Some(Duration::from_secs(9)), at(1));
@@ -298,7 +309,7 @@ fn the_last_use_reaches_the_disk_only_when_it_is_saved() {
     let before = fs::read(fixture.path()).unwrap();
     fixture.table.authenticate(secret.expose(), at(7)).unwrap();
     assert_eq!(fs::read(fixture.path()).unwrap(), before);
-    fixture.table.save_uses().unwrap();
+    fixture.table.save_last_use().unwrap();
     fixture.reopen();
     assert_eq!(fixture.table.list()[0].last_used_at, Some(at(7)));
 }

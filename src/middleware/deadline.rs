@@ -1,0 +1,276 @@
+//! Enforces the `grpc-timeout` header on unary calls and streams.
+//!
+//! When the deadline passes, the call fails with DEADLINE_EXCEEDED: in the headers if the response has not
+//! started, and otherwise in the trailers. The handler is cancelled by dropping its future or body. A call
+//! without the header has no deadline.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use http::{HeaderMap, Request, Response};
+use pin_project_lite::pin_project;
+use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::body::Body;
+use tower::{Layer, Service};
+
+use super::abort::abortable_body;
+use super::rejection::{MaybeRejected, Rejection};
+
+const HEADER: &str = "grpc-timeout";
+
+/// Ends calls at their deadline.
+#[derive(Clone, Copy, Debug)]
+pub struct DeadlineLayer(());
+
+#[derive(Clone, Debug)]
+pub struct Deadline<S> {
+    inner: S,
+}
+
+#[must_use]
+pub fn layer() -> DeadlineLayer {
+    DeadlineLayer(())
+}
+
+impl<S> Layer<S> for DeadlineLayer {
+    type Service = Deadline<S>;
+
+    fn layer(&self, inner: S) -> Deadline<S> {
+        Deadline { inner }
+    }
+}
+
+impl<S> Service<Request<Body>> for Deadline<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = MaybeRejected<DeadlineFuture<S::Future>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        match timeout(request.headers()) {
+            Ok(timeout) => {
+                let limit = timeout.and_then(Limit::after);
+                MaybeRejected::forwarded(DeadlineFuture {
+                    limit,
+                    sleep: limit.map(|limit| sleep_until(limit.at)),
+                    inner: Some(self.inner.call(request)),
+                })
+            }
+            Err(rejection) => MaybeRejected::rejected(rejection),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Limit {
+    at: Instant,
+    timeout: Duration,
+}
+
+impl Limit {
+    /// Returns `None` if the deadline overflows `Instant`, which is treated as no deadline.
+    fn after(timeout: Duration) -> Option<Self> {
+        Instant::now().checked_add(timeout).map(|at| Self { at, timeout })
+    }
+
+    fn rejection(self) -> Rejection {
+        Rejection::DeadlineExceeded { timeout: self.timeout }
+    }
+}
+
+/// Parses the header: 1 to 8 digits and a unit, as in gRPC's PROTOCOL-HTTP2.md. Zero is accepted too,
+/// because some clients send it for a deadline that has just passed.
+fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Rejection> {
+    let Some(value) = headers.get(HEADER) else { return Ok(None) };
+    let bad = || Rejection::BadTimeout {
+        value: String::from_utf8_lossy(value.as_bytes()).chars().take(32).collect(),
+    };
+    let (&unit, digits) = value.as_bytes().split_last().ok_or_else(bad)?;
+    if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return Err(bad());
+    }
+    let count = digits.iter().fold(0_u64, |count, digit| count * 10 + u64::from(digit - b'0'));
+    match unit {
+        b'H' => Ok(Some(Duration::from_secs(count * 3600))),
+        b'M' => Ok(Some(Duration::from_secs(count * 60))),
+        b'S' => Ok(Some(Duration::from_secs(count))),
+        b'm' => Ok(Some(Duration::from_millis(count))),
+        b'u' => Ok(Some(Duration::from_micros(count))),
+        b'n' => Ok(Some(Duration::from_nanos(count))),
+        _ => Err(bad()),
+    }
+}
+
+pin_project! {
+    /// A call that ends at its deadline.
+    pub struct DeadlineFuture<F> {
+        limit: Option<Limit>,
+        #[pin]
+        sleep: Option<Sleep>,
+        #[pin]
+        inner: Option<F>,
+    }
+}
+
+impl<F, E> Future for DeadlineFuture<F>
+where
+    F: Future<Output = Result<Response<Body>, E>>,
+{
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let mut this = self.project();
+        if let Some(inner) = this.inner.as_mut().as_pin_mut()
+            && let Poll::Ready(response) = inner.poll(context)
+        {
+            let limit = *this.limit;
+            return Poll::Ready(response.map(|response| match limit {
+                Some(limit) => response.map(|body| limited(body, limit)),
+                None => response,
+            }));
+        }
+        let (Some(sleep), Some(limit)) = (this.sleep.as_pin_mut(), *this.limit) else { return Poll::Pending };
+        ready!(sleep.poll(context));
+        this.inner.set(None);
+        Poll::Ready(Ok(limit.rejection().response()))
+    }
+}
+
+fn limited(inner: Body, limit: Limit) -> Body {
+    let check_abort = move || (Instant::now() >= limit.at).then(|| limit.rejection().trailers());
+    abortable_body(inner, check_abort, move || sleep_until(limit.at))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::{Arc, Mutex};
+
+    use bytes::Bytes;
+    use http_body::{Body as _, Frame};
+    use tokio::sync::oneshot::error::TryRecvError;
+    use tonic::{Code, Status};
+    use tower::{ServiceExt as _, service_fn};
+
+    use super::super::testing::{Alive, Owning, call, endless, ok, read, responding};
+    use super::*;
+
+    fn timeout_of(value: &str) -> Result<Option<Duration>, Rejection> {
+        let mut headers = HeaderMap::new();
+        headers.insert(HEADER, value.parse().unwrap());
+        timeout(&headers)
+    }
+
+    fn request(timeout: &str) -> Request<Body> {
+        call("/a/B").header(HEADER, timeout).body(Body::empty()).unwrap()
+    }
+
+    #[test]
+    fn every_unit_is_parsed() {
+        for (text, expected) in [
+            ("2H", Duration::from_secs(7200)),
+            ("3M", Duration::from_secs(180)),
+            ("4S", Duration::from_secs(4)),
+            ("5m", Duration::from_millis(5)),
+            ("6u", Duration::from_micros(6)),
+            ("7n", Duration::from_nanos(7)),
+            ("0n", Duration::ZERO),
+            ("99999999H", Duration::from_secs(99_999_999 * 3600)),
+        ] {
+            assert_eq!(timeout_of(text), Ok(Some(expected)), "{text}");
+        }
+        assert_eq!(timeout(&HeaderMap::new()), Ok(None));
+    }
+
+    #[test]
+    fn malformed_timeouts_are_rejected() {
+        for bad in ["", "S", "1", "1s", "-1S", "+1S", "1.5S", "123456789S", " 1S", "1 S", "1SS"] {
+            assert!(matches!(timeout_of(bad), Err(Rejection::BadTimeout { .. })), "{bad:?} was accepted");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_bad_timeout_is_an_invalid_argument() {
+        let service = layer().layer(responding(|_| ok()));
+        let (_, status) = read(service.oneshot(request("soon")).await.unwrap()).await;
+        assert_eq!(status.unwrap().code(), Code::InvalidArgument);
+    }
+
+    #[tokio::test]
+    async fn a_pending_call_ends_at_its_deadline() {
+        let (alive, mut dropped) = tokio::sync::oneshot::channel();
+        let guard: Arc<Mutex<Option<Alive>>> = Arc::new(Mutex::new(Some(alive)));
+        let service = layer().layer(service_fn(move |_: Request<Body>| {
+            let guard = guard.lock().unwrap().take();
+            async move {
+                std::future::pending::<()>().await;
+                drop(guard);
+                Ok::<_, Infallible>(Response::new(Body::empty()))
+            }
+        }));
+        let (_, status) = read(service.oneshot(request("1m")).await.unwrap()).await;
+        assert_eq!(status.unwrap().code(), Code::DeadlineExceeded);
+        assert_eq!(dropped.try_recv(), Err(TryRecvError::Closed), "the handler was not dropped");
+    }
+
+    /// The inner body holds leases, so it must be dropped together with the trailers.
+    #[tokio::test]
+    async fn a_stream_ends_at_its_deadline_with_trailers() {
+        let (alive, mut dropped) = tokio::sync::oneshot::channel();
+        let body = Arc::new(Mutex::new(Some(Owning { _alive: alive })));
+        let service = layer().layer(responding(move |_| {
+            Response::new(Body::new(body.lock().unwrap().take().expect("called once")))
+        }));
+        let response = service.oneshot(request("5m")).await.unwrap();
+        assert!(!response.headers().contains_key("grpc-status"), "the response had begun");
+        let mut body = response.into_body();
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await.unwrap().unwrap();
+        let status = Status::from_header_map(frame.trailers_ref().unwrap()).unwrap();
+        assert_eq!(status.code(), Code::DeadlineExceeded);
+        assert!(body.is_end_stream());
+        assert_eq!(dropped.try_recv(), Err(TryRecvError::Closed), "the inner body was not dropped");
+    }
+
+    #[tokio::test]
+    async fn a_busy_stream_ends_at_its_deadline_too() {
+        let service = layer().layer(responding(|_| {
+            let frames =
+                futures_util::stream::repeat_with(|| Ok::<_, Status>(Frame::data(Bytes::from_static(b"x"))));
+            Response::new(Body::new(http_body_util::StreamBody::new(frames)))
+        }));
+        let mut body = service.oneshot(request("5m")).await.unwrap().into_body();
+        let trailers = loop {
+            let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await.unwrap().unwrap();
+            if let Ok(trailers) = frame.into_trailers() {
+                break trailers;
+            }
+        };
+        assert_eq!(Status::from_header_map(&trailers).unwrap().code(), Code::DeadlineExceeded);
+        assert!(body.is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn a_call_within_its_deadline_succeeds() {
+        let service = layer().layer(responding(|_| ok()));
+        for timeout in ["1H", "99999999H"] {
+            let (bytes, status) = read(service.clone().oneshot(request(timeout)).await.unwrap()).await;
+            assert_eq!((&bytes[..], status.unwrap().code()), (&b"hello"[..], Code::Ok));
+        }
+    }
+
+    #[tokio::test]
+    async fn without_a_timeout_there_is_no_deadline() {
+        let service = layer().layer(responding(|_| endless()));
+        let response = service.oneshot(call("/a/B").body(Body::empty()).unwrap()).await.unwrap();
+        let mut body = response.into_body();
+        let polled = futures_util::poll!(std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)));
+        assert!(polled.is_pending());
+    }
+}

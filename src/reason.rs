@@ -1,0 +1,373 @@
+//! The error reasons of the API, and the only code that builds a status with a `google.rpc.ErrorInfo`.
+//!
+//! The error table in `docs/protocol.md` is generated from this file, and the clients' conformance tests
+//! iterate over [`Reason::ALL`].
+//!
+//! Invariants: a reason is always sent with the gRPC code listed here, and its name never changes.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+/// The `ErrorInfo.domain` of every reason.
+pub const DOMAIN: &str = "bbq.v1";
+
+/// The properties of a [`Reason`].
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    /// The value of `ErrorInfo.reason`.
+    pub name: &'static str,
+    pub code: Code,
+    /// The delay in `RetryInfo`, in milliseconds. `None` if the error has no `RetryInfo` by default.
+    pub retry_ms: Option<u64>,
+    /// The keys that `ErrorInfo.metadata` can have.
+    pub metadata: &'static [&'static str],
+    pub meaning: &'static str,
+    /// What a client should do.
+    pub action: &'static str,
+}
+
+macro_rules! reasons {
+    ($($variant:ident = $name:literal, $code:ident, $retry_ms:expr, $metadata:expr,
+        $meaning:literal => $action:literal;)+) => {
+        /// The machine-readable cause of a failed call.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Reason {
+            $(#[doc = $meaning] $variant,)+
+        }
+
+        impl Reason {
+            /// Every reason, grouped by gRPC code.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            #[must_use]
+            pub const fn spec(self) -> Spec {
+                match self {
+                    $(Self::$variant => Spec {
+                        name: $name,
+                        code: Code::$code,
+                        retry_ms: $retry_ms,
+                        metadata: &$metadata,
+                        meaning: $meaning,
+                        action: $action,
+                    },)+
+                }
+            }
+        }
+    };
+}
+
+// Variant = name, gRPC code, retry delay in milliseconds, metadata keys, meaning => what a client should do.
+reasons! {
+    InvalidField = "INVALID_FIELD", InvalidArgument, None, ["field"],
+        "A field is malformed or out of range." => "Fix the request.";
+    DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, None, ["queue", "field"],
+        "The delay is not shorter than the queue's time to live." => "Shorten the delay.";
+    DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, None, ["queue", "field"],
+        "The message has a delay, but the queue is FIFO or BY_KEY." => "Remove the delay.";
+    SequenceReused = "SEQUENCE_REUSED", InvalidArgument, None, [],
+        "The producer used this `request_sequence` for a different request." => "Use a new sequence number.";
+    TransactionIdReused = "TRANSACTION_ID_REUSED", InvalidArgument, None, ["transaction_id"],
+        "A different transaction had this ID." => "Use a new ID.";
+    BadTimeout = "BAD_TIMEOUT", InvalidArgument, None, [],
+        "The `grpc-timeout` header is malformed." => "Fix the header.";
+    DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, None, [],
+        "The call's deadline passed. It may have been applied." => "Retry only if the call is idempotent.";
+    QueueNotFound = "QUEUE_NOT_FOUND", NotFound, None, ["queue"],
+        "The queue does not exist." => "Create it, or fix the name.";
+    TopicNotFound = "TOPIC_NOT_FOUND", NotFound, None, ["topic"],
+        "The topic does not exist." => "Create it, or fix the name.";
+    BindingNotFound = "BINDING_NOT_FOUND", NotFound, None, ["topic", "queue"],
+        "The topic has no such binding." => "List the topic's bindings.";
+    TokenNotFound = "TOKEN_NOT_FOUND", NotFound, None, ["token"],
+        "No token has this ID." => "List the tokens.";
+    NodeNotFound = "NODE_NOT_FOUND", NotFound, None, ["node"],
+        "No node has this ID." => "List the nodes with GetCluster.";
+    QueueExists = "QUEUE_EXISTS", AlreadyExists, None, ["queue"],
+        "The queue exists with different settings." => "Use UpdateQueue.";
+    PermissionMissing = "PERMISSION_MISSING", PermissionDenied, None, ["permission", "queue", "topic"],
+        "The token lacks the permission. Without a queue or topic, it lacks it everywhere."
+            => "Use a token that has it.";
+    OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, None, [],
+        "A web request has an unknown `Host` or `Origin`." => "Add the name to `tls.names`.";
+    LimitExceeded = "LIMIT_EXCEEDED", ResourceExhausted, None, ["field"],
+        "A message is too large, or the request has too many items." => "Send less per request.";
+    RequestTooLarge = "REQUEST_TOO_LARGE", ResourceExhausted, None, [],
+        "The request has too many bytes or fields." => "Split the request.";
+    QueueFull = "QUEUE_FULL", ResourceExhausted, None, ["queue"],
+        "The queue has reached `max_messages` or `max_bytes`." => "Retry after consumers catch up.";
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, None, ["namespace"],
+        "The namespace has reached its quota of queues, messages or bytes."
+            => "Free capacity, or raise the quota.";
+    DiskLow = "DISK_LOW", ResourceExhausted, None, ["free_bytes", "needed_bytes"],
+        "The disk is nearly full. Consuming and deleting still work." => "Retry after space is freed.";
+    TooManyDelayedMessages = "TOO_MANY_DELAYED_MESSAGES", ResourceExhausted, None, ["queue", "limit", "key"],
+        "The caller has used its share of delayed messages." => "Retry later, or raise the limit.";
+    TooManyDeduplicationIds = "TOO_MANY_DEDUPLICATION_IDS", ResourceExhausted, None,
+        ["queue", "limit", "key"],
+        "The caller has used its share of deduplication IDs." => "Retry later, or shorten the window.";
+    TooManyDeletedMessages = "TOO_MANY_DELETED_MESSAGES", ResourceExhausted, None, ["queue", "key"],
+        "The server cannot track more deletions inside the backlog." => "Consume or purge the queue.";
+    TooManyProducers = "TOO_MANY_PRODUCERS", ResourceExhausted, None, [],
+        "The caller has used its share of producer IDs." => "Reuse one `producer_id` per process.";
+    TooManyQueues = "TOO_MANY_QUEUES", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of queues." => "Delete some, or raise the limit.";
+    TooManyTopics = "TOO_MANY_TOPICS", ResourceExhausted, None, ["limit", "key"],
+        "The caller has used its share of topics and bindings." => "Delete some, or raise the limit.";
+    TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, None, ["topic"],
+        "The topic has reached its limit of bindings." => "Delete some.";
+    TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, None, [],
+        "The server has reached its limit of tokens." => "Revoke some.";
+    TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+        "The caller has used its share or quota of concurrent calls." => "Retry after the delay.";
+    TooManyConnections = "TOO_MANY_CONNECTIONS", ResourceExhausted, Some(200),
+        ["key", "caller", "held", "limit"],
+        "The caller has used its share of connections." => "Retry on fewer connections.";
+    TooManyUploads = "TOO_MANY_UPLOADS", ResourceExhausted, Some(200), ["key", "caller", "held", "limit"],
+        "The caller has used its share of request bytes in flight." => "Retry after the delay.";
+    TooManyReads = "TOO_MANY_READS", ResourceExhausted, Some(500), ["caller"],
+        "The caller has too many concurrent calls that read topics or messages." => "Retry after the delay.";
+    PriorityNotSupported = "PRIORITY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has a priority, but the queue is FIFO or BY_KEY." => "Remove the priority.";
+    OrderingKeyNotSupported = "ORDERING_KEY_NOT_SUPPORTED", FailedPrecondition, None, ["queue"],
+        "The message has an ordering key, but the queue is not BY_KEY." => "Remove the key.";
+    DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, None, ["queue"],
+        "The message has a `deduplication_id`, but the queue has no window." => "Set `deduplication_window`.";
+    SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, None, [],
+        "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
+            => "Use a new sequence number.";
+    QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, None, ["queue", "field"],
+        "The setting can change only while the queue is empty." => "Drain or purge the queue first.";
+    QueueInUse = "QUEUE_IN_USE", FailedPrecondition, None, ["queue", "used_by"],
+        "The queue to delete is another queue's dead-letter queue." => "Update the other queue first.";
+    QueueBound = "QUEUE_BOUND", FailedPrecondition, None, ["queue", "topic", "pattern"],
+        "The queue to delete is bound to a topic." => "Delete the binding first.";
+    DeadLetterCycle = "DEAD_LETTER_CYCLE", FailedPrecondition, None, [],
+        "The dead-letter queues would form a cycle." => "Choose another dead-letter queue.";
+    DeadLettersPending = "DEAD_LETTERS_PENDING", FailedPrecondition, None, ["queue", "dead_letter_queue"],
+        "Messages are waiting for the dead-letter queue that the update removes."
+            => "Create that queue, or delete them.";
+    LastAdminToken = "LAST_ADMIN_TOKEN", FailedPrecondition, None, ["token"],
+        "This is the last ADMIN token that never expires." => "Create another one first.";
+    BackupRunning = "BACKUP_RUNNING", FailedPrecondition, None, [],
+        "Another backup is in progress." => "Retry after it ends.";
+    ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, None, [],
+        "The cluster's state does not allow this change." => "Follow the error message.";
+    UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
+        "A node runs a version that does not support the call." => "Upgrade all nodes.";
+    StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
+        "A receipt in the transaction is no longer valid. Nothing was applied."
+            => "Discard the result of that work.";
+    SessionTaken = "SESSION_TAKEN", Aborted, None, [],
+        "A newer stream took over this session." => "Stop using this stream.";
+    UploadStalled = "UPLOAD_STALLED", Aborted, None, [],
+        "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
+    MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, None, [],
+        "The web listener has no such RPC, or it is client-streaming." => "Fix the path.";
+    OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, None, [],
+        "The server no longer knows whether this publish was stored. The retry stored nothing."
+            => "Publish again if a duplicate is acceptable.";
+    Internal = "INTERNAL", Internal, None, [],
+        "A bug in the server." => "Report it.";
+    Draining = "DRAINING", Unavailable, Some(500), [],
+        "The server is shutting down. Nothing was applied." => "Retry, on another node if there is one.";
+    NoLeader = "NO_LEADER", Unavailable, Some(20), [],
+        "This node cannot reach a leader. Nothing was applied." => "Retry, on another node if there is one.";
+    LeaderChanged = "LEADER_CHANGED", Unavailable, Some(20), [],
+        "The leader changed or was lost during the call. It may have been applied."
+            => "Retry if the call is idempotent.";
+    ClusterBusy = "CLUSTER_BUSY", Unavailable, Some(500), [],
+        "Another cluster change is in progress, or this one did not complete." => "Retry after the delay.";
+    StoreBehind = "STORE_BEHIND", Unavailable, Some(500), [],
+        "Checkpoints are not keeping up with writes." => "Retry after the delay.";
+    StoreFailed = "STORE_FAILED", Unavailable, Some(500), [],
+        "The disk failed and the server is exiting. The call may have been applied."
+            => "Retry if the call is idempotent.";
+    StoreReadFailed = "STORE_READ_FAILED", Unavailable, Some(500), [],
+        "A message could not be read from disk." => "Retry, and check the server log.";
+    BackupFailed = "BACKUP_FAILED", Unavailable, Some(500), [],
+        "The backup could not be created or read." => "Start a new backup.";
+    BackupStalled = "BACKUP_STALLED", Unavailable, Some(500), [],
+        "The client read nothing of the backup for 60 s." => "Start a new backup.";
+    TokenNotStored = "TOKEN_NOT_STORED", Unavailable, Some(500), [],
+        "The token change could not be written or replicated." => "List the tokens, then retry.";
+    TokenExpired = "TOKEN_EXPIRED", Unavailable, Some(200), [],
+        "The token expired during the call. A session keeps its leases." => "Retry with a new token.";
+    JwtKeysUnavailable = "JWT_KEYS_UNAVAILABLE", Unavailable, Some(200), [],
+        "The JWT's key is unknown, and the issuer cannot be reached." => "Retry after the delay.";
+    MaxConnectionAge = "MAX_CONNECTION_AGE", Unavailable, None, [],
+        "The stream's connection reached `limits.connection_age_ms`, or its certificate expired."
+            => "Subscribe again on a new connection.";
+    NoToken = "NO_TOKEN", Unauthenticated, None, [],
+        "There is not exactly one bearer token, and no token matches a client certificate."
+            => "Send a token.";
+    BadToken = "BAD_TOKEN", Unauthenticated, None, [],
+        "The token or JWT is invalid, expired or revoked." => "Use a valid token.";
+    NoIdentity = "NO_IDENTITY", Unauthenticated, None, [],
+        "The call bypassed authentication, which is a bug in the server." => "Report it.";
+}
+
+impl Reason {
+    /// Starts building an error with this reason.
+    pub fn error(self, message: impl Into<String>) -> ApiError {
+        ApiError { reason: self, message: message.into(), metadata: HashMap::new(), violation: None }
+    }
+
+    /// Builds a status without metadata.
+    pub fn status(self, message: impl Into<String>) -> Status {
+        self.error(message).into()
+    }
+
+    /// Reads the reason from a status's details.
+    #[must_use]
+    pub fn from_status(status: &Status) -> Option<Self> {
+        let info = status.get_details_error_info()?;
+        Self::ALL.iter().copied().find(|reason| reason.spec().name == info.reason)
+    }
+}
+
+/// A builder for a [`Status`] with `google.rpc` details.
+#[derive(Debug)]
+#[must_use]
+pub struct ApiError {
+    reason: Reason,
+    message: String,
+    metadata: HashMap<String, String>,
+    /// The field and description for `BadRequest`.
+    violation: Option<(String, String)>,
+}
+
+impl ApiError {
+    /// Adds an entry to `ErrorInfo.metadata`. The key must be listed in the reason's [`Spec`].
+    pub fn with(mut self, key: &str, value: impl Display) -> Self {
+        debug_assert!(self.reason.spec().metadata.contains(&key), "{:?} does not list {key}", self.reason);
+        self.metadata.insert(key.to_owned(), value.to_string());
+        self
+    }
+
+    /// Adds a `BadRequest` detail for one field.
+    pub fn violation(self, field: impl Into<String>, description: impl Into<String>) -> Self {
+        Self { violation: Some((field.into(), description.into())), ..self }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let spec = error.reason.spec();
+        let mut details = ErrorDetails::with_error_info(spec.name, DOMAIN, error.metadata);
+        if let Some(ms) = spec.retry_ms {
+            details.set_retry_info(Some(Duration::from_millis(ms)));
+        }
+        if let Some((field, description)) = error.violation {
+            details.add_bad_request_violation(field, description);
+        }
+        Status::with_error_details(spec.code, error.message, details)
+    }
+}
+
+/// Adds `RetryInfo` to an error that is worth retrying only for some calls.
+#[must_use]
+pub fn with_retry_delay(status: &Status, delay: Duration) -> Status {
+    let mut details = status.get_error_details();
+    details.set_retry_info(Some(delay));
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// The name of a status code in the gRPC specification.
+#[must_use]
+pub fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
+    use super::*;
+
+    const BEGIN: &str = "<!-- Generated from src/reason.rs. -->\n";
+    const END: &str = "<!-- End of the generated table. -->\n";
+
+    fn root() -> &'static Path {
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+    }
+
+    fn table() -> String {
+        let row = |reason: &Reason| {
+            let Spec { name, code, retry_ms, metadata, meaning, action } = reason.spec();
+            let keys = metadata.iter().map(|key| format!("`{key}`"));
+            let details: Vec<_> = keys.chain(retry_ms.map(|_| "RetryInfo".to_owned())).collect();
+            format!("| `{name}` | {} | {meaning} | {action} | {} |\n", code_name(code), details.join(", "))
+        };
+        let rows: String = Reason::ALL.iter().map(row).collect();
+        format!("\n| reason | code | meaning | what to do | details |\n|---|---|---|---|---|\n{rows}\n")
+    }
+
+    #[test]
+    fn the_table_in_the_protocol_page_is_current() {
+        let path = root().join("docs/protocol.md");
+        let page = fs::read_to_string(&path).unwrap();
+        let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
+        let (documented, after) = rest.split_once(END).expect("the end marker is missing");
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            fs::write(&path, [before, BEGIN, &table(), END, after].concat()).unwrap();
+            return;
+        }
+        assert!(
+            documented == table(),
+            "docs/protocol.md is stale; run `UPDATE_DOCS=1 cargo test --workspace --lib reason::`"
+        );
+    }
+
+    #[test]
+    fn a_status_has_the_code_and_retry_delay_of_its_reason() {
+        for &reason in Reason::ALL {
+            let (spec, status) = (reason.spec(), reason.status("text"));
+            assert_eq!((Reason::from_status(&status), status.code()), (Some(reason), spec.code));
+            let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
+            assert_eq!(delay, spec.retry_ms.map(Duration::from_millis), "{reason:?}");
+        }
+    }
+
+    fn rust_files(directory: &Path) -> Vec<PathBuf> {
+        let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let paths = paths.flat_map(|path| if path.is_dir() { rust_files(&path) } else { vec![path] });
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
+    }
+
+    /// Together, the two checks make the table list exactly the reasons that the server can send.
+    #[test]
+    fn every_reason_is_used_and_no_other_file_builds_error_details() {
+        let mut sources = String::new();
+        for path in rust_files(&root().join("src")).iter().filter(|path| !path.ends_with("src/reason.rs")) {
+            let text = fs::read_to_string(path).unwrap();
+            assert!(!text.contains("with_error_details"), "{} must use `Reason`", path.display());
+            sources += &text;
+        }
+        for reason in Reason::ALL {
+            assert!(sources.contains(&format!("Reason::{reason:?}")), "{reason:?} is never sent");
+        }
+    }
+}

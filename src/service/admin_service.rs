@@ -1,0 +1,419 @@
+//! `AdminService`, the control plane.
+//!
+//! Each handler validates the name, authorizes the caller, and then calls the broker. Queue management is
+//! implemented here; larger features (topics, tokens, redrive, statistics, backups) have their own files.
+
+use std::str::FromStr;
+
+use bbq_types::{QueueName, QueueSettings, SettingsField, WallTime};
+use tonic::{Request, Response, Status};
+
+use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
+use super::proto::admin_service_server::AdminService;
+use super::response::{Heartbeats, ResponseStream};
+use super::selection::{Filter, Selection};
+use super::status::InvalidField;
+use super::tokens::{blocking, grant_to_proto};
+use super::validate::{PAGE_DEFAULT, PAGE_MAX};
+use super::{Services, proto, queue_settings, topics, validate, wire};
+use crate::broker::{BrokerError, Patch, RunMode, Window};
+
+/// The default page size of `PeekMessages`.
+const PEEK_PAGE: u32 = 10;
+/// The number of queues fetched per broker request while listing.
+const LIST_STEP: usize = 1000;
+
+impl Services {
+    async fn list(
+        &self,
+        caller: &Caller,
+        request: proto::ListQueuesRequest,
+    ) -> Result<proto::ListQueuesResponse, Status> {
+        let count = validate::bounded("page_size", request.page_size, PAGE_DEFAULT, PAGE_MAX)?;
+        if !request.page_token.is_empty() {
+            validate::queue_name("page_token", &request.page_token)?;
+        }
+        let count = usize::try_from(count).unwrap_or(1);
+        // The token is the last name returned, so it never reveals a hidden queue. Resume after it.
+        let first = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
+        let mut queues: Vec<proto::Queue> = Vec::new();
+        for range in caller.visible(&request.prefix) {
+            let mut from = Some(first.clone());
+            while let Some(next) = from {
+                let window = Window { from: next, count: LIST_STEP };
+                let page = self.broker.list(window, range.prefix().to_owned()).await?;
+                for view in page.items.iter().filter(|view| range.contains(view.record.name.as_str())) {
+                    if queues.len() == count {
+                        let next_page_token =
+                            queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
+                        return Ok(proto::ListQueuesResponse { queues, next_page_token });
+                    }
+                    queues.push(queue_settings::queue_to_proto(view, self.broker.clock()));
+                }
+                from = page.next.filter(|next| range.contains(next.as_str())).map(|next| next.to_string());
+            }
+        }
+        Ok(proto::ListQueuesResponse { queues, next_page_token: String::new() })
+    }
+
+    /// Returns a queue, including `oldest_published_at`.
+    async fn show(&self, name: QueueName) -> Result<proto::Queue, Status> {
+        let view = self.broker.show(name.clone()).await?;
+        let oldest = self.oldest(name).await?;
+        let mut queue = queue_settings::queue_to_proto(&view, self.broker.clock());
+        if let Some(stats) = &mut queue.stats {
+            stats.oldest_published_at = oldest.map(wire::timestamp);
+        }
+        Ok(queue)
+    }
+
+    /// The publish time of the oldest message that was never delivered. May read from disk.
+    pub(super) async fn oldest(&self, name: QueueName) -> Result<Option<WallTime>, BrokerError> {
+        let oldest = self.broker.oldest(name).await?;
+        Ok(oldest.map(|at| self.broker.clock().wall(at)))
+    }
+
+    async fn peek(
+        &self,
+        queue: QueueName,
+        request: proto::PeekMessagesRequest,
+    ) -> Result<proto::PeekMessagesResponse, Status> {
+        let filter = Filter::new("", request.state, request.attributes)?;
+        let window = validate::window(&request.page_token, request.page_size, PEEK_PAGE)?;
+        let page = self.matching(&queue, &filter, window).await?;
+        let clock = self.broker.clock();
+        Ok(proto::PeekMessagesResponse {
+            messages: page.items.into_iter().map(|item| wire::peeked(item, clock)).collect(),
+            next_page_token: wire::page_token(page.next),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl AdminService for Services {
+    async fn get_server(
+        &self,
+        request: Request<proto::GetServerRequest>,
+    ) -> Result<Response<proto::GetServerResponse>, Status> {
+        let caller = Caller::from_request(&request)?;
+        Ok(Response::new(proto::GetServerResponse {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            limits: Some(self.limits.to_proto()),
+            token_name: caller.principal.name().to_owned(),
+            grants: caller.principal.grants().into_iter().map(grant_to_proto).collect(),
+        }))
+    }
+
+    async fn create_queue(
+        &self,
+        request: Request<proto::CreateQueueRequest>,
+    ) -> Result<Response<proto::CreateQueueResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::CreateQueueRequest { name, settings, validate_only } = request.into_inner();
+        let name = validate::queue_name("name", &name)?;
+        caller.authorize(&[Permission::Manage], &name)?;
+        let settings = queue_settings::parse_new(&name, settings)?;
+        caller.authorize_dead_letter_queue(&settings)?;
+        let created = services.broker.try_create(name, settings, run_mode(&caller, validate_only)).await;
+        let view = created.map_err(|error| caller.redact(error))?;
+        Ok(Response::new(proto::CreateQueueResponse {
+            queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
+        }))
+    }
+
+    async fn get_queue(
+        &self,
+        request: Request<proto::GetQueueRequest>,
+    ) -> Result<Response<proto::GetQueueResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let name = validate::queue_name("name", &request.into_inner().name)?;
+        caller.authorize(&VIEW_PERMISSIONS, &name)?;
+        Ok(Response::new(proto::GetQueueResponse { queue: Some(services.show(name).await?) }))
+    }
+
+    async fn list_queues(
+        &self,
+        request: Request<proto::ListQueuesRequest>,
+    ) -> Result<Response<proto::ListQueuesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.list(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn delete_queue(
+        &self,
+        request: Request<proto::DeleteQueueRequest>,
+    ) -> Result<Response<proto::DeleteQueueResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let name = validate::queue_name("name", &request.into_inner().name)?;
+        caller.authorize(&[Permission::Manage], &name)?;
+        services.broker.delete(name).await.map_err(|error| caller.redact(error))?;
+        Ok(Response::new(proto::DeleteQueueResponse {}))
+    }
+
+    async fn purge_queue(
+        &self,
+        request: Request<proto::PurgeQueueRequest>,
+    ) -> Result<Response<proto::PurgeQueueResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let name = validate::queue_name("name", &request.into_inner().name)?;
+        caller.authorize(&[Permission::Manage], &name)?;
+        let purged = services.broker.purge(name).await?;
+        Ok(Response::new(proto::PurgeQueueResponse { purged }))
+    }
+
+    async fn peek_messages(
+        &self,
+        request: Request<proto::PeekMessagesRequest>,
+    ) -> Result<Response<proto::PeekMessagesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let request = request.into_inner();
+        let queue = validate::queue_name("queue", &request.queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
+        services.with_read_permit(&caller, services.peek(queue, request)).await
+    }
+
+    async fn list_leases(
+        &self,
+        request: Request<proto::ListLeasesRequest>,
+    ) -> Result<Response<proto::ListLeasesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let request = request.into_inner();
+        let queue = validate::queue_name("queue", &request.queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
+        let page = services
+            .broker
+            .leases(queue, validate::window(&request.page_token, request.page_size, PAGE_DEFAULT)?)
+            .await?;
+        let clock = self.broker.clock();
+        Ok(Response::new(proto::ListLeasesResponse {
+            leases: page.items.into_iter().map(|item| wire::lease(item, clock)).collect(),
+            next_page_token: wire::page_token(page.next),
+        }))
+    }
+
+    async fn explain_delivery(
+        &self,
+        request: Request<proto::ExplainDeliveryRequest>,
+    ) -> Result<Response<proto::ExplainDeliveryResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::ExplainDeliveryRequest { queue, sequence } = request.into_inner();
+        let queue = validate::queue_name("queue", &queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
+        services.with_read_permit(&caller, services.explain(queue, sequence)).await
+    }
+
+    async fn delete_messages(
+        &self,
+        request: Request<proto::DeleteMessagesRequest>,
+    ) -> Result<Response<proto::DeleteMessagesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
+        let queue = validate::queue_name("queue", &queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
+        let selection = Selection { sequences, filter, page_token };
+        services.with_read_permit(&caller, services.delete_selected(queue, selection)).await
+    }
+
+    async fn promote_messages(
+        &self,
+        request: Request<proto::PromoteMessagesRequest>,
+    ) -> Result<Response<proto::PromoteMessagesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::PromoteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
+        let queue = validate::queue_name("queue", &queue)?;
+        caller.authorize(&[Permission::Manage], &queue)?;
+        let selection = Selection { sequences, filter, page_token };
+        services.with_read_permit(&caller, services.promote_selected(queue, selection)).await
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<proto::CreateTokenRequest>,
+    ) -> Result<Response<proto::CreateTokenResponse>, Status> {
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin(&request.get_ref().name)?;
+        self.add_token(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<proto::ListTokensRequest>,
+    ) -> Result<Response<proto::ListTokensResponse>, Status> {
+        Caller::from_request(&request)?.require_admin("")?;
+        self.tokens(request.get_ref()).map(Response::new)
+    }
+
+    async fn rotate_token(
+        &self,
+        request: Request<proto::RotateTokenRequest>,
+    ) -> Result<Response<proto::RotateTokenResponse>, Status> {
+        let caller = Caller::from_request(&request)?;
+        caller.require_admin(&request.get_ref().id)?;
+        self.replace_token(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<proto::RevokeTokenRequest>,
+    ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
+        Caller::from_request(&request)?.require_admin(&request.get_ref().id)?;
+        let (tokens, id) = (self.tokens.clone(), request.into_inner().id);
+        blocking(move || tokens.revoke(&id)).await??;
+        Ok(Response::new(proto::RevokeTokenResponse {}))
+    }
+
+    async fn update_queue(
+        &self,
+        request: Request<proto::UpdateQueueRequest>,
+    ) -> Result<Response<proto::UpdateQueueResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.update_settings(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    type RedriveMessagesStream = ResponseStream<proto::RedriveMessagesResponse>;
+
+    async fn redrive_messages(
+        &self,
+        request: Request<proto::RedriveMessagesRequest>,
+    ) -> Result<Response<Self::RedriveMessagesStream>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.redrive(caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn create_topic(
+        &self,
+        request: Request<proto::CreateTopicRequest>,
+    ) -> Result<Response<proto::CreateTopicResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.with_read_permit(&caller, services.add_topic(&caller, &request.into_inner())).await
+    }
+
+    async fn list_topics(
+        &self,
+        request: Request<proto::ListTopicsRequest>,
+    ) -> Result<Response<proto::ListTopicsResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.with_read_permit(&caller, services.topics(&caller, request.into_inner())).await
+    }
+
+    async fn delete_topic(
+        &self,
+        request: Request<proto::DeleteTopicRequest>,
+    ) -> Result<Response<proto::DeleteTopicResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.remove_topic(&caller, &request.into_inner()).await.map(Response::new)
+    }
+
+    async fn create_binding(
+        &self,
+        request: Request<proto::CreateBindingRequest>,
+    ) -> Result<Response<proto::CreateBindingResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::CreateBindingRequest { topic, binding } = request.into_inner();
+        let (topic, binding) = topics::binding(&caller, &topic, binding)?;
+        services.broker.bind(topic, binding).await?;
+        Ok(Response::new(proto::CreateBindingResponse {}))
+    }
+
+    async fn delete_binding(
+        &self,
+        request: Request<proto::DeleteBindingRequest>,
+    ) -> Result<Response<proto::DeleteBindingResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let proto::DeleteBindingRequest { topic, binding } = request.into_inner();
+        let (topic, binding) = topics::binding(&caller, &topic, binding)?;
+        services.broker.unbind(topic, binding).await?;
+        Ok(Response::new(proto::DeleteBindingResponse {}))
+    }
+
+    type WatchStatsStream = ResponseStream<proto::WatchStatsResponse>;
+
+    async fn watch_stats(
+        &self,
+        request: Request<proto::WatchStatsRequest>,
+    ) -> Result<Response<Self::WatchStatsStream>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        let reports = services.watch(caller, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(Heartbeats::new(reports, services.limits.stream_heartbeat_ms))))
+    }
+
+    type BackupStream = ResponseStream<proto::BackupResponse>;
+
+    async fn backup(
+        &self,
+        request: Request<proto::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        Caller::from_request(&request)?.require_admin("")?;
+        Ok(Response::new(Box::pin(self.stream_backup().await?)))
+    }
+}
+
+/// A path in `update_mask`.
+struct Path(SettingsField);
+
+impl FromStr for Path {
+    type Err = InvalidField;
+
+    fn from_str(path: &str) -> Result<Self, InvalidField> {
+        let field = SettingsField::ALL.iter().copied().find(|field| field.name() == path);
+        field.map(Path).ok_or_else(|| {
+            let range = SettingsField::ALL.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ");
+            InvalidField::new("update_mask", format!("{path:?} is not a setting; the settings are: {range}"))
+        })
+    }
+}
+
+impl Services {
+    async fn update_settings(
+        &self,
+        caller: &Caller,
+        request: proto::UpdateQueueRequest,
+    ) -> Result<proto::UpdateQueueResponse, Status> {
+        let name = validate::queue_name("name", &request.name)?;
+        caller.authorize(&[Permission::Manage], &name)?;
+        let patch = patch(&name, &request.settings.unwrap_or_default(), request.update_mask)?;
+        caller.authorize_dead_letter_queue(&patch.settings)?;
+        let changed = self.broker.try_update(name, patch, run_mode(caller, request.validate_only)).await;
+        let view = changed.map_err(|error| caller.redact(error))?;
+        Ok(proto::UpdateQueueResponse {
+            queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
+        })
+    }
+}
+
+/// Converts `validate_only`, and marks a dry run in the audit log.
+fn run_mode(caller: &Caller, validate_only: bool) -> RunMode {
+    if validate_only {
+        caller.audit.set_detail("validate_only");
+        RunMode::Dry
+    } else {
+        RunMode::Real
+    }
+}
+
+impl Caller {
+    /// Naming a dead-letter queue requires the permission to publish to it.
+    fn authorize_dead_letter_queue(&self, settings: &QueueSettings) -> Result<(), Status> {
+        match &settings.dead_letter_queue {
+            Some(dead) => self.authorize(&[Permission::Publish, Permission::Manage], dead),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Builds the patch, ignoring settings that are not in `mask`.
+fn patch(
+    name: &QueueName,
+    new: &proto::QueueSettings,
+    mask: Option<prost_types::FieldMask>,
+) -> Result<Patch, InvalidField> {
+    let paths = mask.unwrap_or_default().paths;
+    if paths.is_empty() {
+        let problem = "name the settings to change, such as \"paused\"";
+        return Err(InvalidField::new("update_mask", problem));
+    }
+    let fields = paths.iter().map(|path| path.parse().map(|Path(field)| field));
+    let fields = fields.collect::<Result<Vec<SettingsField>, InvalidField>>()?;
+    let settings = queue_settings::parse_fields(name, &queue_settings::masked(new, &fields))?;
+    Ok(Patch { fields, settings })
+}

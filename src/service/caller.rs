@@ -1,0 +1,334 @@
+//! The authenticated caller of an RPC: authorization checks and the names it may see.
+//!
+//! The server builds a [`Caller`] from the middleware's results and stores it in the request extensions.
+//!
+//! Invariants:
+//! - A response or error never reveals the name of a queue or topic that the caller has no permission on.
+//! - Redacting an error changes neither its code nor its reason.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+
+pub(super) use bbq_types::Permission;
+use bbq_types::QueueName;
+use tokio::time::Instant;
+use tonic::{Request, Status};
+
+use super::status;
+use crate::broker::{BrokerError, Routed};
+
+/// Longer object names are truncated in the audit log.
+const NAME_CHARS_MAX: usize = 300;
+
+/// The length of the public prefix of a secret: `bbq_` and the token ID.
+const SECRET_PREFIX_LEN: usize = 16;
+
+/// Detects a secret passed by mistake as a token ID, so that it stays out of the audit log.
+fn is_secret(name: &str) -> bool {
+    name.starts_with("bbq_") && name.len() >= 60 && name.as_bytes()[SECRET_PREFIX_LEN] == b'_'
+}
+
+/// Collects the audit log fields of a call. The default value discards them.
+#[derive(Clone, Debug, Default)]
+pub struct AuditContext(Option<Arc<AuditFields>>);
+
+#[derive(Debug, Default)]
+struct AuditFields {
+    name: OnceLock<String>,
+    detail: OnceLock<String>,
+}
+
+impl AuditContext {
+    /// Returns a context that records its fields.
+    #[must_use]
+    pub fn enabled() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// The queue, topic, token or node that the call acts on, once the handler has parsed it.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.0.as_ref()?.name.get().map(String::as_str)
+    }
+
+    /// Extra information for the audit log, such as `validate_only`.
+    #[must_use]
+    pub fn detail(&self) -> Option<&str> {
+        self.0.as_ref()?.detail.get().map(String::as_str)
+    }
+
+    pub(super) fn set_detail(&self, detail: impl Into<String>) {
+        if let Some(fields) = &self.0 {
+            _ = fields.detail.set(detail.into());
+        }
+    }
+
+    fn set_object(&self, name: &str) {
+        if let Some(fields) = &self.0 {
+            // The first object wins. The name may not have been validated, so limit its length.
+            _ = fields.name.set(
+                name.chars().take(if is_secret(name) { SECRET_PREFIX_LEN } else { NAME_CHARS_MAX }).collect(),
+            );
+        }
+    }
+}
+
+/// The caller of an RPC. Every authenticated request has one in its extensions.
+#[derive(Clone)]
+pub struct Caller {
+    pub principal: Arc<dyn Principal>,
+    pub peer: String,
+    /// `h3`, `h2`, `h2c` or `web`.
+    pub transport: &'static str,
+    /// When the caller's streams must end because the connection reaches its maximum age.
+    pub stream_ends_at: Option<Instant>,
+    /// Set if the node that forwarded the call disconnects, in which case the consumer did not cancel.
+    pub forwarder_disconnected: Arc<AtomicBool>,
+    pub audit: AuditContext,
+}
+
+/// Any one of these permissions allows a caller to see that a queue or topic exists.
+pub(super) const VIEW_PERMISSIONS: [Permission; 3] =
+    [Permission::Consume, Permission::Publish, Permission::Manage];
+
+impl Caller {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Result<Self, Status> {
+        request.extensions().get::<Self>().cloned().ok_or_else(status::no_caller)
+    }
+
+    /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `queue`.
+    pub(super) fn authorize(&self, any_of: &[Permission], queue: &QueueName) -> Result<(), Status> {
+        self.authorize_name(any_of, "queue", queue.as_str())
+    }
+
+    /// Like [`Self::authorize`], for any named object. `kind` is `queue` or `topic`.
+    pub(super) fn authorize_name(&self, any_of: &[Permission], what: &str, name: &str) -> Result<(), Status> {
+        self.audit.set_object(name);
+        if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
+            return Ok(());
+        }
+        let wanted: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
+        Err(status::denied(self.principal.name(), &wanted, Some((what, name))))
+    }
+
+    /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
+    pub(super) fn patterns(&self) -> Vec<String> {
+        let mut grants = self.principal.grants();
+        if grants.iter().any(|grant| grant.permission == Permission::Admin) {
+            return vec![String::new()];
+        }
+        grants.drain(..).map(|grant| grant.queues).collect()
+    }
+
+    pub(super) fn can_see(&self, queue: &QueueName) -> bool {
+        self.can_see_name(queue.as_str())
+    }
+
+    pub(super) fn can_see_name(&self, name: &str) -> bool {
+        VIEW_PERMISSIONS.iter().any(|&permission| self.principal.allows(permission, Some(name)))
+    }
+
+    /// Requires the ADMIN permission. `object` names the token or node for the audit log, and may be empty.
+    pub(super) fn require_admin(&self, object: &str) -> Result<(), Status> {
+        if !object.is_empty() {
+            self.audit.set_object(object);
+        }
+        let allowed = self.principal.allows(Permission::Admin, None);
+        if allowed { Ok(()) } else { Err(status::denied(self.principal.name(), &["admin"], None)) }
+    }
+}
+
+/// A permission on a set of queues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenGrant {
+    pub permission: Permission,
+    /// A name, a prefix followed by `*`, or empty for all queues.
+    pub queues: String,
+}
+
+/// An authenticated identity and its permissions.
+pub trait Principal: Send + Sync {
+    /// Whether the principal has `permission` on `queue`. `None` checks a server-wide permission.
+    fn allows(&self, permission: Permission, queue: Option<&str>) -> bool;
+    fn grants(&self) -> Vec<TokenGrant>;
+    /// The token name.
+    fn name(&self) -> &str;
+    /// Whether the token has expired, as opposed to being valid or revoked.
+    fn has_expired(&self) -> bool;
+}
+
+impl Caller {
+    /// Converts `error` to a status without revealing names that the caller may not see.
+    ///
+    /// A call on one queue can fail because of another, such as a bound queue or a dead-letter source.
+    pub(super) fn redact(&self, error: BrokerError) -> Status {
+        match self.redacted_message(&error) {
+            Some(message) => status::redacted(&error.into(), message),
+            None => error.into(),
+        }
+    }
+
+    /// Returns a replacement message if the error names something that the caller may not see.
+    fn redacted_message(&self, error: &BrokerError) -> Option<String> {
+        let hidden = |queue: &QueueName| !self.can_see(queue);
+        Some(match error {
+            BrokerError::InUse { queue, by } if hidden(by) => format!(
+                "queue {queue} is the dead-letter queue of a queue that you may not see; ask its \
+                 owner to choose another dead-letter queue first"
+            ),
+            BrokerError::QueueBound { queue, topic, .. } if !self.can_see_name(topic.as_str()) => format!(
+                "queue {queue} is bound to a topic that you may not see; ask its owner to delete the binding"
+            ),
+            BrokerError::Cycle(names) if names.iter().any(hidden) => {
+                "dead_letter_queue: this would form a cycle through queues that you may not see".to_owned()
+            }
+            BrokerError::Full(queue, _) if hidden(queue) => {
+                "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
+            }
+            BrokerError::NoDeduplication(queue)
+            | BrokerError::NoPriorities(queue)
+            | BrokerError::NoDelays(queue)
+            | BrokerError::NoKeys(queue)
+            | BrokerError::LateDelay { queue, .. }
+                if hidden(queue) =>
+            {
+                error.to_string().replace(&format!("queue {queue}"), "a queue that you may not see")
+            }
+            _ => return None,
+        })
+    }
+
+    /// The queues and sequence numbers that a message was routed to. All hidden queues collapse into one
+    /// entry with an empty name, so that the caller can still tell that the message was routed.
+    pub(super) fn visible_routes(&self, routed: Vec<Routed>) -> Vec<(String, u64)> {
+        let all = routed.len();
+        let visible_routes = routed.into_iter().filter(|one| self.can_see(&one.queue));
+        let mut visible_routes: Vec<_> =
+            visible_routes.map(|one| (one.queue.to_string(), one.sequence.0)).collect();
+        if visible_routes.len() < all {
+            visible_routes.push((String::new(), 0));
+        }
+        visible_routes
+    }
+}
+
+/// A contiguous range of queue names. Listings scan only the ranges that the caller may see.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum NameRange {
+    Exact(String),
+    Prefix(String),
+}
+
+impl NameRange {
+    /// Parses the queue pattern of a grant.
+    fn parse(pattern: &str) -> Self {
+        match (pattern, pattern.strip_suffix('*')) {
+            ("", _) => Self::Prefix(String::new()),
+            (_, Some(prefix)) => Self::Prefix(prefix.to_owned()),
+            (name, None) => Self::Exact(name.to_owned()),
+        }
+    }
+
+    /// The prefix that all names in the range share.
+    pub(super) fn prefix(&self) -> &str {
+        match self {
+            Self::Exact(text) | Self::Prefix(text) => text,
+        }
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::Exact(one) => one == name,
+            Self::Prefix(prefix) => name.starts_with(prefix),
+        }
+    }
+
+    /// Intersects the range with the names that start with `prefix`.
+    fn within(&self, prefix: &str) -> Option<Self> {
+        match self {
+            Self::Prefix(prefix) if prefix.starts_with(prefix) => Some(Self::Prefix(prefix.to_owned())),
+            Self::Exact(_) | Self::Prefix(_) => self.prefix().starts_with(prefix).then(|| self.clone()),
+        }
+    }
+}
+
+impl Caller {
+    /// The names that start with `prefix` and that the caller may see, as sorted, disjoint ranges.
+    pub(super) fn visible(&self, prefix: &str) -> Vec<NameRange> {
+        visible(self.patterns().iter().map(String::as_str), prefix)
+    }
+}
+
+fn visible<'a>(patterns: impl Iterator<Item = &'a str>, prefix: &str) -> Vec<NameRange> {
+    let mut all: Vec<_> = patterns.filter_map(|pattern| NameRange::parse(pattern).within(prefix)).collect();
+    // For equal prefixes, sort the wider range first.
+    all.sort_by(|a, b| a.prefix().cmp(b.prefix()).then_with(|| b.cmp(a)));
+    let mut kept: Vec<NameRange> = Vec::new();
+    let mut widest: Option<NameRange> = None;
+    for names in all {
+        if widest.as_ref().is_some_and(|widest| widest.contains(names.prefix()))
+            || kept.last() == Some(&names)
+        {
+            continue;
+        }
+        if let NameRange::Prefix(_) = names {
+            widest = Some(names.clone());
+        }
+        kept.push(names);
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(patterns: &[&str], prefix: &str) -> Vec<String> {
+        let names = visible(patterns.iter().copied(), prefix);
+        let text = |names: &NameRange| match names {
+            NameRange::Exact(name) => name.clone(),
+            NameRange::Prefix(prefix) => format!("{prefix}*"),
+        };
+        names.iter().map(text).collect()
+    }
+
+    #[test]
+    fn ranges_are_sorted_and_disjoint() {
+        assert_eq!(texts(&["b*", "a", "ba*", "b", "c", "bb", "a"], ""), ["a", "b*", "c"]);
+        assert_eq!(texts(&["x", "", "a*"], ""), ["*"]);
+        assert_eq!(texts(&[], ""), [""; 0]);
+    }
+
+    #[test]
+    fn a_prefix_narrows_the_ranges() {
+        assert_eq!(texts(&["team/*", "jobs"], "team/mail"), ["team/mail*"]);
+        assert_eq!(texts(&["team/mail.*", "team/jobs", "other"], "team/"), ["team/jobs", "team/mail.*"]);
+        assert_eq!(texts(&["", "a"], "a"), ["a*"]);
+    }
+
+    /// Compares with the definition: a name is in exactly one range if and only if a pattern matches it.
+    #[test]
+    fn every_visible_name_is_in_exactly_one_range() {
+        let words = ["", "a", "b", "ab", "ba", "aab", "bab", "abb"];
+        let patterns: Vec<_> =
+            words.iter().flat_map(|w| [(*w).to_owned(), format!("{w}*")]).skip(2).collect();
+        for first in &patterns {
+            for second in &patterns {
+                for prefix in words {
+                    let both = [first.as_str(), second.as_str()];
+                    let ranges = visible(both.into_iter(), prefix);
+                    for name in &words[1..] {
+                        let visible_routes =
+                            both.iter().any(|pattern| NameRange::parse(pattern).contains(name));
+                        let count = ranges.iter().filter(|names| names.contains(name)).count();
+                        assert_eq!(
+                            count,
+                            usize::from(visible_routes && name.starts_with(prefix)),
+                            "{both:?} {prefix} {name}"
+                        );
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,656 @@
+//! Decodes and validates requests.
+//!
+//! Validation has two stages. [`BoundedCodec`] counts a request's fields before prost allocates them, because
+//! an empty message or receipt takes two bytes on the wire and ten times as much in memory. The handlers then
+//! check each field with the functions in this file.
+//!
+//! Invariants: a value that passes is valid for the broker and the engine, which do not check it again.
+
+use std::any::type_name;
+use std::collections::HashMap;
+use std::time::Duration as StdDuration;
+
+use bbq_http3::codec::SizedCodec;
+use bbq_types::{
+    Attributes, Content, DELAY_MAX, DeduplicationId, Duration, Envelope, LEASE_MAX, LEASE_MIN, OrderingKey,
+    Priority, QueueName, RETRY_DELAY_MAX, Receipt, ReceiptFailure, RoutingKey, Sequence, SmallList,
+    TopicName,
+};
+use bytes::{Buf as _, Bytes};
+use prost::Message;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tonic::Status;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+use super::proto::{
+    AckRequest, ExtendRequest, NackRequest, PublishRequest, SubscribeRequest, TransactRequest,
+};
+use super::settings::RequestLimits;
+use super::status;
+use super::status::InvalidField;
+use crate::broker::Window;
+
+/// The maximum and the default page size.
+pub(super) const PAGE_MAX: u32 = 1000;
+pub(super) const PAGE_DEFAULT: u32 = 100;
+/// The maximum size of a page in bytes. It stays below gRPC's default receive limit of 4 MiB.
+pub(super) const PAGE_BYTES: usize = (4 << 20) - (64 << 10);
+
+/// The maximum number of attributes in a message.
+const ATTRIBUTES_MAX: usize = 64;
+/// The maximum total size of a message's attribute keys and values.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+/// The maximum number and total size of the attributes in a binding or filter.
+const MATCH_ATTRIBUTES_MAX: usize = 16;
+const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
+/// The allowance for a message's other fields and its protobuf framing.
+const OVERHEAD_BYTES_MAX: usize = 4 << 10;
+/// The maximum size of a buffer that several messages share.
+const SHARED_BYTES: usize = 32 << 10;
+const ORDERING_KEY_MAX: usize = 256;
+const DEDUPLICATION_ID_MAX: usize = 256;
+const CONSUMER_NAME_MAX: usize = 128;
+
+/// Mirrors `bbq.v1.Message`. Decoding borrows the body instead of copying it.
+#[derive(Clone, PartialEq, prost::Message)]
+struct DecodedMessage {
+    #[prost(bytes = "bytes", tag = "1")]
+    body: Bytes,
+    #[prost(btree_map = "string, string", tag = "2")]
+    attributes: Attributes,
+    #[prost(string, tag = "3")]
+    ordering_key: String,
+    #[prost(uint32, tag = "4")]
+    priority: u32,
+    #[prost(message, optional, tag = "5")]
+    delay: Option<prost_types::Duration>,
+    #[prost(message, optional, tag = "6")]
+    time_to_live: Option<prost_types::Duration>,
+    #[prost(string, tag = "7")]
+    deduplication_id: String,
+}
+
+pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidField> {
+    name.parse().map_err(|error: bbq_types::NameError| InvalidField::new(field, error.to_string()))
+}
+
+/// Validates encoded messages, and returns their stored form and their attributes.
+///
+/// Also feeds the messages to `hasher`, which identifies the request for idempotent retries.
+pub(super) fn messages(
+    messages: &[Bytes],
+    limits: &RequestLimits,
+    mut hasher: Option<&mut Xxh3>,
+) -> Result<(Vec<Content>, Vec<Attributes>), InvalidField> {
+    count("messages", messages.len(), limits.batch_items)?;
+    let (mut contents, mut attributes) = (Vec::with_capacity(messages.len()), Vec::new());
+    let mut rest = messages;
+    // Each message is a slice of the request buffer and would keep all of it alive, so copy runs of
+    // messages into smaller buffers.
+    while let [first, others @ ..] = rest {
+        let mut bytes = first.len();
+        let fits = |next: &&Bytes| {
+            bytes += next.len();
+            bytes <= SHARED_BYTES
+        };
+        let (run, after) = rest.split_at(1 + others.iter().take_while(fits).count());
+        let mut shared = Vec::with_capacity(run.iter().map(Bytes::len).sum());
+        let mut sizes = SmallList::<usize>::new();
+        for encoded in run {
+            let index = contents.len() + sizes.len();
+            let mut decoded = message(index, encoded, limits)?;
+            if let Some(hasher) = &mut hasher {
+                digest(hasher, encoded, &mut decoded);
+            }
+            let start = shared.len();
+            envelope(index, &decoded)?.encode(&mut shared);
+            shared.extend_from_slice(encoded);
+            sizes.push(shared.len() - start);
+            attributes.push(decoded.attributes);
+        }
+        shared.shrink_to_fit();
+        let mut shared = Bytes::from(shared);
+        contents.extend(sizes.into_iter().map(|size| Content(shared.split_to(size))));
+        rest = after;
+    }
+    Ok((contents, attributes))
+}
+
+/// Hashes a message independently of the order in which its attributes were encoded.
+fn digest(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
+    if decoded.attributes.len() < 2 {
+        // There is only one possible order, so a retry has the same encoding.
+        hasher.update(encoded);
+        hasher.update(&(encoded.len() as u64).to_be_bytes());
+        return;
+    }
+    let body = std::mem::take(&mut decoded.body);
+    hasher.update(&body);
+    hasher.update(&(body.len() as u64).to_be_bytes());
+    hasher.update(&decoded.encode_length_delimited_to_vec());
+}
+
+fn message(index: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<DecodedMessage, InvalidField> {
+    let decoded = DecodedMessage::decode(encoded.clone()).map_err(|error| {
+        InvalidField::new(format!("not a valid Message: {error}"), format!("is not a Message: {error}"))
+    })?;
+    let (size, limit) = (decoded.body.len(), limits.message_bytes);
+    if size > limit {
+        let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
+        return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
+    }
+    // The message is stored as received, so repeated and unknown fields must be limited too.
+    let (size, limit) = (encoded.len(), limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX);
+    if size > limit {
+        let problem =
+            format!("the encoded message is {size} bytes, the limit is {limit}; send each field once");
+        return Err(InvalidField::over_limit(format!("messages[{index}]"), problem));
+    }
+    self::attributes("attributes", &decoded.attributes)
+        .map_err(|invalid| invalid.within(&format!("messages[{index}]")))?;
+    Ok(decoded)
+}
+
+fn envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidField> {
+    let DecodedMessage { ordering_key, priority, delay, time_to_live, deduplication_id, .. } = decoded;
+    if ordering_key.is_empty()
+        && *priority == 0
+        && delay.is_none()
+        && time_to_live.is_none()
+        && deduplication_id.is_empty()
+    {
+        return Ok(Envelope::default());
+    }
+    let field = |name: &str| format!("messages[{index}].{name}");
+    let key = id(&field("ordering_key"), ordering_key, ORDERING_KEY_MAX)?.map(OrderingKey::from);
+    let deduplication = id(&field("deduplication_id"), deduplication_id, DEDUPLICATION_ID_MAX)?;
+    let priority = Priority::new(*priority).ok_or_else(|| {
+        InvalidField::new(
+            field("must be 0 to 9, got {priority}"),
+            format!("it is {priority}; it must be 0 to 9"),
+        )
+    })?;
+    let delay = self::delay(&field("delay"), *delay)?;
+    let time_to_live = time_to_live.map(|time| duration(&field("time_to_live"), time)).transpose()?;
+    if let Some(time) = time_to_live {
+        if time == Duration::default() {
+            return Err(InvalidField::new(
+                field("must not be 0; leave it unset for no limit"),
+                "it is 0; leave it unset for no limit",
+            ));
+        }
+        if delay >= time {
+            let problem = format!("the message would expire after {time}, before its delay of {delay} ends");
+            return Err(InvalidField::new(field("delay"), problem));
+        }
+    }
+    Ok(Envelope {
+        deduplication: deduplication.map(DeduplicationId::from),
+        priority,
+        delay,
+        time_to_live,
+        key,
+    })
+}
+
+fn delay(field: &str, delay: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
+    let delay = duration(field, delay.unwrap_or_default())?;
+    if delay > DELAY_MAX {
+        return Err(InvalidField::new(field, format!("must be at most 30 days, got {delay}")));
+    }
+    Ok(delay)
+}
+
+/// Checks the length of a client-chosen ID and hashes it. Returns `None` if it is empty.
+fn id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
+    max_len(field, text, limit)?;
+    Ok((!text.is_empty()).then(|| xxh3_128(text.as_bytes())))
+}
+
+pub(super) fn max_len(field: &str, text: &str, limit: usize) -> Result<(), InvalidField> {
+    if text.len() > limit {
+        return Err(InvalidField::new(field, format!("is {} bytes, the limit is {limit}", text.len())));
+    }
+    Ok(())
+}
+
+/// Validates the attributes that a binding or filter matches on.
+pub(super) fn match_attributes(
+    field: &str,
+    attributes: HashMap<String, String>,
+) -> Result<Attributes, InvalidField> {
+    let attributes: Attributes = attributes.into_iter().collect();
+    if attributes.len() > MATCH_ATTRIBUTES_MAX {
+        let problem = format!("has {} entries, the limit is {MATCH_ATTRIBUTES_MAX}", attributes.len());
+        return Err(InvalidField::new(field, problem));
+    }
+    let bytes: usize = attributes.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if bytes > MATCH_ATTRIBUTE_BYTES_MAX {
+        let problem = format!("is {bytes} bytes in total, the limit is {MATCH_ATTRIBUTE_BYTES_MAX}");
+        return Err(InvalidField::new(field, problem));
+    }
+    Ok(attributes)
+}
+
+pub(super) fn attributes(field: &str, attributes: &Attributes) -> Result<(), InvalidField> {
+    if attributes.len() > ATTRIBUTES_MAX {
+        let problem = format!("has {} entries, the limit is {ATTRIBUTES_MAX}", attributes.len());
+        return Err(InvalidField::new(field, problem));
+    }
+    let bytes: usize = attributes.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if bytes > ATTRIBUTE_BYTES_MAX {
+        let problem =
+            format!("is {bytes} bytes in total, the limit is {ATTRIBUTE_BYTES_MAX}; move data into the body");
+        return Err(InvalidField::new(field, problem));
+    }
+    for key in attributes.keys() {
+        if key.is_empty() {
+            return Err(InvalidField::new(field, "a key must not be empty"));
+        }
+        if key.starts_with("bbq-") {
+            return Err(InvalidField::new(
+                field,
+                format!("{key:?}: the prefix bbq- is reserved for the server"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Parses receipts. A malformed receipt fails individually instead of failing the call.
+pub(super) fn receipts(
+    receipts: &[String],
+    limits: &RequestLimits,
+) -> Result<Vec<Result<Receipt, ReceiptFailure>>, InvalidField> {
+    count("receipts", receipts.len(), limits.batch_items)?;
+    Ok(receipts.iter().map(|receipt| receipt.parse()).collect())
+}
+
+pub(super) fn count(field: &str, count: usize, limit: usize) -> Result<(), InvalidField> {
+    match count {
+        0 => Err(InvalidField::new(field, "must contain at least one item")),
+        count if count > limit => {
+            let problem =
+                format!("has {count} items, the limit is {limit} (limits.batch_items); split the request");
+            Err(InvalidField::over_limit(field, problem))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a number against `max`. Zero selects `default`, capped at `max`.
+pub(super) fn bounded<T: Copy + PartialOrd + Default + std::fmt::Display>(
+    field: &str,
+    value: T,
+    default: T,
+    max: T,
+) -> Result<T, InvalidField> {
+    if value == T::default() {
+        Ok(if default > max { max } else { default })
+    } else if value > max {
+        Err(InvalidField::new(field, format!("must be at most {max}, got {value}")))
+    } else {
+        Ok(value)
+    }
+}
+
+/// Converts a non-negative duration, rounding up to whole milliseconds.
+pub(super) fn duration(field: &str, duration: prost_types::Duration) -> Result<Duration, InvalidField> {
+    let duration =
+        StdDuration::try_from(duration).map_err(|_| InvalidField::new(field, "must not be negative"))?;
+    let ms = duration.as_nanos().div_ceil(1_000_000);
+    u64::try_from(ms).map(Duration).map_err(|_| InvalidField::new(field, "the duration is too long"))
+}
+
+pub(super) fn lease_duration(
+    field: &str,
+    lease: Option<prost_types::Duration>,
+) -> Result<Option<Duration>, InvalidField> {
+    let Some(lease) = lease else { return Ok(None) };
+    let lease = duration(field, lease)?;
+    if lease < LEASE_MIN || lease > LEASE_MAX {
+        return Err(InvalidField::new(field, format!("must be 1s to 12h, got {lease}")));
+    }
+    Ok(Some(lease))
+}
+
+/// Parses the paging fields of a listing that is ordered by sequence number.
+pub(super) fn window(
+    page_token: &str,
+    page_size: u32,
+    default: u32,
+) -> Result<Window<Sequence>, InvalidField> {
+    let count = bounded("page_size", page_size, default, PAGE_MAX)?;
+    let from = match page_token {
+        "" => 0,
+        token => token.parse().map_err(|_| {
+            InvalidField::new(
+                "must be the next_page_token of the previous page, or empty",
+                "it must be the next_page_token of the page before, or empty",
+            )
+        })?,
+    };
+    Ok(Window { from: Sequence(from), count: usize::try_from(count).unwrap_or(1) })
+}
+
+pub(super) fn consumer_name(name: String) -> Result<String, InvalidField> {
+    max_len("consumer_name", &name, CONSUMER_NAME_MAX)?;
+    Ok(name)
+}
+
+pub(super) fn topic_name(field: &str, name: &str) -> Result<TopicName, InvalidField> {
+    name.parse().map_err(|error: bbq_types::NameError| InvalidField::new(field, error.to_string()))
+}
+
+pub(super) fn routing_key(field: &str, key: &str) -> Result<RoutingKey, InvalidField> {
+    key.parse().map_err(|error: bbq_types::RoutingError| InvalidField::new(field, error.to_string()))
+}
+
+pub(super) fn retry_delay(
+    field: &str,
+    wire: prost_types::Duration,
+    min: Duration,
+) -> Result<Duration, InvalidField> {
+    let delay = duration(field, wire)?;
+    if delay < min || delay > RETRY_DELAY_MAX {
+        let problem = format!("must be {min} to 12h, got {delay}");
+        return Err(InvalidField::new(field, problem));
+    }
+    Ok(delay)
+}
+
+/// The field limit of a batch request: the largest allowed `limits.batch_items`, plus the other fields.
+const FIELDS_MAX: usize = 1_001_000;
+/// The field limit of any other request, including nested fields.
+const SMALL_REQUEST_FIELDS_MAX: usize = 10_000;
+
+/// From this size, decoding takes long enough to delay other tasks on the same worker thread.
+const BLOCKING_DECODE_BYTES: usize = 1 << 20;
+
+/// A prost codec that rejects requests with too many fields. `build.rs` installs it in the server stubs.
+pub struct BoundedCodec<T, U>(SizedCodec<T, U>);
+
+/// See [`BoundedCodec`].
+pub struct BoundedDecoder<D>(D);
+
+impl<T, U> Default for BoundedCodec<T, U> {
+    fn default() -> Self {
+        Self(SizedCodec::default())
+    }
+}
+
+impl<T, U> Codec for BoundedCodec<T, U>
+where
+    T: Message + Send + 'static,
+    U: Message + Default + Send + 'static,
+{
+    type Encode = T;
+    type Decode = U;
+    type Encoder = <SizedCodec<T, U> as Codec>::Encoder;
+    type Decoder = BoundedDecoder<<SizedCodec<T, U> as Codec>::Decoder>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        self.0.encoder()
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        BoundedDecoder(self.0.decoder())
+    }
+}
+
+impl<D: Decoder<Error = Status>> Decoder for BoundedDecoder<D> {
+    type Item = D::Item;
+    type Error = Status;
+
+    fn decode(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
+        if request.remaining() >= BLOCKING_DECODE_BYTES && is_multi_threaded() {
+            return tokio::task::block_in_place(|| self.decode_counted(request));
+        }
+        self.decode_counted(request)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.0.buffer_settings()
+    }
+}
+
+impl<D: Decoder<Error = Status>> BoundedDecoder<D> {
+    fn decode_counted(&mut self, request: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
+        let FieldLimit { max, nested } = FieldLimit::of::<D::Item>();
+        if fields(request.chunk(), nested, max) > max {
+            return Err(status::too_many_fields(max));
+        }
+        self.0.decode(request)
+    }
+}
+
+/// The maximum number of fields in a request.
+struct FieldLimit {
+    max: usize,
+    /// Whether fields one level down count. They do not in a publish, whose messages stay encoded.
+    nested: bool,
+}
+
+impl FieldLimit {
+    fn of<T>() -> Self {
+        let flat = [
+            type_name::<PublishRequest>(),
+            type_name::<SubscribeRequest>(),
+            type_name::<AckRequest>(),
+            type_name::<NackRequest>(),
+            type_name::<ExtendRequest>(),
+        ];
+        if flat.contains(&type_name::<T>()) {
+            return Self { max: FIELDS_MAX, nested: false };
+        }
+        let has_batches = type_name::<T>() == type_name::<TransactRequest>();
+        Self { max: if has_batches { FIELDS_MAX } else { SMALL_REQUEST_FIELDS_MAX }, nested: true }
+    }
+}
+
+/// `block_in_place` panics on a current-thread runtime.
+fn is_multi_threaded() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+}
+
+/// Counts the fields of a protobuf message, and those one level down if `nested` is set.
+///
+/// Stops once the count exceeds `max`, or at malformed input, which prost rejects later.
+fn fields(mut message: &[u8], nested: bool, max: usize) -> usize {
+    let mut count = 0;
+    while count <= max
+        && let Some(tag) = varint(&mut message)
+    {
+        count += 1;
+        let skipped = match tag & 7 {
+            0 => varint(&mut message).map(|_| 0),
+            1 => Some(8),
+            2 => varint(&mut message),
+            // Group markers have no payload. The fields between them are counted individually.
+            3 | 4 => Some(0),
+            5 => Some(4),
+            _ => None,
+        };
+        let part = skipped.and_then(|length| usize::try_from(length).ok());
+        let Some((part, rest)) = part.and_then(|length| message.split_at_checked(length)) else { break };
+        if nested && tag & 7 == 2 {
+            count += fields(part, false, max);
+        }
+        message = rest;
+    }
+    count
+}
+
+fn varint(from: &mut &[u8]) -> Option<u64> {
+    // Fast path: max varints are one byte, and a request can have a million of them.
+    if let [byte @ ..0x80, rest @ ..] = *from {
+        *from = rest;
+        return Some(u64::from(*byte));
+    }
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let (&byte, rest) = from.split_first()?;
+        *from = rest;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::FieldMask;
+
+    use super::super::proto;
+    use super::super::proto::{GetQueueRequest, UpdateQueueRequest};
+    use super::*;
+
+    fn encoded(message: &DecodedMessage) -> Vec<Bytes> {
+        vec![message.encode_to_vec().into()]
+    }
+
+    fn check(message: &DecodedMessage) -> Result<Option<Envelope>, InvalidField> {
+        let limits = RequestLimits { message_bytes: 8, ..RequestLimits::default() };
+        messages(&encoded(message), &limits, None).map(|(contents, _)| contents[0].envelope())
+    }
+
+    #[test]
+    fn unknown_fields_are_preserved() {
+        let mut bytes =
+            DecodedMessage { body: "12345678".into(), ..DecodedMessage::default() }.encode_to_vec();
+        bytes.extend([0xfa, 0x7f, 0x01, b'x']);
+        let (contents, _) = messages(&[bytes.clone().into()], &RequestLimits::default(), None).unwrap();
+        assert_eq!(contents, [Content(bytes.into())]);
+    }
+
+    #[test]
+    fn a_default_is_capped_at_the_maximum() {
+        assert_eq!(bounded("max_in_flight", 0, 100, 10), Ok(10));
+        assert_eq!(bounded("max_in_flight", 0, 100, 1000), Ok(100));
+        assert_eq!(bounded("max_in_flight", 10, 100, 10), Ok(10));
+        assert_eq!(bounded("max_in_flight", 11, 100, 10).unwrap_err().field, "max_in_flight");
+    }
+
+    #[test]
+    fn an_invalid_message_is_reported_with_its_index_and_field() {
+        let error =
+            check(&DecodedMessage { body: "123456789".into(), ..DecodedMessage::default() }).unwrap_err();
+        assert_eq!(error.field, "messages[0].body");
+        assert!(error.over_limit && error.problem.contains("limits.message_bytes"), "{error:?}");
+        let reserved = [("bbq-x".to_owned(), String::new())].into();
+        let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+        for (bad, field) in [
+            (DecodedMessage { attributes: reserved, ..DecodedMessage::default() }, "attributes"),
+            (DecodedMessage { ordering_key: "k".repeat(257), ..DecodedMessage::default() }, "ordering_key"),
+            (DecodedMessage { priority: 10, ..DecodedMessage::default() }, "priority"),
+            (DecodedMessage { delay: seconds(-1), ..DecodedMessage::default() }, "delay"),
+            (DecodedMessage { delay: seconds(30 * 86_400 + 1), ..DecodedMessage::default() }, "delay"),
+            (DecodedMessage { time_to_live: seconds(0), ..DecodedMessage::default() }, "time_to_live"),
+            (DecodedMessage { time_to_live: seconds(-1), ..DecodedMessage::default() }, "time_to_live"),
+            (
+                DecodedMessage { time_to_live: seconds(9), delay: seconds(9), ..DecodedMessage::default() },
+                "delay",
+            ),
+            (
+                DecodedMessage { deduplication_id: "d".repeat(257), ..DecodedMessage::default() },
+                "deduplication_id",
+            ),
+        ] {
+            assert_eq!(check(&bad).unwrap_err().field, format!("messages[0].{field}"));
+        }
+        assert!(messages(&[Bytes::from_static(b"\xff")], &RequestLimits::default(), None).is_err());
+        assert!(messages(&[], &RequestLimits::default(), None).is_err());
+    }
+
+    #[test]
+    fn a_delay_is_rounded_up_and_zero_needs_no_envelope() {
+        let delayed = |seconds, nanos| {
+            let delay = Some(prost_types::Duration { seconds, nanos });
+            check(&DecodedMessage { delay, ..DecodedMessage::default() })
+                .unwrap()
+                .map(|envelope| envelope.delay)
+        };
+        assert_eq!(delayed(30 * 86_400, 0), Some(DELAY_MAX));
+        assert_eq!(delayed(0, 1), Some(Duration(1)));
+        assert_eq!(delayed(0, 0), None);
+    }
+
+    #[test]
+    fn a_lease_lasts_one_second_to_twelve_hours() {
+        let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+        for bad in [0, -1, 43_201, i64::MAX] {
+            assert!(lease_duration("lease_duration", seconds(bad)).is_err(), "{bad}");
+        }
+        assert_eq!(lease_duration("lease_duration", seconds(43_200)), Ok(Some(LEASE_MAX)));
+    }
+
+    /// tonic decodes into buffers of at least 8 KiB, which a small stored message must not keep alive.
+    #[test]
+    fn a_small_content_does_not_hold_its_request_in_memory() {
+        let message: Bytes =
+            DecodedMessage { body: "12345678".into(), ..DecodedMessage::default() }.encode_to_vec().into();
+        let request = proto::PublishRequest { messages: vec![message], ..Default::default() };
+        let mut wire = bytes::BytesMut::with_capacity(8192);
+        request.encode(&mut wire).unwrap();
+        let buffer = wire.as_ptr_range().start..wire.as_ptr_range().start.wrapping_add(8192);
+        let decoded = proto::PublishRequest::decode(&mut wire).unwrap();
+        let (contents, _) = messages(&decoded.messages, &RequestLimits::default(), None).unwrap();
+        assert!(!buffer.contains(&contents[0].0.as_ptr()), "a 10-byte message keeps an 8 KiB buffer alive");
+    }
+
+    /// Repeating a field must not bypass the message size limit.
+    #[test]
+    fn the_size_limit_covers_the_whole_encoded_message() {
+        let mut twice =
+            DecodedMessage { body: vec![1; 4 << 20].into(), ..DecodedMessage::default() }.encode_to_vec();
+        twice.extend(twice.clone());
+        let contents = messages(&[twice.into()], &RequestLimits::default(), None);
+        assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
+    }
+
+    fn fields(message: &[u8], nested: bool) -> usize {
+        super::fields(message, nested, FIELDS_MAX)
+    }
+
+    #[test]
+    fn fields_are_counted_at_both_levels() {
+        let receipts = |count| vec![String::new(); count];
+        let ack = |count| AckRequest { queue: "q".to_owned(), receipts: receipts(count) };
+        assert_eq!(fields(&ack(5).encode_to_vec(), false), 6);
+        let publish = PublishRequest { messages: vec![bytes::Bytes::new(); 7], ..PublishRequest::default() };
+        let acks = vec![ack(5), ack(0)];
+        let transact = TransactRequest { acks, publishes: vec![publish], ..TransactRequest::default() };
+        assert_eq!(fields(&transact.encode_to_vec(), false), 3);
+        assert_eq!(fields(&transact.encode_to_vec(), true), 3 + 6 + 1 + 7);
+    }
+
+    #[test]
+    fn only_requests_with_batches_may_have_many_fields() {
+        let decode = |request: &[u8]| {
+            let FieldLimit { max, nested } = FieldLimit::of::<UpdateQueueRequest>();
+            super::fields(request, nested, max) <= max
+        };
+        let update = |paths: usize| UpdateQueueRequest {
+            update_mask: Some(FieldMask { paths: vec![String::new(); paths] }),
+            ..UpdateQueueRequest::default()
+        };
+        assert!(decode(&update(14).encode_to_vec()));
+        assert!(
+            !decode(&update(SMALL_REQUEST_FIELDS_MAX).encode_to_vec()),
+            "nested fields count towards the limit"
+        );
+        assert_eq!(FieldLimit::of::<GetQueueRequest>().max, SMALL_REQUEST_FIELDS_MAX);
+        assert_eq!(FieldLimit::of::<AckRequest>().max, FIELDS_MAX);
+    }
+
+    #[test]
+    fn counting_stops_at_malformed_input() {
+        assert_eq!(fields(&[8, 1, 8, 1, 0xff], false), 2);
+        assert_eq!(fields(&[0x12, 200, 1, 2], false), 1);
+        assert_eq!(fields(&[0xff; 40], true), 0);
+        assert_eq!(fields(&[0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1], false), 1);
+    }
+}
