@@ -16,6 +16,8 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
+func succeed(context.Context, *Delivery) error { return nil }
+
 // working is a running call of Work.
 type working struct {
 	stop  context.CancelFunc
@@ -135,7 +137,7 @@ func TestAWorkerPrefetchesAQuarterOfItsConcurrency(t *testing.T) {
 		concurrency, inFlight uint32
 	}{{nil, 8, 10}, {[]WorkOption{Concurrency(1)}, 1, 1}, {[]WorkOption{Concurrency(4), MaxInFlight(9)}, 4,
 		9}} {
-		working := begin(t, client, nil, expected.options...)
+		working := begin(t, client, succeed, expected.options...)
 		until(t, "it subscribes", func() bool { return len(server.subscriptions()) > i })
 		working.end(t)
 		request := server.subscriptions()[i]
@@ -272,7 +274,7 @@ func TestAHandlerHasNoMoreThanTheGraceTime(t *testing.T) {
 func TestWorkFailsIfTheQueueDoesNotExist(t *testing.T) {
 	server := newServer()
 	server.refusing = rejection(connect.CodeNotFound, "QUEUE_NOT_FOUND")
-	err := server.serve(t).Work(t.Context(), "q", nil)
+	err := server.serve(t).Work(t.Context(), "q", succeed)
 	if own, ok := errors.AsType[*Error](err); !ok || own.Reason != "QUEUE_NOT_FOUND" {
 		t.Fatal(err)
 	}

@@ -26,7 +26,7 @@ class ProfileTest {
 
   @Test
   void errorsNameTheInvalidKey() {
-    wrong("no key `port`", () -> load("url = \"https://a\"\nport = \"1\"\n"));
+    wrong("unknown key `port`", () -> load("url = \"https://a\"\nport = \"1\"\n"));
     wrong("`url` is missing", () -> load("token = \"t\"\n"));
     wrong("bbq serve", () -> Profile.load(directory.resolve("nowhere.toml")));
     wrong("in the clear", () -> Client.connect(Profile.of("http://example.org:6789", null, null)));
