@@ -1,4 +1,9 @@
-//! A batch: the commands of one journal entry, and what came of them.
+//! A [`Batch`] is the log entry under construction together with its side effects. The [`Outbox`] holds its
+//! responses and deliveries until the entry is committed.
+//!
+//! Invariants:
+//! - Nothing leaves the outbox before its [`CommitBarrier`] is reached.
+//! - Each [`Stage`] has a work budget, so that one entry cannot occupy the broker task for long.
 
 use std::collections::VecDeque;
 
@@ -7,113 +12,133 @@ use bbq_store::{EntryBuilder, Reader};
 use bbq_types::{Change, Command, Timestamp};
 use tokio::sync::{mpsc, oneshot};
 
-use super::admin::peek::PeekJob;
 use super::dispatch::delivery::StreamEvent;
 use super::error::BrokerError;
 use super::events::{BrokerEvent, DiskRead};
 use super::types::Reply;
 
-/// How much one entry does, in changes to messages: some 5 to 15 ms.
+/// The base work budget of an entry, counted in message changes: roughly 5 to 15 ms.
 const WORK_MAX: usize = 2048;
 
-/// The stages in which an entry fills, and how much it may have done at the end of each.
+/// The stages in which an entry is filled. The discriminant is the cumulative work budget of the stage.
 #[derive(Clone, Copy)]
 #[repr(usize)]
 pub(crate) enum Stage {
-    /// Work whose time has come.
-    Due = WORK_MAX / 2,
+    /// Lease timeouts, delays and expiry.
+    Timers = WORK_MAX / 2,
     Calls = WORK_MAX,
     DeadLetters = WORK_MAX + WORK_MAX / 2,
     Deliveries = 2 * WORK_MAX,
 }
 
-/// The work that each stage may always do, however much earlier stages did. So no stage starves.
+/// The minimum budget of a stage, however much earlier stages used, so that no stage starves.
 const STAGE_MIN: usize = WORK_MAX / 4;
-/// The limit on the total work of commands that come in parts. The last one may have any size, such as an `Expire` of 4096 messages.
-const PARTS_MAX: usize = 8 * WORK_MAX;
-/// Messages that one part of long work gives back or purges, at most: one or two milliseconds.
-pub(crate) const PART: u32 = 512;
+/// The most work that chunked commands may add up to. It leaves slack because the last command of a stage
+/// can overshoot the budget, for example an `Expire` of 4096 messages.
+const CHUNKED_WORK_MAX: usize = 8 * WORK_MAX;
+/// The most messages that one chunk of a long operation (a requeue, a purge) handles: 1 to 2 ms.
+pub(crate) const CHUNK_MESSAGES: u32 = 512;
 
-/// The entry that is being filled. All of its commands share one time.
+/// The log entry under construction. All of its commands share one timestamp.
 pub(crate) struct Batch {
     pub(crate) now: Timestamp,
-    entry: EntryBuilder,
-    /// The work that its commands did, counted in changes to messages.
+    /// The work done so far, counted in message changes.
     work: usize,
-    /// The same for those commands that come in parts.
-    in_parts: usize,
-    /// How much work it may have done at the end of this stage.
+    /// The part of `work` that chunked commands did.
+    chunked_work: usize,
+    /// The cumulative budget of the current stage.
     work_max: usize,
-    /// Sent once the entry is durable.
-    pub(crate) outgoing: Vec<Outgoing>,
-    /// Sent once the entry is written.
-    pub(crate) early: Vec<Outgoing>,
-    /// The broker starts them without waiting for the journal.
+    parts: BatchParts,
+}
+
+/// The contents of a [`Batch`], which the task acts on.
+pub(crate) struct BatchParts {
+    pub(crate) entry: EntryBuilder,
+    /// Sent once the entry is committed.
+    pub(crate) after_commit: Vec<Outgoing>,
+    /// Sent once the entry is written, before the fsync: the confirms of BUFFERED queues.
+    pub(crate) after_write: Vec<Outgoing>,
+    /// Disk reads, which start without waiting for the commit.
     pub(crate) reads: Vec<DiskRead>,
-    /// The leader gets them back in a later batch.
-    pub(crate) notices: Vec<BrokerEvent>,
+    /// Events that the broker posts to its own inbox, to continue in a later batch.
+    pub(crate) events: Vec<BrokerEvent>,
 }
 
 impl Batch {
     pub(crate) fn new(now: Timestamp) -> Self {
-        let (outgoing, early) = (Vec::new(), Vec::new());
-        Self {
-            now,
+        let parts = BatchParts {
             entry: EntryBuilder::new(now),
-            work: 0,
-            work_max: Stage::Due as usize,
-            in_parts: 0,
-            outgoing,
-            early,
+            after_commit: Vec::new(),
+            after_write: Vec::new(),
             reads: Vec::new(),
-            notices: Vec::new(),
-        }
+            events: Vec::new(),
+        };
+        Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, parts }
     }
 
-    /// Puts a command into the entry and lets the engine carry it out.
-    pub(crate) fn act(&mut self, engine: &mut Engine, command: Command, effects: &mut Effects) -> Outcome {
-        self.entry.push(&command);
-        let comes_in_parts = comes_in_parts(&command);
+    /// Sends `outgoing` once the entry is committed.
+    pub(crate) fn send(&mut self, outgoing: Outgoing) {
+        self.parts.after_commit.push(outgoing);
+    }
+
+    /// Sends `outgoing` once the entry is written, without waiting for the fsync. A cluster still waits for
+    /// the commit.
+    pub(crate) fn send_after_write(&mut self, outgoing: Outgoing) {
+        self.parts.after_write.push(outgoing);
+    }
+
+    pub(crate) fn start_read(&mut self, read: DiskRead) {
+        self.parts.reads.push(read);
+    }
+
+    pub(crate) fn post_event(&mut self, event: BrokerEvent) {
+        self.parts.events.push(event);
+    }
+
+    /// Appends a command to the entry and applies it to the engine. Use `State::apply`, which also handles
+    /// the effects.
+    pub(crate) fn apply(&mut self, engine: &mut Engine, command: Command, effects: &mut Effects) -> Outcome {
+        self.parts.entry.push(&command);
+        let is_chunked = is_chunked(&command);
         let outcome = engine.apply(self.now, command, effects);
         let work = 1 + effects.changes.iter().map(weight).sum::<usize>();
         self.work += work;
-        self.in_parts += if comes_in_parts { work } else { 0 };
+        self.chunked_work += if is_chunked { work } else { 0 };
         outcome
     }
 
-    /// The next stage begins.
-    pub(crate) fn begin(&mut self, stage: Stage) {
+    pub(crate) fn begin_stage(&mut self, stage: Stage) {
         self.work_max = (stage as usize).max(self.work + STAGE_MIN);
     }
 
-    /// Whether this stage may do more without making others wait for long.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Whether the current stage has work budget left.
+    pub(crate) fn has_budget(&self) -> bool {
         self.work < self.work_max
     }
 
-    /// The entry's size so far.
+    /// The encoded size of the entry so far.
     pub(crate) fn bytes(&self) -> usize {
-        self.entry.len_bytes()
+        self.parts.entry.len_bytes()
     }
 
-    /// Whether there is no command in it.
+    /// Whether the entry has no commands. The batch may still have responses to send.
     pub(crate) fn is_empty(&self) -> bool {
-        self.entry.is_empty()
+        self.parts.entry.is_empty()
     }
 
-    /// Whether it did no more at once than others can wait for. A call is done as a whole: `limits.batch_items` and
-    /// `broker.routed_messages` bound it.
+    /// Whether chunked commands stayed within their limit. Client requests are not split into chunks; they
+    /// are bounded by `limits.batch_items` and `broker.routed_messages` instead.
     pub(crate) fn is_bounded(&self) -> bool {
-        self.in_parts < PARTS_MAX
+        self.chunked_work < CHUNKED_WORK_MAX
     }
 
-    pub(crate) fn into_parts(self) -> (EntryBuilder, Vec<Outgoing>, Vec<Outgoing>) {
-        (self.entry, self.outgoing, self.early)
+    pub(crate) fn into_parts(self) -> BatchParts {
+        self.parts
     }
 }
 
-/// Whether the broker decides how much such a command does at once.
-fn comes_in_parts(command: &Command) -> bool {
+/// Whether the broker, rather than a client, chooses how much work the command does.
+fn is_chunked(command: &Command) -> bool {
     matches!(
         command,
         Command::StartEpoch { .. }
@@ -127,7 +152,7 @@ fn comes_in_parts(command: &Command) -> bool {
     )
 }
 
-/// How much work a change is. Messages that are stored together cost little each.
+/// The work that a change counts as. Messages that are stored together are cheap.
 fn weight(change: &Change) -> usize {
     match change {
         Change::Stored { messages, .. } => 1 + messages.len() / 8,
@@ -139,105 +164,91 @@ fn weight(change: &Change) -> usize {
     }
 }
 
-/// An answer or a delivery that waits for the journal.
+/// A response or a delivery that is held back until its entry is committed.
 pub(crate) enum Outgoing {
-    Answer(Box<dyn Leave>),
-    /// Its bodies are read from disk first.
-    Peek(PeekJob),
+    /// Sends a response on its reply channel.
+    Response(Box<dyn FnOnce() + Send>),
+    /// Starts the disk reads of a peek, which then responds by itself.
+    Read(Box<dyn FnOnce(Reader) + Send>),
     ToStream(mpsc::UnboundedSender<StreamEvent>, StreamEvent),
     Drained(oneshot::Sender<()>),
 }
 
-/// An answer of any type.
-pub(crate) trait Leave: Send {
-    fn leave(self: Box<Self>);
-}
-
-struct Answer<T> {
-    reply: Reply<T>,
-    result: Result<T, BrokerError>,
-}
-
-impl<T: Send> Leave for Answer<T> {
-    /// Nobody may be waiting any more; what was done stays done.
-    fn leave(self: Box<Self>) {
-        let _ = self.reply.send(self.result);
-    }
+/// Prepares a response. If the caller has gone by the time it is sent, the request's changes still stand.
+pub(crate) fn respond<T: Send + 'static>(reply: Reply<T>, result: Result<T, BrokerError>) -> Outgoing {
+    Outgoing::Response(Box::new(move || _ = reply.send(result)))
 }
 
 impl Outgoing {
-    pub(crate) fn answer<T: Send + 'static>(reply: Reply<T>, result: Result<T, BrokerError>) -> Self {
-        Self::Answer(Box::new(Answer { reply, result }))
-    }
-
-    pub(crate) fn leave(self, reader: impl FnOnce() -> Reader) {
+    pub(crate) fn send(self, reader: impl FnOnce() -> Reader) {
         match self {
-            Self::Answer(answer) => answer.leave(),
-            Self::Peek(job) => job.start(reader()),
-            // A stream that is gone has said so, or is about to: its messages go back with that.
-            Self::ToStream(line, feed) => _ = line.send(feed),
+            Self::Response(send) => send(),
+            Self::Read(start) => start(reader()),
+            // If the stream is gone, its `Disconnected` event requeues the messages.
+            Self::ToStream(stream, event) => _ = stream.send(event),
             Self::Drained(done) => _ = done.send(()),
         }
     }
 }
 
-/// Answers and deliveries that wait until their entries are safe.
+/// Responses and deliveries that wait for their log entries.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// Until they are durable.
-    durable: InOrder,
-    /// Until they are written.
-    written: InOrder,
+    /// Waiting for the commit.
+    durable: Pending,
+    /// Waiting only for the write.
+    written: Pending,
 }
 
-/// How far things are: what waits for a mark may leave when both numbers are reached.
+/// The log index and the read id that must both be reached before a response may be sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommitBarrier {
     pub(crate) entry: u64,
-    /// Others were asked so often whether this node still leads, see `RaftDriver::ask`.
-    pub(crate) question: u64,
+    /// The ReadIndex round that must confirm this node's leadership, or 0 if none is needed. See
+    /// `RaftDriver::read_index`.
+    pub(crate) read_id: u64,
 }
 
-/// Answers and deliveries in the order of their entries.
+/// Pending responses and deliveries, in log order.
 #[derive(Default)]
-struct InOrder {
+struct Pending {
     waiting: VecDeque<(CommitBarrier, Vec<Outgoing>)>,
 }
 
 impl Outbox {
-    /// `durable` waits until the entry is durable. `written` waits only until it is written.
-    pub(crate) fn add(&mut self, at: CommitBarrier, durable: Vec<Outgoing>, written: Vec<Outgoing>) {
-        self.durable.add(at, durable);
-        self.written.add(at, written);
+    /// Queues `durable` until `barrier` is committed, and `written` until it is written to the journal.
+    pub(crate) fn add(&mut self, barrier: CommitBarrier, durable: Vec<Outgoing>, written: Vec<Outgoing>) {
+        self.durable.add(barrier, durable);
+        self.written.add(barrier, written);
     }
 
-    /// Whether nobody waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.durable.waiting.is_empty() && self.written.waiting.is_empty()
     }
 
-    /// Takes what may leave when entries are durable and written up to these.
+    /// Removes everything that may be sent, given the commit position and the last written index.
     pub(crate) fn take(&mut self, durable: CommitBarrier, written: u64) -> impl Iterator<Item = Outgoing> {
         let written = CommitBarrier { entry: written.max(durable.entry), ..durable };
         self.written.take(written).into_iter().chain(self.durable.take(durable))
     }
 }
 
-impl InOrder {
-    fn add(&mut self, at: CommitBarrier, outgoing: Vec<Outgoing>) {
+impl Pending {
+    fn add(&mut self, barrier: CommitBarrier, outgoing: Vec<Outgoing>) {
         if outgoing.is_empty() {
             return;
         }
         match self.waiting.back_mut() {
-            Some((last, more)) if *last == at => more.extend(outgoing),
-            Some(_) | None => self.waiting.push_back((at, outgoing)),
+            Some((last, more)) if *last == barrier => more.extend(outgoing),
+            Some(_) | None => self.waiting.push_back((barrier, outgoing)),
         }
     }
 
-    /// Takes what may leave once `mark` is reached.
-    fn take(&mut self, mark: CommitBarrier) -> Vec<Outgoing> {
-        let ready =
-            self.waiting.partition_point(|(at, _)| at.entry <= mark.entry && at.question <= mark.question);
+    /// Removes everything whose barrier is at or before `reached`.
+    fn take(&mut self, reached: CommitBarrier) -> Vec<Outgoing> {
+        let ready = self.waiting.partition_point(|(barrier, _)| {
+            barrier.entry <= reached.entry && barrier.read_id <= reached.read_id
+        });
         self.waiting.drain(..ready).flat_map(|(_, outgoing)| outgoing).collect()
     }
 }

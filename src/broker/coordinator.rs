@@ -1,36 +1,40 @@
-//! The leader decides. It is told what happened and when, and fills an entry with what follows from it. No decision waits or reads a clock.
-//! It lists the reads that it needs in the batch. The broker starts them, and their results come back as notices.
+//! The broker's decision core. Given inputs and the time, it fills a [`Batch`] with commands and responses.
 //!
-//! Each part owns its data, and gets what all share: the `State`. `docs/architecture.md` lists the parts.
+//! It owns the [`State`] and one component per feature, and routes each request or event to its component.
+//!
+//! Invariant: nothing here or in the components waits, reads a clock or touches the disk. Reads are listed in
+//! the batch, started by the task, and come back as [`BrokerEvent`]s.
 
 use bbq_types::{ClockOffset, Command, Duration, Timestamp};
 
 use super::admin::explain::explain;
-use super::admin::topics::on_topic_request;
-use super::admin::{bring_forward, create, delete, delete_messages, list, peek, relocate, update};
-use super::batch::{Batch, Outgoing, PART, Stage};
+use super::admin::{peek, topics};
+use super::batch::{Batch, CHUNK_MESSAGES, Stage, respond};
+use super::dispatch::Dispatcher;
 use super::dispatch::streams::Streams;
-use super::dispatch::{Dispatcher, has_to_dispatch, on_loaded};
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::inbox::Request;
-use super::leases::{end_due, next_deadline, settle};
-use super::maintenance::dead_letters::{DeadLetters, note_all_dead};
+use super::inbox::{InboxSender, Request};
+use super::maintenance::dead_letters::DeadLetters;
 use super::maintenance::expiry::Expiry;
 use super::maintenance::{Backups, Purges};
 use super::publish::Publisher;
+use super::settings::BrokerSettings;
 use super::state::State;
 use super::types::PublishCall;
+use super::{admin, dispatch, leases};
 use crate::limits::CallerName;
+use crate::raft::PeerDiskSpace;
+use crate::raft::replica::Replica;
 
-/// The most deduplication ids that one entry forgets for their age.
-const FORGET_LIMIT: u32 = 10_000;
+/// The most expired deduplication records that one entry prunes.
+const PRUNE_MAX: u32 = 10_000;
 
-/// The parts of the leader, each with its own data.
 pub(crate) struct Coordinator {
-    pub(crate) publishing: Publisher,
+    state: State,
+    publisher: Publisher,
     streams: Streams,
-    granting: Dispatcher,
+    dispatcher: Dispatcher,
     expiry: Expiry,
     dead_letters: DeadLetters,
     purges: Purges,
@@ -38,11 +42,13 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(unsent_bytes_max: u64) -> Self {
+    /// `feature_version` is the newest one that every node of the cluster supports.
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings, feature_version: u32) -> Self {
         Self {
-            publishing: Publisher::default(),
-            streams: Streams::new(unsent_bytes_max),
-            granting: Dispatcher::default(),
+            streams: Streams::new(settings.unsent_bytes_max),
+            state: State::new(replica, settings, feature_version),
+            publisher: Publisher::default(),
+            dispatcher: Dispatcher::default(),
             expiry: Expiry::default(),
             dead_letters: DeadLetters::default(),
             purges: Purges::default(),
@@ -50,217 +56,269 @@ impl Coordinator {
         }
     }
 
-    /// Begins an epoch: streams of earlier ones are over.
-    pub(crate) fn begin(&mut self, core: &mut State, batch: &mut Batch) {
-        let grace = Duration(core.settings.session_grace_ms);
-        core.act(batch, Command::StartEpoch { limit: PART, grace });
-        for queue in core.replica.engine.queues() {
-            let record = queue.record();
-            core.census.note(record.id);
-            core.quotas.delivery_state(&core.replica.engine, record.id, &record.name);
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(crate) fn replica_mut(&mut self) -> &mut Replica {
+        self.state.replica_mut()
+    }
+
+    pub(crate) fn set_cluster_state(&mut self, peer_disk_space: PeerDiskSpace, feature_version: u32) {
+        self.state.set_cluster_state(peer_disk_space, feature_version);
+    }
+
+    /// Starts a new epoch, which ends the streams of earlier ones. Must be called before any request is
+    /// handled.
+    pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
+        let grace = Duration(self.state.settings().session_grace_ms);
+        self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
+        self.state.index_queues();
+    }
+
+    /// Fails every consumer with `error`, and gives up the replica.
+    pub(crate) fn shut_down(mut self, error: &BrokerError) -> Replica {
+        self.state.consumers_mut().close_all(error);
+        self.state.into_replica()
+    }
+
+    /// Logs a command if the wall clock's offset has changed. The next start needs it to measure the
+    /// downtime.
+    pub(crate) fn sync_clock_offset(&mut self, batch: &mut Batch, offset: ClockOffset) {
+        let logged = self.state.engine().record().clock_offset;
+        if logged != offset {
+            let by_ms = offset.0.saturating_sub(logged.0);
+            tracing::info!(by_ms, "the wall clock was set; leases and TTLs are not affected");
+            self.state.apply(batch, Command::SetClock { offset });
         }
-        note_all_dead(core);
-        let may_expire = core.replica.engine.queues().filter(|queue| queue.may_expire());
-        core.to_dispatch.extend(may_expire.map(|queue| queue.record().id));
     }
 
-    /// The next start tells by the clock's offset what of the time until then was downtime.
-    pub(crate) fn keep_clock(&mut self, core: &mut State, batch: &mut Batch, offset: ClockOffset) {
-        let known = core.replica.engine.record().clock_offset;
-        if known != offset {
-            let by_ms = offset.0.saturating_sub(known.0);
-            tracing::info!(by_ms, "the wall clock was set; leases and times to live go on as they were");
-            core.act(batch, Command::SetClock { offset });
+    /// When [`fire_timers`](Self::fire_timers) next has work to do.
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        let Self { state, expiry, streams, .. } = self;
+        let deadlines =
+            [leases::next_deadline(state), expiry.next_expiry(state), streams.next_deadline(state)];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Ends the leases, delays, grace periods and TTLs that are due. `has_waiters` tells when to stop early.
+    pub(crate) fn fire_timers(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+        let state = &mut self.state;
+        // Withdraw unsent deliveries first: a lease timeout would count them as attempts.
+        if self.streams.withdraw_unsent(state, batch) {
+            leases::fire_timers(state, batch, has_waiters);
         }
+        self.streams.expire_detached(state, batch);
+        self.expiry.expire_due(state, batch);
     }
 
-    /// When something is to be done, if nothing else happens.
-    pub(crate) fn next_due(&self, core: &State) -> Option<Timestamp> {
-        let Self { expiry, streams, .. } = self;
-        let due =
-            [next_deadline(core), expiry.next_expiry(core), core.parcels.next(), streams.next_absent(core)];
-        due.into_iter().flatten().min()
+    /// Whether the inbox has a request, or a publish that may be admitted.
+    pub(crate) fn has_admissible_calls(&self, inbox: &InboxSender) -> bool {
+        inbox.has_next(|caller| self.publisher.admits(&self.state, caller))
     }
 
-    /// Does what has come to its time.
-    pub(crate) fn do_what_is_due(
+    /// Takes the next publish that may go into `batch`.
+    pub(crate) fn next_publish(
         &mut self,
-        core: &mut State,
-        batch: &mut Batch,
-        is_awaited: &dyn Fn() -> bool,
-    ) {
-        // An attempt that never left the server does not count, so it must not end by its deadline.
-        if self.streams.take_back_unsent(core, batch) {
-            end_due(core, batch, is_awaited);
-        }
-        self.streams.give_up_absent(core, batch);
-        self.expiry.expire_due(core, batch);
+        inbox: &InboxSender,
+        batch: &Batch,
+    ) -> Option<(CallerName, PublishCall)> {
+        self.publisher.admit_next(inbox, &self.state, batch)
     }
 
-    /// Forgets deduplication ids for their age.
-    pub(crate) fn forget(&mut self, core: &mut State, batch: &mut Batch) {
-        if core.replica.engine.needs_pruning(batch.now) {
-            core.act(batch, Command::Prune { limit: FORGET_LIMIT });
-        }
+    pub(crate) fn on_publish(&mut self, batch: &mut Batch, caller: &CallerName, call: PublishCall) {
+        self.publisher.submit(&mut self.state, batch, caller, call);
     }
 
-    /// Carries out what adds messages, or lets it wait.
-    pub(crate) fn on_publish(&mut self, core: &mut State, batch: &mut Batch, call: PublishCall) {
-        self.publishing.arrive(core, batch, call);
-    }
-
-    /// Answers what is asked.
-    pub(crate) fn on_request(
-        &mut self,
-        core: &mut State,
-        batch: &mut Batch,
-        caller: &CallerName,
-        request: Request,
-    ) {
-        let answer = match request {
-            // The caller has left, and its notice of that may have come first.
+    /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
+    pub(crate) fn on_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request) {
+        let state = &mut self.state;
+        let response = match request {
+            // The consumer has gone, and its `Disconnected` event may already have been handled.
             Request::Subscribe { reply, .. } if reply.is_closed() => return,
             Request::Receive { reply, .. } if reply.is_closed() => return,
-            Request::Subscribe { queue, lease_owner, terms, reply } => {
-                Outgoing::answer(reply, self.streams.open(core, batch, &queue, caller, lease_owner, terms))
+            Request::Subscribe { queue, lease_owner, options, reply } => {
+                respond(reply, self.streams.open(state, batch, &queue, caller, lease_owner, &options))
             }
-            Request::Receive { queue, lease_owner, terms, reply } => {
-                match self.streams.wait(core, &queue, caller, lease_owner, terms, reply) {
-                    Some(refusal) => refusal,
+            Request::Receive { queue, lease_owner, options, reply } => {
+                match self.streams.start_receive(state, &queue, caller, lease_owner, &options, reply) {
+                    Some(rejection) => rejection,
                     None => return,
                 }
             }
-            Request::Topic(request) => on_topic_request(core, batch, caller, request),
-            Request::LastCall(lease_owner) => return self.granting.last_call(core, lease_owner),
-            Request::Settle { queue, receipts, what, reply } => {
-                Outgoing::answer(reply, settle(core, batch, &queue, &receipts, what))
+            Request::ReceiveTimeout(lease_owner) => {
+                return self.dispatcher.on_receive_timeout(state, lease_owner);
             }
-            Request::Create { queue, settings, run, reply } => {
-                Outgoing::answer(reply, create(core, batch, caller, queue, settings, run))
+            Request::Settle { queue, receipts, settlement, reply } => {
+                respond(reply, leases::settle(state, batch, &queue, &receipts, settlement))
             }
-            Request::Update { queue, patch, run, reply } => {
-                Outgoing::answer(reply, update(core, batch, queue, &patch, run))
+            Request::Create { queue, settings, mode, reply } => {
+                respond(reply, admin::create(state, batch, caller, queue, settings, mode))
             }
-            Request::Relocate { queue, messages, reply } => {
-                Outgoing::answer(reply, relocate(core, batch, &queue, messages))
+            Request::Update { queue, patch, mode, reply } => {
+                respond(reply, admin::update(state, batch, queue, &patch, mode))
             }
-            Request::Delete { queue, reply } => Outgoing::answer(reply, delete(core, batch, queue)),
-            Request::DeleteMessages { queue, candidates, reply } => {
-                Outgoing::answer(reply, delete_messages(core, batch, &queue, candidates))
-            }
-            Request::BringForward { queue, sequences, reply } => {
-                Outgoing::answer(reply, bring_forward(core, batch, &queue, sequences))
-            }
-            Request::Explain { queue, message, reply } => {
-                Outgoing::answer(reply, explain(core, &queue, message))
-            }
-            Request::Purge { queue, reply } => return self.purges.purge(core, batch, queue, reply),
+            Request::Delete { queue, reply } => respond(reply, admin::delete(state, batch, queue)),
+            Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
             Request::Show { queue, reply } => {
-                let view = core.named(&queue).map(|queue| core.view(queue));
-                Outgoing::answer(reply, view)
+                respond(reply, state.queue_by_name(&queue).map(|queue| state.view(queue)))
             }
             Request::List { window, prefix, reply } => {
-                Outgoing::answer(reply, Ok(list(core, &window, &prefix)))
+                respond(reply, Ok(admin::list(state, &window, &prefix)))
             }
+            Request::MoveMessages { queue, messages, reply } => {
+                respond(reply, admin::move_messages(state, batch, &queue, messages))
+            }
+            Request::DeleteMessages { queue, messages, reply } => {
+                respond(reply, admin::delete_messages(state, batch, &queue, messages))
+            }
+            Request::PromoteMessages { queue, sequences, reply } => {
+                respond(reply, admin::promote_messages(state, batch, &queue, sequences))
+            }
+            Request::Explain { queue, message, reply } => respond(reply, explain(state, &queue, message)),
             Request::Leases { queue, window, reply } => {
-                let page = core.named(&queue).map(|queue| peek::leases(queue, &window));
-                Outgoing::answer(reply, page)
+                respond(reply, state.queue_by_name(&queue).map(|queue| peek::leases(queue, &window)))
             }
-            Request::Backup(reply) if self.is_draining() => {
-                Outgoing::answer(reply, Err(BrokerError::Draining))
+            Request::Peek { queue, window, filter, bytes, reply } => {
+                peek::run(state, &queue, reply, |store, queue| {
+                    peek::peek(store, queue, &window, filter, bytes)
+                })
             }
-            Request::Backup(reply) => {
-                let made_at = core.replica.engine.record().clock_offset.wall(batch.now);
-                let bytes = core.census.total().bytes;
-                Outgoing::answer(reply, self.backups.order(&mut core.replica.store, made_at, bytes))
+            Request::Find { queue, sequences, bytes, reply } => {
+                peek::run(state, &queue, reply, |store, queue| peek::find(store, queue, &sequences, bytes))
             }
-            Request::Watch(reply) if self.is_draining() => {
-                Outgoing::answer(reply, Err(BrokerError::Draining))
+            Request::Oldest { queue, reply } => peek::run(state, &queue, reply, peek::oldest),
+            Request::CreateTopic { topic, reply } => {
+                respond(reply, topics::create(state, batch, caller, topic))
             }
-            Request::Watch(reply) => Outgoing::answer(reply, Ok(batch.now)),
-            Request::Oldest { queue, reply } => match core.named(&queue) {
-                Ok(queue) => Outgoing::Peek(peek::oldest(&core.replica.store, queue, reply)),
-                Err(error) => Outgoing::answer(reply, Err(error)),
-            },
-            Request::Peek { queue, window, state, bytes, reply } => match core.named(&queue) {
-                Ok(queue) => {
-                    Outgoing::Peek(peek::peek(&core.replica.store, queue, &window, state, bytes, reply))
-                }
-                Err(error) => Outgoing::answer(reply, Err(error)),
-            },
-            Request::Find { queue, sequences, bytes, reply } => match core.named(&queue) {
-                Ok(queue) => Outgoing::Peek(peek::find(&core.replica.store, queue, &sequences, bytes, reply)),
-                Err(error) => Outgoing::answer(reply, Err(error)),
-            },
+            Request::DeleteTopic { topic, reply } => {
+                respond(reply, topics::delete(state, batch, caller, &topic))
+            }
+            Request::Bind { topic, binding, reply } => {
+                respond(reply, topics::bind(state, batch, caller, &topic, binding))
+            }
+            Request::Unbind { topic, binding, reply } => {
+                respond(reply, topics::unbind(state, batch, caller, &topic, binding))
+            }
+            Request::ListTopics { window, reply } => respond(reply, Ok(topics::list(state, &window))),
+            Request::StartBackup { reply } if self.streams.is_draining() => {
+                respond(reply, Err(BrokerError::Draining))
+            }
+            Request::StartBackup { reply } => {
+                let made_at = state.engine().record().clock_offset.wall(batch.now);
+                let bytes = state.usage().total_depth().bytes;
+                respond(reply, self.backups.start(&mut state.replica_mut().store, made_at, bytes))
+            }
+            Request::StartWatch { reply } if self.streams.is_draining() => {
+                respond(reply, Err(BrokerError::Draining))
+            }
+            Request::StartWatch { reply } => respond(reply, Ok(batch.now)),
         };
-        batch.outgoing.push(answer);
+        batch.send(response);
     }
 
-    /// Takes in what consumers and readers tell. Whether the broker is to finish.
-    pub(crate) fn on_notice(
-        &mut self,
-        core: &mut State,
-        batch: &mut Batch,
-        notice: BrokerEvent,
-    ) -> Result<bool, Stopped> {
-        match notice {
-            BrokerEvent::Left(lease_owner) => self.streams.left(core, batch, lease_owner),
-            BrokerEvent::Ended(lease_owner) => self.streams.ended(core, batch, lease_owner),
-            BrokerEvent::Taken(lease_owner) => core.is_taken(lease_owner),
-            BrokerEvent::ReadResult(loaded) => on_loaded(core, loaded)?,
-            BrokerEvent::FrontRead(loaded) => self.expiry.on_front_read(core, batch, &loaded)?,
-            BrokerEvent::DeadRead(loaded) => self.dead_letters.on_dead_read(core, batch, loaded)?,
-            BrokerEvent::Sized(sizes) => self.publishing.sized(core, batch, sizes)?,
-            BrokerEvent::Trimmed(queue) => self.publishing.try_waiting(core, batch, queue),
-            BrokerEvent::Drain(done) => self.streams.drain(core, batch, done),
+    /// Handles an event. Returns whether it asks the broker to stop.
+    pub(crate) fn on_event(&mut self, batch: &mut Batch, event: BrokerEvent) -> Result<bool, Stopped> {
+        let state = &mut self.state;
+        match event {
+            BrokerEvent::Disconnected(lease_owner) => self.streams.on_disconnect(state, batch, lease_owner),
+            BrokerEvent::Detached(lease_owner) => self.streams.on_detach(state, batch, lease_owner),
+            BrokerEvent::Sent(lease_owner) => {
+                if let Some(queue) = state.consumers_mut().on_sent(lease_owner) {
+                    state.schedule_mut().dispatch(queue);
+                }
+            }
+            BrokerEvent::ReadAhead(read) => dispatch::on_read(state, read)?,
+            BrokerEvent::HeadRead(read) => self.expiry.on_head_read(state, batch, &read)?,
+            BrokerEvent::DeadLettersRead(read) => self.dead_letters.on_read(state, batch, read)?,
+            BrokerEvent::SizesRead(read) => self.publisher.on_sizes_read(state, batch, read)?,
+            BrokerEvent::Trimmed(queue) => self.publisher.retry_waiting(state, batch, queue),
+            BrokerEvent::Drain(done) => self.streams.drain(state, batch, done),
             BrokerEvent::Stop => return Ok(true),
         }
         Ok(false)
     }
 
-    /// Does the next part of what takes long, and more while nobody waits if the entry has nothing else.
-    pub(crate) fn go_on(&mut self, core: &mut State, batch: &mut Batch, is_awaited: &dyn Fn() -> bool) {
-        let alone = batch.is_empty();
+    /// Runs one chunk of the pending releases and purges. Runs more only if the entry was empty and no caller
+    /// is waiting.
+    pub(crate) fn run_chunked_work(&mut self, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+        let was_empty = batch.is_empty();
         let mut first = true;
-        while (first || alone && batch.has_room() && !is_awaited()) && self.has_long_work(core) {
+        while (first || was_empty && batch.has_budget() && !has_waiters()) && self.has_chunked_work() {
             first = false;
-            if self.streams.go_on(core, batch) || self.purges.go_on(core, batch) {
+            let state = &mut self.state;
+            if self.streams.run_chunk(state, batch) || self.purges.run_chunk(state, batch) {
                 continue;
             }
-            if core.replica.engine.has_old_streams() {
-                core.act(batch, Command::ReleaseOldStreams { limit: PART, sessions: false });
+            if state.engine().has_old_streams() {
+                state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: false });
             } else {
-                self.streams.all_left(batch);
+                self.streams.notify_drained(batch);
             }
         }
     }
 
-    /// Whether there is long work that can go on now. Once the store has much to write it waits: the room that is left is for others.
-    pub(crate) fn has_long_work(&self, core: &State) -> bool {
-        let Self { streams, purges, .. } = self;
-        !core.replica.store.is_checkpoint_lagging()
-            && (!streams.is_idle() || !purges.is_empty() || core.replica.engine.has_old_streams())
+    /// Whether chunked work can run now. It pauses while the store is behind, to leave capacity for requests.
+    pub(crate) fn has_chunked_work(&self) -> bool {
+        let Self { state, streams, purges, .. } = self;
+        !state.store().is_checkpoint_lagging()
+            && (!streams.is_idle() || !purges.is_empty() || state.engine().has_old_streams())
+    }
+
+    /// The last stages of an entry: moves dead letters, then leases ready messages.
+    pub(crate) fn deliver(&mut self, batch: &mut Batch) {
+        batch.begin_stage(Stage::DeadLetters);
+        self.dead_letters.move_dead_letters(&mut self.state, batch);
+        batch.begin_stage(Stage::Deliveries);
+        self.dispatcher.dispatch(&mut self.state, &mut self.expiry, batch);
+    }
+
+    /// Whether [`deliver`](Self::deliver) or [`update_totals`](Self::update_totals) has work left.
+    pub(crate) fn has_background_work(&self) -> bool {
+        let state = &self.state;
+        state.usage().is_refreshing_totals()
+            || dispatch::has_work(state)
+            || state.schedule().dead_letter_len() > 0 && state.check_disk_space().is_ok()
+    }
+
+    /// Starts the periodic work that shares the checkpoint timer.
+    pub(crate) fn on_checkpoint_tick(&mut self) {
+        let (_, usage) = self.state.engine_and_usage();
+        usage.start_totals_refresh();
+        self.state.schedule_mut().on_tick();
+    }
+
+    /// Continues refreshing the totals across all queues. Returns whether new totals are available.
+    pub(crate) fn update_totals(&mut self) -> bool {
+        let (engine, usage) = self.state.engine_and_usage();
+        usage.refresh_totals(engine)
+    }
+
+    /// Removes deduplication records whose retention has ended.
+    pub(crate) fn prune(&mut self, batch: &mut Batch) {
+        if self.state.engine().needs_pruning(batch.now) {
+            self.state.apply(batch, Command::Prune { limit: PRUNE_MAX });
+        }
+    }
+
+    /// Asks the store to start a checkpoint in the background, if one is possible now.
+    pub(crate) fn begin_checkpoint(&mut self) {
+        if self.state.replica_mut().begin_checkpoint() {
+            self.publisher.on_checkpoint_started();
+        }
+    }
+
+    pub(crate) fn on_checkpoint_done(&mut self) {
+        self.publisher.on_checkpoint_done();
+        self.state.schedule_mut().on_checkpoint_done();
     }
 
     pub(crate) fn is_draining(&self) -> bool {
         self.streams.is_draining()
     }
 
-    /// Whether nobody waits for work that takes several entries.
+    /// Whether no publish, release or purge is waiting for a later entry.
     pub(crate) fn is_idle(&self) -> bool {
-        self.publishing.waiting() == 0 && self.streams.is_idle() && self.purges.is_empty()
-    }
-
-    /// Moves dead letters, then hands out what can be handed out.
-    pub(crate) fn deliver(&mut self, core: &mut State, batch: &mut Batch) {
-        batch.begin(Stage::DeadLetters);
-        self.dead_letters.move_dead_letters(core, batch);
-        batch.begin(Stage::Deliveries);
-        self.granting.dispatch(core, &mut self.expiry, batch);
-    }
-
-    /// Whether there is more to deliver than one entry had room for.
-    pub(crate) fn has_to_deliver(&self, core: &State) -> bool {
-        has_to_dispatch(core) || !core.dead.is_empty() && core.has_disk().is_ok()
+        self.publisher.is_idle() && self.streams.is_idle() && self.purges.is_empty()
     }
 }

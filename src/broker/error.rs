@@ -1,4 +1,8 @@
-//! Why the broker did not do what it was asked to, each with the way out.
+//! The broker's errors: [`BrokerError`] for a failed call, and [`Stopped`] for a failure of the broker
+//! itself.
+//!
+//! Clients see these messages, so each names what was refused, the limit involved, and the remedy. The
+//! service layer maps every [`BrokerError`] to a gRPC status with a stable reason.
 
 use std::sync::Arc;
 
@@ -9,321 +13,235 @@ use bbq_types::{
 
 use crate::limits::QuotaExceeded;
 
-/// Damage comes with its own advice, and may have lost messages.
-fn store_advice(why: &str) -> &'static str {
-    if why.contains("is damaged") {
+/// The advice to append to a store failure. Corruption errors bring their own, since data may be lost.
+fn store_advice(cause: &str) -> &'static str {
+    if cause.contains("is damaged") {
         ""
     } else {
         "; nothing that was confirmed is lost: remove the cause and start again"
     }
 }
 
-/// Why the broker ended before it was told to.
+/// Why the broker stopped without being asked to. The process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stopped {
     #[error("the store failed: {0}{advice}", advice = store_advice(.0))]
     Store(Arc<str>),
-    /// It can't take part in its cluster.
+    /// The node cannot participate in its cluster.
     #[error("{0}")]
     Cluster(Arc<str>),
-    /// It lost entries that it had confirmed, so it must never vote again.
+    /// The node lost log entries that it had acknowledged, so it must never vote again.
     #[error("{0}")]
-    Forgot(Arc<str>),
+    LostEntries(Arc<str>),
 }
 
-/// Why the broker did not do what it was asked to.
+/// Why a call to the broker failed.
+///
+/// In the errors about fair shares, `own` is the caller's usage, `held` the usage of all callers together,
+/// and `limit` the configured maximum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     #[error(
-        "there is no queue {0}; ListQueues (`bbq queue list`) shows those that are there, CreateQueue (`bbq queue create {0}`) \
-         makes it"
+        "there is no queue {0}; list the queues with ListQueues (`bbq queue list`), or create it with \
+         CreateQueue (`bbq queue create {0}`)"
     )]
     NoQueue(QueueName),
     #[error(
-        "queue {0} exists with other settings ({names}); ask for those it has, or change them with UpdateQueue (`bbq queue update {0}`)",
+        "queue {0} exists with other settings ({names}); use its current settings, or change them with \
+         UpdateQueue (`bbq queue update {0}`)",
         names = names(.1)
     )]
-    OtherSettings(QueueName, Vec<SettingsField>),
-    /// A setting may change only while the queue is empty.
+    SettingsConflict(QueueName, Vec<SettingsField>),
     #[error(
-        "queue {0} has messages, and {name} may change only while it has none; drain or purge it first",
+        "queue {0} has messages, and {name} can change only while it is empty; drain or purge it first",
         name = .1.name()
     )]
     NotEmpty(QueueName, SettingsField),
-    /// It can't be without a dead-letter queue, because messages wait for that.
+    /// An update would remove the dead-letter queue `waits_for` while `dead` messages still need it.
     #[error(
-        "what queue {queue} gave up ({dead} in the state dead) waits for its dead-letter queue {waits_for}, and nothing else \
-         would take it: create that (`bbq queue create {waits_for}`), name another one, or purge queue {queue}"
+        "queue {queue} has dead messages ({dead}) waiting for its dead-letter queue {waits_for}; create it \
+         (`bbq queue create {waits_for}`), set another one, or purge queue {queue}"
     )]
-    DeadWait {
-        queue: QueueName,
-        dead: u64,
-        /// Its dead-letter queue.
-        waits_for: QueueName,
-    },
-    #[error("dead_letter_queue: {}; dead letters would go round and round", circle(.0))]
+    DeadLettersPending { queue: QueueName, dead: u64, waits_for: QueueName },
+    #[error("dead_letter_queue: {}; dead-letter queues must not form a cycle", cycle(.0))]
     Cycle(Vec<QueueName>),
-    /// The queue can't go, because another one needs it.
+    /// `queue` cannot be deleted, because `by` sends its dead letters there.
     #[error(
-        "queue {queue} is the dead-letter queue of {by}; set another one there first \
+        "queue {queue} is the dead-letter queue of {by}; change that setting first \
          (`bbq queue update {by} --dead-letter-queue ''`)"
     )]
-    InUse {
-        queue: QueueName,
-        /// The queue that sends its dead letters to `queue`.
-        by: QueueName,
-    },
-    /// Settings don't go together.
+    InUse { queue: QueueName, by: QueueName },
+    /// The queue's settings would contradict each other.
     #[error(transparent)]
     Settings(SettingsError),
-    /// The store has more to write than it should; whoever adds to it waits.
+    /// Temporary backpressure: the store has too much to write, or leadership is moving away from a full
+    /// disk.
     #[error("the store is behind; try again in a moment")]
-    Behind,
+    StoreBehind,
+    /// `free` and `needed` are in bytes.
     #[error(
-        "the server's disk is nearly full: {} are free, and it takes no more messages below {} (store.reserve_bytes); consume, \
-         purge or delete queues, or make room on the disk, and publish again",
+        "the server's disk is nearly full: {} are free, and publishing needs {} (store.reserve_bytes); \
+         consume, purge or delete queues, or free disk space, and publish again",
         mebibytes(*.free), mebibytes(*.needed)
     )]
-    DiskLow {
-        /// Bytes that are free.
-        free: u64,
-        /// Bytes that must be.
-        needed: u64,
-    },
+    DiskLow { free: u64, needed: u64 },
     #[error(
-        "most nodes of the cluster are down or have a nearly full disk, and it takes no more messages (store.reserve_bytes); consume, purge or \
-         delete queues, or make room on the disks, and publish again"
+        "most nodes of the cluster are down or have a nearly full disk (store.reserve_bytes); consume, \
+         purge or delete queues, or free disk space, and publish again"
     )]
     ClusterFull,
-    /// Too many deleted messages are still in a queue.
+    /// The queue's tombstones have used up its share of tracked messages.
     #[error(
-        "{deleted} deleted or redriven messages of queue {queue} lie behind others that stay, and the server can remember no more \
-         (broker.tracked_messages_max); consume, delete or purge what is in front first"
+        "queue {queue} has {deleted} deleted or redriven messages behind older ones, and cannot track more \
+         (broker.tracked_messages_max); consume, delete or purge the older messages first"
     )]
     TooManyDeleted { queue: QueueName, deleted: usize },
-    /// A node of the cluster runs an earlier version, which can't do this.
     #[error(
-        "a node of the cluster runs an earlier version that can't delete, bring forward or redrive single messages; update all nodes first \
-         (`bbq cluster status` shows their versions)"
+        "a node of the cluster runs an earlier version that cannot delete, promote or redrive individual \
+         messages; update all nodes first (`bbq cluster status` shows their versions)"
     )]
-    OldNode,
-    /// A namespace has no room.
+    UpgradeRequired,
     #[error(transparent)]
     Quota(#[from] QuotaExceeded),
-    /// A queue has no room for what was published.
     #[error("queue {0} is full: {1}")]
     Full(QueueName, LimitExceeded),
-    /// A message has an id that its queue would not remember.
     #[error(
-        "queue {0} has no deduplication_window, so that a deduplication_id has no effect: set one, or leave the id unset"
+        "queue {0} has no deduplication_window, so a deduplication_id has no effect; set a window, or leave \
+         the id unset"
     )]
     NoDeduplication(QueueName),
-    /// A message has a priority, where all go in one order.
-    #[error(
-        "queue {0} keeps an order, where a priority has no effect: leave it at 0, or use an UNORDERED queue"
-    )]
+    #[error("queue {0} is ordered, so a priority has no effect; leave it at 0, or use an UNORDERED queue")]
     NoPriorities(QueueName),
-    /// A message has a delay, where those behind it would have to wait, too.
     #[error(
-        "queue {0} keeps its messages in order, where one with a delay would hold up those behind it: leave delay unset, or \
-         use an UNORDERED queue"
+        "queue {0} is ordered, so a delayed message would block later ones; leave delay unset, or use an \
+         UNORDERED queue"
     )]
     NoDelays(QueueName),
-    /// A message would have no time left when its delay ends.
+    /// A message would expire before its delay ends. `limit` is the queue's TTL.
     #[error(
-        "a message's delay is {delay}, and in queue {queue} its time is over after {limit} (time_to_live): shorten the \
-         delay, or change the queue"
+        "a message's delay is {delay}, but messages in queue {queue} expire after {limit} (time_to_live); \
+         shorten the delay, or raise the queue's time_to_live"
     )]
-    LateDelay {
-        queue: QueueName,
-        delay: Duration,
-        /// The queue's time to live.
-        limit: Duration,
-    },
-    /// A token name has as many messages with a delay as it may.
+    DelayTooLong { queue: QueueName, delay: Duration, limit: Duration },
     #[error(
-        "queue {queue}: your token name has {own} messages that were published with a delay; all queues together hold {held} messages \
-         of that kind and may hold {limit} (broker.delayed_messages_max), each token name as many as it leaves free; publish without \
-         a delay, wait until some are consumed, or raise the limit"
+        "queue {queue}: fair share of delayed messages reached: {own} are yours, {held} of {limit} in total \
+         (broker.delayed_messages_max); publish without a delay, wait until some are consumed, or raise \
+         the limit"
     )]
-    TooManyDelayed {
-        /// The queue that was to get more.
-        queue: QueueName,
-        /// How many the name has.
-        own: u64,
-        /// How many all queues have.
-        held: usize,
-        /// How many all may have.
-        limit: usize,
-    },
-    /// A message has an ordering key, where it would count for nothing.
+    TooManyDelayed { queue: QueueName, own: u64, held: usize, limit: usize },
     #[error(
-        "queue {0} does not order by key, so that an ordering_key has no effect: leave it unset, or use a queue with ordering \
-         BY_KEY"
+        "queue {0} does not order by key, so an ordering_key has no effect; leave it unset, or use a queue \
+         with ordering BY_KEY"
     )]
     NoKeys(QueueName),
-    /// As many ids of a token name are remembered as may be.
     #[error(
-        "queue {queue}: {own} deduplication ids of your token name are remembered; all queues together remember {held}, and may \
-         remember {limit} (broker.deduplication_ids_max), each token name as many as it leaves free; publish without an id, wait \
-         until some are forgotten, shorten the queue's window, or raise the limit"
+        "queue {queue}: fair share of deduplication ids reached: {own} are yours, {held} of {limit} in \
+         total (broker.deduplication_ids_max); publish without an id, wait until some expire, shorten the \
+         queue's window, or raise the limit"
     )]
-    TooManyIds {
-        /// The queue that was to get more.
-        queue: QueueName,
-        /// How many the name has.
-        own: u64,
-        /// How many all queues remember.
-        held: usize,
-        /// How many all may remember.
-        limit: usize,
-    },
-    /// A token name has as many queues as it may.
+    TooManyIds { queue: QueueName, own: u64, held: usize, limit: usize },
     #[error(
-        "your token name has made {own} queues; there are {held}, and may be {limit} (broker.queues_max), of each token name as many \
-         as it leaves free; delete queues that nobody needs, or raise the limit"
+        "fair share of queues reached: {own} are yours, {held} of {limit} in total (broker.queues_max); \
+         delete unused queues, or raise the limit"
     )]
-    TooManyQueues {
-        /// How many the name has made.
-        own: u64,
-        held: usize,
-        limit: usize,
-    },
-    /// A token name has as many topics and bindings as it may.
+    TooManyQueues { own: u64, held: usize, limit: usize },
     #[error(
-        "{own} topics and bindings are of the same token name; there are {held}, and may be {limit} (broker.bindings_max), of each \
-         token name as many as it leaves free; delete those that nobody needs, or raise the limit"
+        "fair share of topics and bindings reached: {own} belong to the topic's owner, {held} of {limit} in \
+         total (broker.bindings_max); delete unused ones, or raise the limit"
     )]
-    TooManyTopics {
-        /// How many the name has.
-        own: u64,
-        held: usize,
-        limit: usize,
-    },
+    TooManyTopics { own: u64, held: usize, limit: usize },
     #[error(
-        "there is no topic {0}; ListTopics (`bbq topic list`) shows those that are there, CreateTopic (`bbq topic create {0}`) \
-         makes it"
+        "there is no topic {0}; list the topics with ListTopics (`bbq topic list`), or create it with \
+         CreateTopic (`bbq topic create {0}`)"
     )]
     NoTopic(TopicName),
     #[error(
-        "topic {topic} has no binding of queue {queue} with just the pattern {pattern:?} and {}; ListTopics \
-         (`bbq topic list`) shows those that it has",
+        "topic {topic} has no binding of queue {queue} with exactly the pattern {pattern:?} and {}; \
+         ListTopics (`bbq topic list`) shows its bindings",
         pairs(.attributes),
         pattern = .pattern.as_str()
     )]
     NoBinding { topic: TopicName, queue: QueueName, pattern: RoutingPattern, attributes: Attributes },
-    /// It has as many bindings as it may have.
     #[error(
-        "topic {topic} can take no more bindings: it may have {limit}, and {} MiB of them; delete some, or use another topic",
+        "topic {topic} has reached its limit of {limit} bindings or {} MiB of bindings; delete some, or use \
+         another topic",
         BINDINGS_BYTES_MAX >> 20
     )]
     TooManyBindings { topic: TopicName, limit: usize },
-    /// The queue can't be deleted while a topic's binding names it.
+    /// The queue cannot be deleted while this binding refers to it.
     #[error(
-        "queue {queue} is bound to topic {topic}; take that back first, with DeleteBinding \
+        "queue {queue} is bound to topic {topic}; remove the binding first, with DeleteBinding \
          (`bbq topic unbind {topic} {queue}{}`) or by deleting the topic",
         flags(.pattern, .attributes)
     )]
-    QueueBound {
-        queue: QueueName,
-        topic: TopicName,
-        /// The binding's pattern.
-        pattern: RoutingPattern,
-        attributes: Attributes,
-    },
-    /// The queues of a topic would get too many messages at once.
+    QueueBound { queue: QueueName, topic: TopicName, pattern: RoutingPattern, attributes: Attributes },
     #[error(
-        "the queues of topic {topic} would get more than {limit} messages altogether (broker.routed_messages); \
-         publish fewer in one call"
+        "the queues of topic {topic} would get more than {limit} messages in total \
+         (broker.routed_messages); publish fewer in one call"
     )]
-    RoutedMessages {
-        topic: TopicName,
-        /// How many one call may make.
-        limit: u64,
-    },
-    /// Routing the messages to their queues would take too long.
+    RoutedMessages { topic: TopicName, limit: u64 },
+    /// Matching the messages against the topic's bindings would take too long.
     #[error(
-        "topic {0} has too many bindings that nearly match these messages; publish fewer in one call, or give \
-         the bindings patterns that begin differently, with fewer wildcards"
+        "topic {0} has too many bindings that nearly match these messages; publish fewer in one call, or \
+         use binding patterns with distinct prefixes and fewer wildcards"
     )]
-    Comparisons(TopicName),
-    /// All queues together would get too many bytes at once.
+    TooManyComparisons(TopicName),
     #[error(
-        "all queues together would get {bytes} bytes, the limit is {limit} (broker.routed_bytes); publish less in one \
-         call"
+        "the call would store {bytes} bytes across its queues, and the limit is {limit} \
+         (broker.routed_bytes); publish less in one call"
     )]
-    RoutedBytes {
-        bytes: u64,
-        /// How many one call may make.
-        limit: u64,
-    },
+    RoutedBytes { bytes: u64, limit: u64 },
+    /// A transaction's receipt is no longer valid. `ack` and `receipt` are its indexes in the request.
     #[error(
-        "acks[{ack}].receipts[{receipt}] of queue {queue} settles nothing ({}); nothing of the transaction was done",
+        "acks[{ack}].receipts[{receipt}] of queue {queue} cannot be acked ({}); the transaction was not \
+         applied",
         reason(*.why)
     )]
-    Stale {
-        queue: QueueName,
-        /// The place of its acks.
-        ack: usize,
-        /// The receipt's place there.
-        receipt: usize,
-        why: ReceiptFailure,
-    },
+    Stale { queue: QueueName, ack: usize, receipt: usize, why: ReceiptFailure },
+    #[error("transaction_id {0:?} was already used for a different transaction; give each a unique id")]
+    TransactionIdReused(String),
+    /// The result is too large to be stored for retries: one entry per fan-out and per duplicate.
     #[error(
-        "transaction_id {0:?} names another transaction, with other contents; give each one an id of its own"
+        "the transaction's result has {entries} entries, and at most {limit} can be stored for retries; \
+         make the transaction smaller, or leave transaction_id unset"
     )]
-    OtherTransaction(String),
+    LargeTransaction { entries: usize, limit: usize },
     #[error(
-        "the transaction goes to {entries} runs of messages in queues, {limit} can be remembered; make it smaller, or \
-         leave transaction_id unset"
-    )]
-    LargeTransaction {
-        /// How much it is.
-        entries: usize,
-        /// How much can be remembered.
-        limit: usize,
-    },
-    #[error(
-        "another stream took over this session, with its messages; each consumer needs a `session` of its own, drawn at random"
+        "another stream took over this session and its messages; give each consumer its own random `session`"
     )]
     SessionTaken,
-    /// Another publish of the same producer has that number.
     #[error(
-        "call {0} of this producer was another publish, with other contents; nothing was stored. Each process needs a producer_id of \
-         its own, also after a fork, and each call a number of its own"
+        "request_sequence {0} of this producer was already used for a different publish; nothing was \
+         stored. Give each process its own producer_id, also after a fork, and each publish its own \
+         request_sequence"
     )]
-    OtherCall(u64),
-    /// The producer has said that it waits for that call no more.
+    SequenceReused(u64),
     #[error(
-        "call {0} is before the producer's first_unconfirmed_sequence, so it is over: this repeat stored nothing; a new publish needs a new number"
+        "request_sequence {0} is below the producer's first_unconfirmed_sequence; this retry stored \
+         nothing. Use a new request_sequence for a new publish"
     )]
-    CallOver(u64),
+    SequenceTooOld(u64),
     #[error(
-        "nobody knows any more whether call {0} was stored: the producers of this token's name made so many calls that the server forgot \
-         the oldest before their time; this repeat stored nothing. Look into the queue, or publish anew and have it twice at worst"
+        "it is unknown whether request_sequence {0} was stored, because this token name made so many \
+         requests that its record was evicted early; this retry stored nothing. Check the queue, or publish \
+         again and risk a duplicate"
     )]
-    CallForgotten(u64),
-    /// A token's name has as many producers as it may.
+    OutcomeUnknown(u64),
+    /// `owner` is the token name.
     #[error(
-        "token {owner} has {producers} producers that published within the last 10 minutes, and there is no room for more; publish \
-         with one client for many calls instead of a new one each time, or leave producer_id unset"
+        "token {owner} has {producers} producers that published within the last 10 minutes, and cannot have \
+         more; reuse one client for many calls, or leave producer_id unset"
     )]
-    TooManyProducers {
-        /// The token's name.
-        owner: String,
-        producers: usize,
-    },
+    TooManyProducers { owner: String, producers: usize },
     #[error("the server is shutting down; connect again in a moment")]
     Draining,
-    /// Another member of the cluster leads now, or will soon.
+    /// This node lost leadership. The call may or may not have been applied.
     #[error(
-        "another node of the cluster takes over; repeat the call: with its deduplication, producer or transaction id it happens once"
+        "the cluster's leader is changing; retry the call: with a deduplication, producer or transaction id \
+         it is applied only once"
     )]
     LeaderChanged,
-    /// The store failed; the process is about to end.
-    #[error(
-        "the store failed; the server stops, its log says why, and it can be started again when the cause is gone"
-    )]
+    #[error("the store failed and the server is stopping; fix the cause given in its log, and restart it")]
     StoreFailed,
     #[error("another backup is running; wait until it is done")]
     BackupRunning,
@@ -342,7 +260,7 @@ fn reason(why: ReceiptFailure) -> &'static str {
     }
 }
 
-/// Rounded down: what is below a limit must not read as if it were the limit.
+/// Rounds down, so that a value just below a limit is not displayed as equal to it.
 fn mebibytes(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }
@@ -356,7 +274,7 @@ fn pairs(attributes: &Attributes) -> String {
     if pairs.is_empty() { "no attributes".to_owned() } else { format!("the attributes {}", pairs.join(", ")) }
 }
 
-/// The command-line flags that name a binding.
+/// The command-line flags that identify a binding.
 fn flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
     let pattern = Some(pattern.as_str()).filter(|pattern| !pattern.is_empty());
     let pattern = pattern.map(|pattern| format!(" --pattern '{pattern}'"));
@@ -364,12 +282,12 @@ fn flags(pattern: &RoutingPattern, attributes: &Attributes) -> String {
     pattern.into_iter().chain(attributes).collect()
 }
 
-/// How many names of a circle are shown.
-const CIRCLE_SHOWN: usize = 8;
+/// The most queue names of a cycle that an error shows.
+const CYCLE_NAMES_MAX: usize = 8;
 
-fn circle(names: &[QueueName]) -> String {
-    let mut shown: Vec<&str> = names.iter().map(QueueName::as_str).take(CIRCLE_SHOWN).collect();
-    if names.len() > CIRCLE_SHOWN {
+fn cycle(names: &[QueueName]) -> String {
+    let mut shown: Vec<&str> = names.iter().map(QueueName::as_str).take(CYCLE_NAMES_MAX).collect();
+    if names.len() > CYCLE_NAMES_MAX {
         shown.push("...");
     }
     shown.join(" -> ")

@@ -1,59 +1,63 @@
-//! Notices: consumers and the broker's own readers send them to the broker.
+//! Internal events that wake the broker task, and the background disk reads that complete as such events.
+//!
+//! Invariant: every read posts exactly one event, even if it fails, because its requester starts no other
+//! read until then.
 
 use bbq_store::{ReadError, Reader, Store};
 use bbq_types::{LeaseOwnerId, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-use super::batch::Batch;
-
-/// It can't be refused, so it has a channel of its own. Each holder sends one `Left`, and one `Taken` for each time that it got nothing
-/// more, at most. A notice may overtake a request, so a request whose asker is gone is skipped.
+/// An event for the broker task.
+///
+/// Events are sent from `Drop` and cannot be refused, so their channel is unbounded; each consumer and each
+/// read has only a few outstanding. An event can overtake a request that was sent before it.
 pub(crate) enum BrokerEvent {
-    /// A consumer is gone.
-    Left(LeaseOwnerId),
-    /// The server ended a stream whose consumer may come back.
-    Ended(LeaseOwnerId),
-    /// A consumer that got nothing more, because too much of it was unsent, has sent something.
-    Taken(LeaseOwnerId),
-    /// Messages were read from disk.
-    ReadResult(ReadResult),
-    /// The messages at the front of a queue were read from disk.
-    FrontRead(ReadResult),
-    /// Dead messages were read from disk.
-    DeadRead(ReadResult),
-    /// Sizes were read from disk.
-    Sized(SizesRead),
-    /// A queue holds less than before, for those that wait for room.
+    /// A consumer cancelled its call or lost its connection.
+    Disconnected(LeaseOwnerId),
+    /// The server closed a stream, and its consumer may resume the session.
+    Detached(LeaseOwnerId),
+    /// A consumer that had reached its limit of unsent deliveries has sent some.
+    Sent(LeaseOwnerId),
+    /// A read for a queue's read-ahead buffer completed.
+    ReadAhead(ReadResult),
+    /// A read for an expiry check completed.
+    HeadRead(ReadResult),
+    /// A read of dead messages completed.
+    DeadLettersRead(ReadResult),
+    /// A read of message sizes completed.
+    SizesRead(SizesRead),
+    /// Messages were dropped from an overfull queue, so its waiting publishes can be retried.
     Trimmed(QueueId),
-    /// End all streams and refuse what comes.
+    /// Close all consumers and refuse new ones.
     Drain(oneshot::Sender<()>),
-    /// Finish: nothing more will be asked.
+    /// Finish pending work, take a last checkpoint, and exit.
     Stop,
 }
 
+/// A disk read that the task starts on behalf of the coordinator.
 pub(crate) enum DiskRead {
-    /// `notice` says which part of the leader gets the messages.
-    Messages { queue: QueueId, wanted: ReadRequest, notice: fn(ReadResult) -> BrokerEvent },
-    /// The sizes of the oldest messages, to drop enough of them from a full queue.
+    /// Reads messages. `event` wraps the result in the event that routes it back to the requester.
+    Messages { queue: QueueId, request: ReadRequest, event: fn(ReadResult) -> BrokerEvent },
+    /// Reads the sizes of the oldest messages, to decide how many to drop from a full queue.
     Sizes { sub_queue: SubQueueId, from: Sequence, count: usize },
 }
 
 /// The messages to read from disk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
-    /// These messages of a lane, which were leased before; at least one.
-    Returned { sub_queue: SubQueue, sequences: Vec<Sequence> },
-    /// Messages of a lane that were never leased, from here on, as far as checkpoints have stored them.
+    /// Specific tracked or blocked messages of one sub-queue. Never empty.
+    Tracked { sub_queue: SubQueue, sequences: Vec<Sequence> },
+    /// Untracked messages in `from..until`, limited to `messages` and `bytes`.
     Untracked { sub_queue: SubQueue, from: Sequence, until: Sequence, messages: usize, bytes: usize },
 }
 
-/// The result of a read.
+/// The result of a [`DiskRead::Messages`].
 #[derive(Debug)]
 pub(crate) struct ReadResult {
     pub(crate) queue: QueueId,
     pub(crate) sub_queue: SubQueue,
-    /// The first message that was wanted.
+    /// Where the read started.
     pub(crate) first: Sequence,
     pub(crate) kind: ReadKind,
     pub(crate) messages: Result<Vec<StoredMessage>, String>,
@@ -61,57 +65,58 @@ pub(crate) struct ReadResult {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReadKind {
-    Returned,
+    Tracked,
     Untracked,
 }
 
 impl ReadRequest {
-    /// Where the read starts.
+    /// The sub-queue, first sequence number and kind of the read.
     pub(crate) fn start(&self) -> (SubQueue, Sequence, ReadKind) {
         match self {
-            Self::Returned { sub_queue, sequences } => {
-                (*sub_queue, sequences.first().copied().unwrap_or_default(), ReadKind::Returned)
+            Self::Tracked { sub_queue, sequences } => {
+                (*sub_queue, sequences.first().copied().unwrap_or_default(), ReadKind::Tracked)
             }
             Self::Untracked { sub_queue, from, .. } => (*sub_queue, *from, ReadKind::Untracked),
         }
     }
 }
 
-/// Sizes that were read.
+/// The result of a [`DiskRead::Sizes`].
 pub(crate) struct SizesRead {
     pub(crate) sub_queue: SubQueueId,
     pub(crate) from: Sequence,
     pub(crate) sizes: Result<Vec<(Sequence, u32)>, String>,
 }
 
+/// Runs disk reads on blocking threads.
 pub(super) struct Reads {
-    notices: UnboundedSender<BrokerEvent>,
+    events: UnboundedSender<BrokerEvent>,
 }
 
 impl Reads {
-    pub(super) fn new(notices: UnboundedSender<BrokerEvent>) -> Self {
-        Self { notices }
+    pub(super) fn new(events: UnboundedSender<BrokerEvent>) -> Self {
+        Self { events }
     }
 
-    /// Starts the reads of a batch, and sends its notices.
-    pub(super) fn start(&self, batch: &mut Batch, store: &Store) {
-        for notice in batch.notices.drain(..) {
-            _ = self.notices.send(notice);
+    /// Starts a batch's reads and posts its events.
+    pub(super) fn start(&self, reads: Vec<DiskRead>, events: Vec<BrokerEvent>, store: &Store) {
+        for event in events {
+            _ = self.events.send(event);
         }
-        for read in batch.reads.drain(..) {
+        for read in reads {
             match read {
-                DiskRead::Messages { queue, wanted, notice } => {
-                    let (sub_queue, first, kind) = wanted.start();
-                    let read = move |reader: &Reader| messages(reader, queue, wanted);
+                DiskRead::Messages { queue, request, event } => {
+                    let (sub_queue, first, kind) = request.start();
+                    let read = move |reader: &Reader| messages(reader, queue, request);
                     self.spawn(store, read, move |messages| {
-                        notice(ReadResult { queue, sub_queue, first, kind, messages })
+                        event(ReadResult { queue, sub_queue, first, kind, messages })
                     });
                 }
                 DiskRead::Sizes { sub_queue, from, count } => {
                     let until = store.cold_end(sub_queue);
                     let read = move |reader: &Reader| reader.scan_sizes(sub_queue, (from, until), count);
                     self.spawn(store, read, move |sizes| {
-                        BrokerEvent::Sized(SizesRead { sub_queue, from, sizes })
+                        BrokerEvent::SizesRead(SizesRead { sub_queue, from, sizes })
                     });
                 }
             }
@@ -122,20 +127,20 @@ impl Reads {
         &self,
         store: &Store,
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
-        notice: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
+        event: impl FnOnce(Result<T, String>) -> BrokerEvent + Send + 'static,
     ) {
-        let (read, notices) = (store.reader().spawn_blocking(read), self.notices.clone());
+        let (read, events) = (store.reader().spawn_blocking(read), self.events.clone());
         tokio::spawn(async move {
             let result = read.await.and_then(|result| result.map_err(|error| error.to_string()));
-            // The broker may have ended.
-            _ = notices.send(notice(result));
+            // The broker may have stopped in the meantime.
+            _ = events.send(event(result));
         });
     }
 }
 
-fn messages(reader: &Reader, queue: QueueId, wanted: ReadRequest) -> Result<Vec<StoredMessage>, ReadError> {
-    match wanted {
-        ReadRequest::Returned { sub_queue, sequences } => Ok(reader
+fn messages(reader: &Reader, queue: QueueId, request: ReadRequest) -> Result<Vec<StoredMessage>, ReadError> {
+    match request {
+        ReadRequest::Tracked { sub_queue, sequences } => Ok(reader
             .get_many(SubQueueId::new(queue, sub_queue), &sequences)?
             .into_iter()
             .flatten()

@@ -1,6 +1,7 @@
-//! A broker that hears what is asked of it, looks whether that is within the bounds of `docs/protocol.md`, and does none of it.
+//! A stub broker for fuzzing the service layer.
 //!
-//! It answers each call with "draining". Only a queue that somebody wants to see is there, and empty.
+//! It asserts that every request that reaches it is within the bounds of `docs/protocol.md`, and executes
+//! none of them. Every call fails with `Draining`, except that looking up a queue returns an empty one.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -14,72 +15,71 @@ use bbq_types::{
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
-use super::inbox::{Handle, HandleState, InboxSender, Request, TopicRequest};
+use super::inbox::{Handle, HandleState, InboxSender, Request};
 use super::maintenance::dead_letters::dead_letter_source;
-use super::stats::{QueueMetrics, StatsCopier};
-use super::types::{Address, ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target};
+use super::stats::{QueueMetrics, StatsPublisher};
+use super::types::{ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange};
 
-/// The most of an answer.
-const ANSWER_BYTES: u64 = 4 << 20;
-/// The most rows of a page.
+/// The largest response, in bytes.
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+/// The largest page size.
 const PAGE_MAX: usize = 1000;
 
-/// Bounds that a server's owner sets.
+/// The limits that come from the server's configuration.
 pub struct ConfiguredBounds {
-    /// The whole message.
+    /// The size of one encoded message.
     pub message_bytes: usize,
-    /// Messages and receipts of a call.
+    /// The messages and receipts in one call.
     pub items: usize,
     pub in_flight_messages: u32,
-    /// The same in bytes.
     pub in_flight_bytes: u64,
 }
 
-/// The other end of a handle.
+/// The receiving end of the stub broker's inbox.
 pub struct Listener {
-    entrance: Arc<InboxSender>,
+    inbox: Arc<InboxSender>,
     bounds: ConfiguredBounds,
-    /// How often something was asked.
+    /// The number of requests received.
     pub questions: usize,
-    /// The queues and topics that it was about.
+    /// The queues and topics that the requests named.
     pub names: Vec<String>,
 }
 
-/// A way to no broker, and who listens there.
+/// Creates a handle whose requests go to the returned listener.
 pub fn listen(bounds: ConfiguredBounds) -> (Handle, Listener) {
-    let entrance = InboxSender::new(1, 64 << 20);
+    let inbox = InboxSender::new(1, 64 << 20);
     let handle = Handle::new(HandleState {
         queue_metrics: QueueMetrics::channel(ClockView::default()).1,
-        watch: StatsCopier::new(Arc::default()).1,
-        entrance: Arc::clone(&entrance),
-        // Nobody reads them, as if the broker had ended.
-        notices: mpsc::unbounded_channel().0,
-        holders: AtomicU64::new(0),
+        watch: StatsPublisher::new(Arc::default()).1,
+        inbox: Arc::clone(&inbox),
+        // Events are discarded, as if the broker had stopped.
+        events: mpsc::unbounded_channel().0,
+        next_lease_owner: AtomicU64::new(0),
         stopped: Arc::new(OnceLock::new()),
         clock: ClockView::default(),
     });
-    (handle, Listener { entrance, bounds, questions: 0, names: Vec::new() })
+    (handle, Listener { inbox, bounds, questions: 0, names: Vec::new() })
 }
 
 impl Listener {
-    /// Listens until it is dropped.
+    /// Checks incoming requests until the future is dropped.
     pub async fn listen(&mut self) -> std::convert::Infallible {
         loop {
-            let entrance = Arc::clone(&self.entrance);
-            if let Some((_, call)) = entrance.next_publish(|_| true) {
+            let inbox = Arc::clone(&self.inbox);
+            if let Some((_, call)) = inbox.next_publish(|_| true) {
                 self.call(call);
-            } else if let Some((_, request)) = entrance.next_request() {
+            } else if let Some((_, request)) = inbox.next_request() {
                 self.request(request);
             } else {
-                entrance.arrived().await;
+                inbox.arrived().await;
             }
         }
     }
 
     fn call(&mut self, call: PublishCall) {
         self.questions += 1;
-        let PublishCall { id, acks, addresses, messages, .. } = call;
-        assert!(acks.len() + addresses.len() > 0);
+        let PublishCall { id, acks, targets, messages, .. } = call;
+        assert!(acks.len() + targets.len() > 0);
         let mut namespaces = Vec::new();
         let mut items = messages.len();
         for (queue, receipts) in &acks {
@@ -89,7 +89,7 @@ impl Listener {
             settlement(receipts, &Settlement::Ack);
             items += receipts.len();
         }
-        for Address { target, count, attributes: some, .. } in &addresses {
+        for TargetRange { target, count, attributes: per_message, .. } in &targets {
             match target {
                 Target::Queue(queue) => {
                     self.queue(queue);
@@ -99,14 +99,14 @@ impl Listener {
                     self.topic(topic);
                     namespaces.push(topic.namespace());
                     key(routing_key);
-                    assert_eq!(some.len(), usize::try_from(*count).expect("it is small"));
-                    some.iter().for_each(|some| attributes(some, 64, 64 << 10));
+                    assert_eq!(per_message.len(), usize::try_from(*count).expect("the count fits in usize"));
+                    per_message.iter().for_each(|per_message| attributes(per_message, 64, 64 << 10));
                 }
             }
         }
         assert!(namespaces.iter().all(|namespace| *namespace == namespaces[0]));
         assert!((1..=self.bounds.items).contains(&items));
-        assert_eq!(messages.is_empty(), addresses.is_empty());
+        assert_eq!(messages.is_empty(), targets.is_empty());
         messages.iter().for_each(|content| self.message(content));
         if let Some(IdempotencyKey::Transaction(id)) = id {
             assert!((1..=256).contains(&id.name.id.len()));
@@ -117,19 +117,23 @@ impl Listener {
     fn request(&mut self, request: Request) {
         self.questions += 1;
         match request {
-            Request::Topic(request) => self.topic_request(&request),
-            Request::Subscribe { queue, terms, .. } => {
-                self.queue(&queue);
-                self.terms(&terms, self.bounds.in_flight_messages, self.bounds.in_flight_bytes);
+            Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => self.topic(&topic),
+            Request::Bind { topic, binding, .. } | Request::Unbind { topic, binding, .. } => {
+                self.binding(&topic, &binding);
             }
-            Request::Receive { queue, terms, .. } => {
+
+            Request::Subscribe { queue, options, .. } => {
                 self.queue(&queue);
-                self.terms(&terms, 1000, ANSWER_BYTES);
+                self.options(&options, self.bounds.in_flight_messages, self.bounds.in_flight_bytes);
             }
-            Request::Settle { queue, receipts, what, .. } => {
+            Request::Receive { queue, options, .. } => {
+                self.queue(&queue);
+                self.options(&options, 1000, RESPONSE_BYTES_MAX);
+            }
+            Request::Settle { queue, receipts, settlement: kind, .. } => {
                 self.queue(&queue);
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
-                settlement(&receipts, &what);
+                settlement(&receipts, &kind);
             }
             Request::Create { queue, settings, .. } => {
                 self.settings(&queue, &settings);
@@ -139,11 +143,10 @@ impl Listener {
                 self.settings(&queue, &patch.settings);
                 assert!(!patch.fields.is_empty());
                 let named = QueueSettings::default().with(&patch.settings, &patch.fields);
-                assert_eq!(named, patch.settings, "what the mask does not name is not looked at");
+                assert_eq!(named, patch.settings, "fields outside the update mask must keep their defaults");
             }
             Request::Show { queue, reply } => {
                 self.queue(&queue);
-                // The caller may be gone.
                 let _ = reply.send(Ok(empty(queue)));
             }
             Request::Delete { queue, .. } | Request::Purge { queue, .. } | Request::Oldest { queue, .. } => {
@@ -157,7 +160,9 @@ impl Listener {
                 self.queue(&queue);
                 assert!((1..=self.bounds.items).contains(&sequences.len()) && (1..=4 << 20).contains(&bytes));
             }
-            Request::List { window, .. } => assert!((1..=PAGE_MAX).contains(&window.count)),
+            Request::List { window, .. } | Request::ListTopics { window, .. } => {
+                assert!((1..=PAGE_MAX).contains(&window.count));
+            }
             Request::Peek { queue, window, bytes, .. } => {
                 self.queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&window.count) && (1..=4 << 20).contains(&bytes));
@@ -166,44 +171,40 @@ impl Listener {
                 self.queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&window.count));
             }
-            Request::LastCall(_) | Request::Watch(_) | Request::Backup(_) => {}
-            Request::Relocate { .. } | Request::DeleteMessages { .. } | Request::BringForward { .. } => {
-                panic!("the queue is empty: there is nothing to choose");
+            Request::ReceiveTimeout(_) | Request::StartWatch { .. } | Request::StartBackup { .. } => {}
+            Request::MoveMessages { .. }
+            | Request::DeleteMessages { .. }
+            | Request::PromoteMessages { .. } => {
+                panic!("the queue is empty, so no message can be selected");
             }
         }
     }
 
-    fn topic_request(&mut self, request: &TopicRequest) {
-        match request {
-            TopicRequest::Create { topic, .. } | TopicRequest::Delete { topic, .. } => self.topic(topic),
-            TopicRequest::Bind { topic, binding, .. } | TopicRequest::Unbind { topic, binding, .. } => {
-                let NamedBinding { queue, pattern, attributes: wanted } = binding;
-                self.topic(topic);
-                self.queue(queue);
-                assert_eq!(queue.namespace(), topic.namespace());
-                let text = pattern.to_string();
-                assert!(text.len() <= 255);
-                assert_eq!(text.parse::<RoutingPattern>().as_ref(), Ok(pattern));
-                attributes(wanted, 16, 4 << 10);
-            }
-            TopicRequest::List { window, .. } => assert!((1..=PAGE_MAX).contains(&window.count)),
-        }
+    fn binding(&mut self, topic: &TopicName, binding: &NamedBinding) {
+        let NamedBinding { queue, pattern, attributes: required } = binding;
+        self.topic(topic);
+        self.queue(queue);
+        assert_eq!(queue.namespace(), topic.namespace());
+        let text = pattern.to_string();
+        assert!(text.len() <= 255);
+        assert_eq!(text.parse::<RoutingPattern>().as_ref(), Ok(pattern));
+        attributes(required, 16, 4 << 10);
     }
 
     fn message(&self, content: &Content) {
         assert!(content.message().len() <= self.bounds.message_bytes);
         assert!(content.envelope().is_none_or(|envelope| envelope.delay <= DELAY_MAX));
-        // It is read again where it lies, by those that take it apart without decoding.
+        // Exercises the code that parses stored messages without fully decoding them.
         let _ = dead_letter_source(content);
     }
 
-    fn terms(&self, terms: &ConsumerOptions, messages: u32, bytes: u64) {
-        if terms.credit != Credit::default() {
-            assert!((1..=messages).contains(&terms.credit.messages));
-            assert!((1..=bytes).contains(&terms.credit.bytes));
+    fn options(&self, options: &ConsumerOptions, messages: u32, bytes: u64) {
+        if options.credit != Credit::default() {
+            assert!((1..=messages).contains(&options.credit.messages));
+            assert!((1..=bytes).contains(&options.credit.bytes));
         }
-        terms.lease_duration.iter().for_each(lease);
-        assert!(terms.consumer.name.len() <= 128);
+        options.lease_duration.iter().for_each(lease);
+        assert!(options.consumer.name.len() <= 128);
     }
 
     fn settings(&mut self, queue: &QueueName, settings: &QueueSettings) {
@@ -231,11 +232,11 @@ impl Listener {
     }
 }
 
-fn settlement(receipts: &[Result<Receipt, ReceiptFailure>], what: &Settlement) {
+fn settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlement) {
     for receipt in receipts.iter().flatten() {
         assert_eq!(receipt.to_string().parse(), Ok(*receipt));
     }
-    match what {
+    match kind {
         Settlement::Ack => {}
         Settlement::Nack { retry, reason } => {
             assert!(reason.len() <= 1 << 10);

@@ -1,27 +1,29 @@
-//! The broker's metrics.
+//! The broker's node-wide Prometheus metrics, and the log lines that accompany them.
+//!
+//! Gauges about queues are set only by the leader and cleared when it steps down, so that summing them over a
+//! cluster counts nothing twice. Per-queue metrics are in `stats`.
 
 use std::time::Duration;
 
-use bbq_engine::{Depth, Engine};
+use bbq_engine::Depth;
 use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
-use super::dispatch::consumers::Consumers;
-use super::gauges;
 use super::settings::BrokerSettings;
+use super::state::State;
 use crate::raft::PeerDiskSpace;
 
-/// No step of the broker should take longer.
+/// A broker step that takes this long is logged as a warning.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
-/// Sets the gauges: what all queues hold together.
-pub(crate) fn set(
-    total: Depth,
-    (engine, store): (&Engine, &Store),
-    consumers: &Consumers,
-    settings: &BrokerSettings,
-) {
-    put(total, engine.queue_count() as u64, consumers.len() as u64);
-    put_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.memtable_bytes())]);
+/// Sets the gauges for the totals across all queues.
+pub(crate) fn set_totals(state: &State) {
+    let (engine, store, settings) = (state.engine(), state.store(), state.settings());
+    set_queue_gauges(
+        state.usage().total_depth(),
+        engine.queue_count() as u64,
+        state.consumers().len() as u64,
+    );
+    set_all([("bbq_journal_bytes", store.journal_bytes()), ("bbq_memtable_bytes", store.memtable_bytes())]);
     let used = [
         engine.queue_count(),
         engine.topic_entries(),
@@ -30,19 +32,19 @@ pub(crate) fn set(
         usize::try_from(engine.blocked_count()).unwrap_or(usize::MAX),
         engine.tracked_count(),
     ];
-    limits(used.map(|used| used as u64), settings);
+    set_limit_ratios(used.map(|used| used as u64), settings);
 }
 
-/// Another node leads, and shows what only a leader does.
+/// Resets the leader-only gauges after losing leadership.
 pub(crate) fn clear() {
-    put(Depth::default(), 0, 0);
-    put_all([("bbq_publishes_refused", 0)]);
-    limits([0; 6], &BrokerSettings::default());
+    set_queue_gauges(Depth::default(), 0, 0);
+    set_all([("bbq_publishes_refused", 0)]);
+    set_limit_ratios([0; 6], &BrokerSettings::default());
 }
 
-/// Reports the used fraction of each limit that applies to all queues together.
+/// Reports the used fraction of each server-wide limit.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-fn limits([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], settings: &BrokerSettings) {
+fn set_limit_ratios([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], settings: &BrokerSettings) {
     let limits = [
         ("broker.queues_max", queues, settings.queues_max as u64),
         ("broker.bindings_max", topics, settings.bindings_max as u64),
@@ -56,9 +58,8 @@ fn limits([queues, topics, ids, delayed, blocked, tracked]: [u64; 6], settings: 
     }
 }
 
-/// Sets what only a leader shows.
-fn put(total: Depth, queues: u64, consumers: u64) {
-    put_all([
+fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {
+    set_all([
         ("bbq_queues", queues),
         ("bbq_messages_ready", total.ready),
         ("bbq_messages_delayed", total.delayed),
@@ -71,37 +72,36 @@ fn put(total: Depth, queues: u64, consumers: u64) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-pub(crate) fn put_all<const N: usize>(gauges: [(&'static str, u64); N]) {
+fn set_all<const N: usize>(gauges: [(&'static str, u64); N]) {
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);
     }
 }
 
-/// Shows how much room the disk has.
-pub(crate) fn disk(store: &Store) {
-    put_all([("bbq_disk_free_bytes", store.disk_free_bytes())]);
+pub(crate) fn set_disk_free(store: &Store) {
+    set_all([("bbq_disk_free_bytes", store.disk_free_bytes())]);
 }
 
-/// Notes how long the broker was busy with one step. Nobody else is served meanwhile.
-pub(crate) fn step(took: Duration) {
+/// Records the duration of one broker step, during which no other request is served.
+pub(crate) fn record_step(took: Duration) {
     metrics::histogram!("bbq_broker_step_seconds").record(took.as_secs_f64());
     if took >= STEP_MAX {
         tracing::warn!(
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
-            "the broker was busy with one step for long"
+            "a broker step was slow and delayed other requests"
         );
     }
 }
 
-/// Counts deliveries, and how many of them were not the first of their message.
-pub(crate) fn delivered(messages: u64, again: u64) {
+/// Counts deliveries, `redelivered` of which were redeliveries.
+pub(crate) fn record_deliveries(messages: u64, redelivered: u64) {
     metrics::counter!("bbq_messages_delivered_total").increment(messages);
-    metrics::counter!("bbq_messages_redelivered_total").increment(again);
+    metrics::counter!("bbq_messages_redelivered_total").increment(redelivered);
 }
 
-/// Counts what the store reports.
+/// Records the metrics of a store event.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-pub(crate) fn note(event: &StoreEvent) {
+pub(crate) fn record_store_event(event: &StoreEvent) {
     match event {
         StoreEvent::Durable { bytes, took, .. } => {
             metrics::counter!("bbq_commits_total").increment(1);
@@ -112,7 +112,7 @@ pub(crate) fn note(event: &StoreEvent) {
             metrics::counter!("bbq_checkpoints_total").increment(1);
             metrics::histogram!("bbq_checkpoint_seconds").record(took.as_secs_f64());
         }
-        StoreEvent::Compacted(done) => compacted(*done),
+        StoreEvent::Compacted(done) => record_compaction(*done),
         StoreEvent::Written { .. }
         | StoreEvent::Truncated { .. }
         | StoreEvent::RolledBack(_)
@@ -121,34 +121,34 @@ pub(crate) fn note(event: &StoreEvent) {
     }
 }
 
-/// The state files gave room back to the disk.
-pub(crate) fn compacted(Compacted { before, after }: Compacted) {
+/// Records a compaction of the state files, with their size before and after.
+pub(crate) fn record_compaction(Compacted { before, after }: Compacted) {
     metrics::counter!("bbq_compactions_total").increment(1);
     tracing::info!(before, after, "the state files were compacted");
 }
 
-/// The state of the disk that was last reported.
+/// Reports free disk space, and logs when the disk becomes or stops being nearly full.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
     is_low: bool,
 }
 
 impl DiskWatch {
-    /// Tells operators how it is.
-    pub(crate) fn note(&mut self, store: &Store, others: PeerDiskSpace) {
-        let room = store.disk_space();
-        let is_low = matches!(room, DiskSpace::Low { .. });
-        gauges::disk(store);
-        let is_refused = is_low || others == PeerDiskSpace::Exhausted;
+    pub(crate) fn report(&mut self, store: &Store, peers: PeerDiskSpace) {
+        let space = store.disk_space();
+        let is_low = matches!(space, DiskSpace::Low { .. });
+        set_disk_free(store);
+        let is_refused = is_low || peers == PeerDiskSpace::Exhausted;
         metrics::gauge!("bbq_publishes_refused").set(f64::from(u8::from(is_refused)));
-        match room {
+        match space {
             DiskSpace::Low { free, needed } if !self.is_low => tracing::warn!(
                 free,
                 needed,
-                "the disk is nearly full (store.reserve_bytes): publishes are refused until there is room; acks, purges and deletes go on"
+                "the disk is nearly full (store.reserve_bytes): publishes are refused until space is freed; \
+                 acks, purges and deletes still work"
             ),
             DiskSpace::Enough if self.is_low => {
-                tracing::info!("the disk has room again: publishes are taken")
+                tracing::info!("the disk has free space again: publishes are accepted");
             }
             DiskSpace::Low { .. } | DiskSpace::Enough => {}
             DiskSpace::Unknown => return,

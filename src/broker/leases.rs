@@ -1,4 +1,6 @@
-//! Leases: consumers settle and extend them, or they run out.
+//! How leases end or are extended: by a consumer's ack, nack or extend request, or by timing out.
+//!
+//! Releasing the leases of a disconnected consumer is in `dispatch::streams`.
 
 use std::collections::BTreeMap;
 
@@ -8,105 +10,98 @@ use bbq_types::{
     Timestamp,
 };
 
-use super::batch::{Batch, Outgoing, PART};
-use super::dispatch::consumers::DeliveryChannel;
-use super::dispatch::delivery::StreamEvent;
+use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
 use super::state::State;
 use super::types::{FailedReceipt, Settlement};
 
-/// Settles or extends what receipts name; which of them did nothing.
+/// Acks, nacks or extends the leases that `receipts` identify. Returns the receipts that had no effect.
 pub(crate) fn settle(
-    core: &mut State,
+    state: &mut State,
     batch: &mut Batch,
     name: &QueueName,
     receipts: &[Result<Receipt, ReceiptFailure>],
-    what: Settlement,
+    settlement: Settlement,
 ) -> Result<Vec<FailedReceipt>, BrokerError> {
-    let queue = core.named(name)?;
-    let (id, standard) = (queue.record().id, queue.record().settings.lease_duration);
-    let mut sorted = Sorted::new(id, receipts);
-    let lease_refs = std::mem::take(&mut sorted.lease_refs);
-    let acked = what == Settlement::Ack;
-    let asked = lease_refs.len();
-    let (name, command) = match what {
+    let queue = state.queue_by_name(name)?;
+    let (id, default_duration) = (queue.record().id, queue.record().settings.lease_duration);
+    let mut parsed = ParsedReceipts::new(id, receipts);
+    let lease_refs = std::mem::take(&mut parsed.lease_refs);
+    let acked = settlement == Settlement::Ack;
+    let requested = lease_refs.len();
+    let (label, command) = match settlement {
         Settlement::Ack => ("ack", Command::Ack { queue: id, lease_refs }),
         Settlement::Nack { retry, reason } => {
             ("nack", Command::Nack { queue: id, lease_refs, retry, reason })
         }
-        Settlement::Extend(duration) => {
-            ("extend", Command::Extend { queue: id, lease_refs, duration: duration.unwrap_or(standard) })
-        }
+        Settlement::Extend(duration) => (
+            "extend",
+            Command::Extend { queue: id, lease_refs, duration: duration.unwrap_or(default_duration) },
+        ),
     };
     let mut failures = Vec::new();
-    if asked > 0
-        && let Outcome::ReceiptsApplied(refused) = core.act(batch, command)
+    if requested > 0
+        && let Outcome::ReceiptsApplied(rejected) = state.apply(batch, command)
     {
-        let settled = (asked - refused.len()) as u64;
-        metrics::counter!("bbq_messages_settled_total", "outcome" => name).increment(settled);
+        let settled = (requested - rejected.len()) as u64;
+        metrics::counter!("bbq_messages_settled_total", "outcome" => label).increment(settled);
         if acked {
-            core.stats.of(id).acked += settled;
+            state.activity_mut(id).acked += settled;
         }
-        failures = refused;
+        failures = rejected;
     }
-    Ok(sorted.refused(failures))
+    Ok(parsed.into_failures(failures))
 }
 
-/// When the next lease or delay ends. Once the store has much to write, that waits, too.
-pub(crate) fn next_deadline(core: &State) -> Option<Timestamp> {
-    core.replica.engine.next_deadline().filter(|_| !core.replica.store.is_checkpoint_lagging())
+/// When the next lease or delay ends. `None` while the store is behind, because firing timers adds writes.
+pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
+    state.engine().next_deadline().filter(|_| !state.store().is_checkpoint_lagging())
 }
 
-/// Ends leases and delays whose time has come: a part of them, and more while nobody waits.
-pub(crate) fn end_due(core: &mut State, batch: &mut Batch, is_awaited: &dyn Fn() -> bool) {
-    while next_deadline(core).is_some_and(|at| at <= batch.now) {
-        give_back_unbegun(core, batch);
-        core.act(batch, Command::FireTimers { limit: PART });
-        if !batch.has_room() || is_awaited() {
+/// Fires one chunk of due lease and delay timers, and further chunks while no caller is waiting.
+pub(crate) fn fire_timers(state: &mut State, batch: &mut Batch, has_waiters: &dyn Fn() -> bool) {
+    while next_deadline(state).is_some_and(|at| at <= batch.now) {
+        requeue_unstarted(state, batch);
+        state.apply(batch, Command::FireTimers { limit: CHUNK_MESSAGES });
+        if !batch.has_budget() || has_waiters() {
             break;
         }
     }
 }
 
-/// Messages whose leases are over, and that their consumers had not begun to work on: their attempts don't count.
-fn give_back_unbegun(core: &mut State, batch: &mut Batch) {
+/// Requeues timed-out leases that their consumers cannot have started, without counting the attempt.
+fn requeue_unstarted(state: &mut State, batch: &mut Batch) {
     let mut due: BTreeMap<(QueueId, LeaseOwnerId), Vec<LeaseRef>> = BTreeMap::new();
-    for (id, sequence) in core.replica.engine.due_timers(batch.now).take(PART as usize) {
-        // Where there is an order, what goes back takes along what was leased after it.
-        let Some(queue) = core.replica.engine.queue(id).filter(|queue| !queue.is_ordered()) else {
+    for (id, sequence) in state.engine().due_timers(batch.now).take(CHUNK_MESSAGES as usize) {
+        // In an ordered queue, requeuing a message also revokes later leases; leave that to the engine.
+        let Some(queue) = state.engine().queue(id).filter(|queue| !queue.is_ordered()) else {
             continue;
         };
         let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
         let Some(lease) = delivery_state.lease() else { continue };
         let lease_owner = lease.lease_owner.id();
-        if core.consumers.consumer(lease_owner).is_some_and(|consumer| consumer.unsettled.is_known()) {
+        if state.consumers().declared_concurrency(lease_owner) {
             let lease_ref = LeaseRef { sequence, attempt: delivery_state.attempt, epoch: lease.epoch };
             due.entry((id, lease_owner)).or_default().push(lease_ref);
         }
     }
     for ((queue, lease_owner), mut lease_refs) in due {
-        let Some(consumer) = core.consumers.consumer(lease_owner) else { continue };
-        let CountedAttempts::Only(begun) =
-            consumer.unsettled.charged(&core.replica.engine, queue, lease_owner)
-        else {
-            continue;
-        };
-        lease_refs.retain(|lease_ref| begun.binary_search(&lease_ref.sequence).is_err());
+        let started = state.consumers().started_attempts(state.engine(), lease_owner);
+        let Some(CountedAttempts::Only(started)) = started else { continue };
+        lease_refs.retain(|lease_ref| started.binary_search(&lease_ref.sequence).is_err());
         if lease_refs.is_empty() {
             continue;
         }
         let lost = lease_refs.iter().map(|&LeaseRef { sequence, attempt, epoch }| {
             (Receipt { queue, sequence, attempt, epoch }, ReceiptFailure::Expired)
         });
-        if let DeliveryChannel::Stream(line) = &consumer.line {
-            batch.outgoing.push(Outgoing::ToStream(line.clone(), StreamEvent::Lost(lost.collect())));
-        }
+        state.consumers().notify_lost(batch, lease_owner, lost.collect());
         let (retry, reason) = (Retry::Unstarted, "".into());
-        core.act(batch, Command::Nack { queue, lease_refs, retry, reason });
+        state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
     }
 }
 
-/// The claim that a receipt makes on a message of this queue, if it may count.
+/// Converts a receipt to a lease reference, if it was parsed successfully and belongs to `queue`.
 pub(crate) fn lease_ref(
     queue: QueueId,
     receipt: &Result<Receipt, ReceiptFailure>,
@@ -114,40 +109,43 @@ pub(crate) fn lease_ref(
     match receipt {
         Ok(receipt) if receipt.queue == queue => Ok(LeaseRef::from(*receipt)),
         Ok(_) => Err(ReceiptFailure::Invalid),
-        Err(why) => Err(*why),
+        Err(failure) => Err(*failure),
     }
 }
 
-/// The receipts of a call.
-pub(crate) struct Sorted {
+/// A request's receipts, split into lease references for the engine and receipts that already failed.
+pub(crate) struct ParsedReceipts {
     pub(crate) lease_refs: Vec<LeaseRef>,
-    /// The place of each claim in the call.
-    places: Vec<usize>,
-    refused: Vec<FailedReceipt>,
+    /// The index in the request of each lease reference.
+    indexes: Vec<usize>,
+    failures: Vec<FailedReceipt>,
 }
 
-impl Sorted {
-    /// Sorts receipts that are to name messages of this queue.
+impl ParsedReceipts {
     pub(crate) fn new(queue: QueueId, receipts: &[Result<Receipt, ReceiptFailure>]) -> Self {
-        let (mut lease_refs, mut places, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, receipt) in receipts.iter().enumerate() {
+        let (mut lease_refs, mut indexes, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, receipt) in receipts.iter().enumerate() {
             match lease_ref(queue, receipt) {
                 Ok(lease_ref) => {
                     lease_refs.push(lease_ref);
-                    places.push(place);
+                    indexes.push(index);
                 }
-                Err(why) => refused.push((place, why)),
+                Err(failure) => failures.push((index, failure)),
             }
         }
-        Self { lease_refs, places, refused }
+        Self { lease_refs, indexes, failures }
     }
 
-    /// All refusals, in the order of the call, once the engine has refused some of the claims too.
-    pub(crate) fn refused(self, lease_refs: Vec<(usize, ReceiptFailure)>) -> Vec<FailedReceipt> {
-        let Self { places, mut refused, .. } = self;
-        refused
-            .extend(lease_refs.into_iter().filter_map(|(at, why)| places.get(at).map(|&place| (place, why))));
-        refused.sort_by_key(|&(place, _)| place);
-        refused
+    /// Merges in the engine's failures, which index the lease references. Returns all failures in request
+    /// order.
+    pub(crate) fn into_failures(self, rejected: Vec<(usize, ReceiptFailure)>) -> Vec<FailedReceipt> {
+        let Self { indexes, mut failures, .. } = self;
+        failures.extend(
+            rejected
+                .into_iter()
+                .filter_map(|(position, failure)| indexes.get(position).map(|&index| (index, failure))),
+        );
+        failures.sort_by_key(|&(index, _)| index);
+        failures
     }
 }

@@ -1,14 +1,20 @@
-//! The broker: one task owns the engine and the store, and turns calls into journal entries.
+//! The broker: a single task that owns the engine and the store, and turns calls into log entries.
 //!
-//! It drains its inbox into a batch, lets the engine apply it, hands the entry to the journal, and keeps everything
-//! that came of it until the journal says that the entry is durable. While one entry is being synced the next one
-//! fills, so batches form by themselves.
+//! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
+//! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
+//! entry and fills the next one while the first is being committed, which amounts to group commit. The
+//! features are in `publish`, `dispatch`, `leases`, `admin` and `maintenance`. In a cluster, `node` runs a
+//! broker whenever this node is the leader.
 //!
-//! This folder waits: for calls, the journal, other nodes and the clock. [`leader`](crate::leader) decides. Begin with `task`.
+//! Invariants:
+//! - No response or delivery is sent before its entry is committed. The one exception is the confirm of a
+//!   BUFFERED queue on a standalone node, which waits only for `write(2)`.
+//! - The task does not block on the disk, except in a cluster: to persist a vote, to read old entries for a
+//!   follower, and to replay the log after a truncation.
 //!
-//! It never waits for the disk. In a cluster there are exceptions: votes, old entries for other nodes, and the replay after a cut.
-//!
-//! No reply leaves before its entry is durable. On a single node, the confirm of a BUFFERED queue waits for write(2) only.
+//! Terms: a message is *tracked* while the engine holds its delivery state in memory (leased, requeued,
+//! delayed or dead); *untracked* messages are only counted. A *hot* message is in the memtable, a *cold* one
+//! only on disk. An *epoch* is the lifetime of one broker: it changes with every restart or election.
 
 mod admin;
 mod batch;
@@ -33,30 +39,30 @@ mod task;
 mod types;
 mod usage;
 
-pub use admin::explain::{Asked, Obstacle};
+pub use admin::explain::{BlockedReason, ExplainTarget};
 pub use bbq_engine::Depth;
 pub use bbq_store::Backup;
 pub use bbq_types::Credit;
-pub use clock::{ClockView, Wall, wall as wall_clock};
+pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
-    ANSWER_BYTES, DELIVERY_OVERHEAD, Delivery, LeaseGuard, Subscription, SubscriptionEvent, Unsent,
+    DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent, Unsent,
 };
 pub use dispatch::ring::{ConsumerRing, Selector};
-pub use dispatch::{DispatchPass, MessageSource, PassLimits, plan_pass};
+pub use dispatch::{DispatchPass, MessageSource, PassInput, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;
 pub(crate) use maintenance::dead_letters::{attribute_value as attribute, dead_letter_source};
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use settings::BrokerSettings;
-pub use stats::{QueueMetrics, Stats, Watch};
+pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, read_ages, start, start_with_clock};
 pub use types::{
-    Chosen, ConsumerOptions, FailedReceipt, LeaseView, MessageState, MoveResult, NamedBinding, Page, Part,
-    PartResult, Patch, PeekedMessage, QueueView, Receipts, Relocation, Routed, RunMode, Settlement,
-    Submission, Target, TopicResult, TopicView, Window,
+    ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, Page,
+    PageRequest, Part, PartResult, Patch, PeekedMessage, QueueView, Receipts, Routed, RunMode,
+    SelectedMessage, Settlement, Submission, Target, TopicResult, TopicView,
 };
-pub use usage::{Activity, StatsRow};
+pub use usage::{Activity, Capacity};
 
 pub use crate::raft::replica::RecoveryError;
 

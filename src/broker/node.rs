@@ -1,8 +1,6 @@
 //! The node task: alternates between following and leading until it is stopped.
 //!
-//! As a follower it only drives Raft and takes checkpoints. When it becomes the leader, it moves the replica
-//! and the Raft driver into a [`Broker`](super::Broker), and gets them back when that is deposed.
-//! A standalone server is always the leader.
+//! While it leads, a [`Broker`] serves callers. A node without others always leads.
 
 use std::time::Duration;
 
@@ -15,8 +13,8 @@ use super::error::Stopped;
 use super::gauges;
 use super::inbox::Handle;
 use super::settings::BrokerSettings;
-use super::task::BrokerEnd;
-use super::task::{open_office, recover};
+use super::task::recover;
+use super::task::{Broker, BrokerEnd};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
 use crate::raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, Watchers};
@@ -92,7 +90,7 @@ impl NodeTask {
                 return Ok(role);
             }
             let clock = self.clock();
-            let (handle, broker) = open_office(self.replica, self.driver, clock, self.settings.clone());
+            let (handle, broker) = Broker::new(self.replica, self.driver, clock, self.settings.clone());
             self.leadership.send_replace(Leadership::Local(handle));
             match broker.serve_term().await? {
                 BrokerEnd::Finished => return Ok(ExitRole::Leader),
@@ -109,7 +107,7 @@ impl NodeTask {
     fn clock(&self) -> Clock {
         let record = self.replica.engine.record();
         match self.driver.leader_time() {
-            Some(time) => Clock::going_on(time.max(record.now), record.clock_offset, Box::new(wall_us)),
+            Some(time) => Clock::starting_at(time.max(record.now), record.clock_offset, Box::new(wall_us)),
             None => Clock::starting_after(record, Box::new(wall_us)),
         }
     }
@@ -161,9 +159,9 @@ impl NodeTask {
                 return Err(Stopped::Store(what.into()));
             }
             DriverEvent::Store(Some(event)) => {
-                gauges::note(&event);
+                gauges::record_store_event(&event);
                 self.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
-                gauges::disk(&self.replica.store);
+                gauges::set_disk_free(&self.replica.store);
             }
             DriverEvent::Message(message) => self.driver.on_message(message),
             DriverEvent::Tick => self.driver.on_tick(&self.replica.store),
@@ -189,7 +187,7 @@ impl From<RaftError> for Stopped {
             RaftError::Disk(_) | RaftError::Append(_) | RaftError::Unreadable(_) | RaftError::Recovery(_) => {
                 Self::Store(why)
             }
-            RaftError::LostEntries { .. } => Self::Forgot(why),
+            RaftError::LostEntries { .. } => Self::LostEntries(why),
             RaftError::Entry { .. }
             | RaftError::UnsupportedVersion { .. }
             | RaftError::ConflictingCommit { .. }

@@ -1,159 +1,174 @@
-//! The queues where a consumer may get a message: now, or once something has happened.
+//! The queues that have work to do, so that a step never has to scan all queues.
+//!
+//! Queues are served round-robin. One that cannot make progress is parked until the condition that stopped it
+//! may have changed. Scheduling a queue that turns out to have no work is harmless.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bbq_types::{QueueId, Timestamp};
 
+/// The minimum interval between two warnings about throttled queues.
+const WARNING_MS: u64 = 60_000;
+/// The most throttled queues that one step rechecks, which takes under 0.1 ms.
+const RECHECKS_MAX: usize = 512;
+
+/// The queues that wait for the dispatcher or for dead-lettering.
 #[derive(Debug, Default)]
-pub(crate) struct ToDispatch {
-    now: RoundRobin,
-    /// With a consumer that gets nothing for some time.
-    later: BTreeSet<QueueId>,
-    /// That get nothing delivered until a checkpoint has made room.
+pub(crate) struct Schedule {
+    /// Queues to dispatch as soon as possible.
+    ready: RoundRobin,
+    /// Queues with a suspended or reserved consumer, to dispatch at the next tick.
+    after_tick: BTreeSet<QueueId>,
+    /// Queues that cannot lease until a checkpoint has flushed the memtable.
     after_checkpoint: BTreeSet<QueueId>,
+    /// Queues that have used up their share of `broker.tracked_messages_max`.
+    tracked_limit: Throttled,
+    /// Queues that have used up their share of `broker.blocked_messages_max`.
+    blocked_limit: Throttled,
+    /// Queues with dead messages to move.
+    dead_letters: RoundRobin,
 }
 
-impl ToDispatch {
-    pub(crate) fn insert(&mut self, queue: QueueId) {
-        self.now.insert(queue);
+impl Schedule {
+    /// Schedules a queue for the dispatcher, which also checks it for expired messages.
+    pub(crate) fn dispatch(&mut self, queue: QueueId) {
+        self.ready.insert(queue);
     }
 
-    pub(crate) fn wait_for_time(&mut self, queue: QueueId) {
-        self.later.insert(queue);
+    pub(crate) fn dispatch_after_tick(&mut self, queue: QueueId) {
+        self.after_tick.insert(queue);
     }
 
-    pub(crate) fn wait_for_checkpoint(&mut self, queue: QueueId) {
+    pub(crate) fn dispatch_after_checkpoint(&mut self, queue: QueueId) {
         self.after_checkpoint.insert(queue);
     }
 
-    /// Some time has passed. Consumers that got nothing for long enough get messages again.
-    pub(crate) fn time_passed(&mut self) {
-        self.now.extend(std::mem::take(&mut self.later));
+    pub(crate) fn on_tick(&mut self) {
+        self.ready.queues.extend(std::mem::take(&mut self.after_tick));
     }
 
-    pub(crate) fn checkpoint_ended(&mut self) {
-        self.now.extend(std::mem::take(&mut self.after_checkpoint));
+    pub(crate) fn on_checkpoint_done(&mut self) {
+        self.ready.queues.extend(std::mem::take(&mut self.after_checkpoint));
     }
 
-    /// The queue whose turn it is.
-    pub(crate) fn next(&mut self) -> Option<QueueId> {
-        self.now.next()
+    /// Removes the next queue to dispatch.
+    pub(crate) fn next_ready(&mut self) -> Option<QueueId> {
+        self.ready.next()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.now.len()
+    pub(crate) fn ready_len(&self) -> usize {
+        self.ready.queues.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.now.is_empty()
+    /// Whether any queue is ready, or is throttled and due for a recheck.
+    pub(crate) fn has_dispatch_work(&self) -> bool {
+        self.ready_len() > 0 || self.tracked_limit.rechecks > 0 || self.blocked_limit.rechecks > 0
+    }
+
+    /// Parks a queue until tracked messages are released. Returns whether to log a warning.
+    pub(crate) fn throttle_tracked(&mut self, queue: QueueId, now: Timestamp) -> bool {
+        self.tracked_limit.park(queue, now)
+    }
+
+    /// Parks a queue until blocked messages are released. Returns whether to log a warning.
+    pub(crate) fn throttle_blocked(&mut self, queue: QueueId, now: Timestamp) -> bool {
+        self.blocked_limit.park(queue, now)
+    }
+
+    /// Notes that `queue` may track fewer messages now. Unparks it, and returns whether it was parked.
+    pub(crate) fn on_untracked(&mut self, queue: QueueId) -> bool {
+        self.tracked_limit.recheck_all();
+        self.tracked_limit.unpark(queue)
+    }
+
+    /// Notes that fewer messages are blocked now.
+    pub(crate) fn on_unblocked(&mut self) {
+        self.blocked_limit.recheck_all();
+    }
+
+    /// Rechecks some throttled queues, and schedules those that have capacity again.
+    pub(crate) fn wake_throttled(
+        &mut self,
+        may_track: impl Fn(QueueId) -> bool,
+        may_block: impl Fn(QueueId) -> bool,
+    ) {
+        self.ready.queues.extend(self.tracked_limit.wake(may_track));
+        self.ready.queues.extend(self.blocked_limit.wake(may_block));
+    }
+
+    /// Schedules a queue to have its dead messages moved.
+    pub(crate) fn dead_letter(&mut self, queue: QueueId) {
+        self.dead_letters.insert(queue);
+    }
+
+    pub(crate) fn next_dead_letter(&mut self) -> Option<QueueId> {
+        self.dead_letters.next()
+    }
+
+    pub(crate) fn dead_letter_len(&self) -> usize {
+        self.dead_letters.queues.len()
     }
 }
 
-impl Extend<QueueId> for ToDispatch {
-    fn extend<Q: IntoIterator<Item = QueueId>>(&mut self, queues: Q) {
-        self.now.extend(queues);
-    }
-}
-
-/// How often the log says that queues had to stop, at most.
-const WARNING_MS: u64 = 60_000;
-/// The most queues that are looked at in one step because there may be room again: less than a tenth of a millisecond's work.
-const LOOKS: usize = 512;
-
-/// Queues that had to stop.
+/// The queues that are parked on one limit.
 #[derive(Debug, Default)]
-pub(crate) struct StoppedQueues {
-    /// They may have no more messages that are known one by one.
-    pub(crate) to_track: WaitForRoom,
-    /// They may have no more messages that wait behind others of their key.
-    pub(crate) to_block: WaitForRoom,
+struct Throttled {
+    parked: RoundRobin,
+    /// How many of them still have to be rechecked since capacity was last freed.
+    rechecks: usize,
+    warned_at: Option<Timestamp>,
 }
 
-/// Queues that wait for the same kind of room.
-#[derive(Debug, Default)]
-pub(crate) struct WaitForRoom {
-    queues: RoundRobin,
-    /// How many are still to be looked at.
-    due: usize,
-    warned: Option<Timestamp>,
-}
-
-impl WaitForRoom {
-    /// A queue had to stop. Whether that is to be logged.
-    pub(crate) fn stop(&mut self, queue: QueueId, now: Timestamp) -> bool {
-        self.queues.insert(queue);
-        let due = self.warned.is_none_or(|at| now.since(at).0 >= WARNING_MS);
-        if due {
-            self.warned = Some(now);
+impl Throttled {
+    /// Returns whether a warning is due.
+    fn park(&mut self, queue: QueueId, now: Timestamp) -> bool {
+        self.parked.insert(queue);
+        let warn = self.warned_at.is_none_or(|at| now.since(at).0 >= WARNING_MS);
+        if warn {
+            self.warned_at = Some(now);
         }
-        due
+        warn
     }
 
-    /// A queue may go on, or is gone. Whether it had stopped.
-    pub(crate) fn take(&mut self, queue: QueueId) -> bool {
-        self.queues.remove(queue)
+    fn unpark(&mut self, queue: QueueId) -> bool {
+        self.parked.queues.remove(&queue)
     }
 
-    /// There may be room for any of them.
-    pub(crate) fn look_again(&mut self) {
-        self.due = self.queues.len();
+    fn recheck_all(&mut self) {
+        self.rechecks = self.parked.queues.len();
     }
 
-    /// The next of them that have room, of those that are still to be looked at.
-    pub(crate) fn wake(&mut self, has_room: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
-        let looks = self.due.min(LOOKS);
-        self.due -= looks;
-        let turns = (0..looks).map_while(|_| self.queues.next());
-        let (awake, asleep): (Vec<_>, Vec<_>) = turns.partition(|&queue| has_room(queue));
-        self.queues.extend(asleep);
-        awake
-    }
-
-    /// Whether some of them are still to be looked at.
-    pub(crate) fn is_due(&self) -> bool {
-        self.due > 0
+    /// Rechecks the next queues, and unparks those that have capacity.
+    fn wake(&mut self, has_capacity: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
+        let count = self.rechecks.min(RECHECKS_MAX);
+        self.rechecks -= count;
+        let queues = (0..count).map_while(|_| self.parked.next());
+        let (woken, still_parked): (Vec<_>, Vec<_>) = queues.partition(|&queue| has_capacity(queue));
+        self.parked.queues.extend(still_parked);
+        woken
     }
 }
 
-/// Queues that wait for their turn.
+/// A set of queues that are served in cyclic id order, so that low ids cannot starve high ones.
 #[derive(Debug, Default)]
 pub(crate) struct RoundRobin {
     queues: BTreeSet<QueueId>,
-    /// The queue that had the last turn.
+    /// The queue that was served last.
     last: QueueId,
 }
 
 impl RoundRobin {
-    /// Takes the queue behind the one that had the last turn, so that the first queues can't keep the others waiting.
-    pub(crate) fn next(&mut self) -> Option<QueueId> {
-        let behind = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded)).next();
-        self.last = behind.or_else(|| self.queues.first()).copied()?;
-        self.queues.remove(&self.last);
-        Some(self.last)
-    }
-
     pub(crate) fn insert(&mut self, queue: QueueId) {
         self.queues.insert(queue);
     }
 
-    /// Takes a queue out of its turn. Whether it waited.
-    pub(crate) fn remove(&mut self, queue: QueueId) -> bool {
-        self.queues.remove(&queue)
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.queues.len()
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.queues.is_empty()
-    }
-}
-
-impl Extend<QueueId> for RoundRobin {
-    fn extend<Q: IntoIterator<Item = QueueId>>(&mut self, queues: Q) {
-        self.queues.extend(queues);
+    /// Removes the first queue after the one served last, wrapping around.
+    pub(crate) fn next(&mut self) -> Option<QueueId> {
+        let after = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded)).next();
+        self.last = after.or_else(|| self.queues.first()).copied()?;
+        self.queues.remove(&self.last);
+        Some(self.last)
     }
 }
 
@@ -162,17 +177,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_go_on_in_turn_once_there_is_room_and_the_log_is_not_flooded() {
-        let mut waiting = WaitForRoom::default();
-        assert!(waiting.stop(QueueId(1), Timestamp(0)));
-        assert!((2..=1000).all(|queue| !waiting.stop(QueueId(queue), Timestamp(1))));
-        assert_eq!(waiting.wake(|_| true), [], "nothing went");
-        waiting.look_again();
+    fn throttled_queues_wake_in_turn_and_warnings_are_rate_limited() {
+        let mut waiting = Throttled::default();
+        assert!(waiting.park(QueueId(1), Timestamp(0)));
+        assert!((2..=1000).all(|queue| !waiting.park(QueueId(queue), Timestamp(1))));
+        assert_eq!(waiting.wake(|_| true), [], "no capacity was freed");
+        waiting.recheck_all();
         assert_eq!(waiting.wake(|queue| queue.0 <= 1), [QueueId(1)]);
-        assert_eq!((waiting.due, waiting.queues.len()), (488, 999));
+        assert_eq!((waiting.rechecks, waiting.parked.queues.len()), (488, 999));
         assert_eq!(waiting.wake(|queue| queue.0 < 514), [QueueId(513)]);
-        assert_eq!((waiting.due, waiting.queues.len()), (0, 998));
-        assert!(waiting.stop(QueueId(1), Timestamp(WARNING_MS)));
-        assert!(waiting.take(QueueId(1)) && !waiting.take(QueueId(1)));
+        assert_eq!((waiting.rechecks, waiting.parked.queues.len()), (0, 998));
+        assert!(waiting.park(QueueId(1), Timestamp(WARNING_MS)));
+        assert!(waiting.unpark(QueueId(1)) && !waiting.unpark(QueueId(1)));
     }
 }

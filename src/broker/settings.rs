@@ -1,4 +1,7 @@
-//! The broker's bounds.
+//! The `[broker]` section of the configuration.
+//!
+//! Most limits are divided by *fair share*: a caller (a token name) may use at most as much as it leaves free
+//! for other callers, so a single caller can reach half of the limit.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,54 +9,64 @@ use std::path::PathBuf;
 use bbq_types::NamespaceQuota;
 use serde::{Deserialize, Serialize};
 
-/// The broker's bounds.
+/// The broker's limits and tuning parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BrokerSettings {
-    /// Calls that may wait for the engine, of one caller no more than it leaves free for others. More smooth bursts and cost memory and latency when overloaded.
+    /// Calls that may wait in the inbox, by fair share. A larger value absorbs longer bursts but adds memory
+    /// use and latency under overload. Default: 8192.
     pub inbox_calls: usize,
-    /// Bytes of publishes that may wait for the engine, shared in the same way. More smooth bursts and cost that much memory.
+    /// Bytes of publishes that may wait in the inbox, by fair share. Default: 128 MiB.
     pub inbox_bytes: u32,
-    /// A journal entry takes no more commands beyond this size. More make larger writes and longer waits for each.
+    /// The size at which a log entry stops accepting commands. A larger value means fewer but slower writes.
+    /// Default: 1 MiB.
     pub entry_bytes: usize,
-    /// Messages that all queues of a topic together may get from one call. More make calls that hold up others.
+    /// The most message copies that one call may create through topics. Other calls wait while they are
+    /// stored.
+    /// Default: 20,000.
     pub routed_messages: u64,
-    /// Bytes that they may get. Each queue's copy is written to disk by itself once a checkpoint takes it.
+    /// The most bytes that one call may store across several queues. A checkpoint writes each copy
+    /// separately.
+    /// Default: 256 MiB.
     pub routed_bytes: u64,
-    /// Journal entries that may be under way. More hide a slow disk's latency and make entries smaller.
+    /// Log entries that may await their commit at the same time. A larger value hides disk latency but makes
+    /// entries smaller. Default: 3.
     pub entries_in_flight: u64,
-    /// Bytes that are read ahead for a queue whose next messages lie on disk.
+    /// Bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
     pub read_ahead_bytes: usize,
-    /// Bytes read ahead for all queues together; beyond it, messages are read one at a time.
+    /// Bytes of read-ahead across all queues; above it, messages are read one at a time. Default: 64 MiB.
     pub read_ahead_total_bytes: usize,
-    /// Queues that may be there, some 3.5 KB of memory each. Here and below, all tokens of one name may have as many as they leave free
-    /// for other names.
+    /// The most queues, by fair share. Each takes about 3.5 KB of memory. Default: 200,000.
     pub queues_max: usize,
-    /// Topics and bindings that may be there, counted together, 1 KB each.
+    /// The most topics and bindings combined, by fair share. Each takes about 1 KB. Default: 500,000.
     pub bindings_max: usize,
-    /// Deduplication ids that all queues together may remember, about 350 bytes each with their share of the state files' cache.
-    /// Beyond a name's share, its publishes with an id are refused.
+    /// The most deduplication ids across all queues, by fair share. Each takes about 350 bytes. Above its
+    /// share, a caller's publishes with an id are rejected. Default: 2,000,000.
     pub deduplication_ids_max: usize,
-    /// Messages published with a delay that all queues together may hold, about 330 bytes of memory each besides their
-    /// bodies. Beyond a name's share, its publishes with a delay are refused.
+    /// The most messages published with a delay across all queues, by fair share. Each takes about 330 bytes
+    /// plus its body. Above its share, a caller's delayed publishes are rejected. Default: 2,000,000.
     pub delayed_messages_max: usize,
-    /// The most messages that wait behind others of their ordering key, in all queues. Beyond the share of the name that consumes from a queue, a message whose
-    /// key has to wait is not stepped over, and those behind it wait too. Each costs about 100 bytes.
+    /// The most messages blocked behind another with the same ordering key, across all queues, by fair share
+    /// of the consuming caller. Each takes about 100 bytes. Above the share, a busy key stalls its whole
+    /// queue.
+    /// Default: 4,000,000.
     pub blocked_messages_max: u64,
-    /// The most messages that are known one by one in all queues: leased, given back, delayed, or dead. Beyond the share
-    /// of the name that consumes from a queue, nothing of it is handed out that is not among them. Each costs about 330 bytes.
+    /// The most tracked (leased, requeued, delayed or dead) messages across all queues, by fair share of the
+    /// consuming caller. Each takes about 330 bytes. Above the share, a queue delivers only messages that are
+    /// already tracked. Default: 8,000,000.
     pub tracked_messages_max: usize,
-    /// Bytes of messages on their way to consumers that no transport has taken yet, of all callers together. A caller may have as many
-    /// as it leaves free; beyond it, each of its consumers gets one message at a time.
+    /// Bytes of deliveries that no transport has taken yet, by fair share. Above its share, each of a
+    /// caller's consumers gets one message at a time. Default: 1 GiB.
     pub unsent_bytes_max: u64,
-    /// How long messages wait for a consumer with a session whose stream the server ended, in milliseconds. Raising it lets the messages
-    /// of those that never come back wait longer.
+    /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
+    /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.
     pub session_grace_ms: u64,
-    /// Queues that have metrics of their own, the first by name. More make each scrape longer, by 1 KB for each.
+    /// How many queues, in name order, have per-queue metrics. Each adds about 1 KB to a scrape. Default:
+    /// 1000.
     pub queues_in_metrics: usize,
-    /// Where to write a hash of the state after each entry; only tests have a use for it.
+    /// For tests: a file to which the state hash is written after each entry. Default: none.
     pub state_hashes: Option<PathBuf>,
-    /// From `[quotas.namespaces]`.
+    /// The namespace quotas, copied from `[quotas.namespaces]`.
     #[serde(skip)]
     pub quotas: BTreeMap<String, NamespaceQuota>,
 }

@@ -1,123 +1,79 @@
-//! The core: all parts of the leader share it. Commands reach the engine only through it.
+//! The replica, and the leader-only bookkeeping that is derived from its changes.
 //!
-//! A command goes into the entry, the engine carries it out, and whoever that concerns is noted: consumers whose credit comes back, queues to
-//! dispatch, messages that died, callers that have more or less than before, what the store must keep.
+//! Invariant: the broker changes the engine only through [`State::apply`]. That appends the command to the
+//! log entry and reports its effects to the owners of derived state ([`Consumers`], [`Schedule`], [`Usage`])
+//! and to the store, so none of them can fall out of step with the engine.
 
-use std::collections::BTreeMap;
+use bbq_engine::{Effects, Engine, Outcome, Queue};
+use bbq_store::{DiskSpace, Lookup, Store};
+use bbq_types::{Change, Command, DeliveryStatus, QueueId, QueueName, SubQueueId, Timestamp};
 
-use bbq_engine::{Effects, EndedLease, LeaseEnd, Outcome, Queue};
-use bbq_store::{DiskSpace, Lookup};
-use bbq_types::{
-    Change, Command, DeliveryStatus, LeaseOwnerId, QueueId, QueueName, ReceiptFailure, Sequence, SubQueueId,
-};
-
-use super::batch::{Batch, Outgoing};
-use super::dispatch::consumers::{Consumers, DeliveryChannel, UnsentBatches};
-use super::dispatch::delivery::StreamEvent;
+use super::batch::Batch;
+use super::dispatch::consumers::Consumers;
 use super::error::{BrokerError, Stopped};
 use super::events::{ReadKind, ReadResult};
-use super::schedule::{RoundRobin, StoppedQueues, ToDispatch};
+use super::schedule::Schedule;
 use super::settings::BrokerSettings;
 use super::types::QueueView;
-use super::usage::{Activities, StatsRow, Totals};
-use crate::limits::{CallerName, CallerUsage, NamespaceUsage};
+use super::usage::{Activity, Capacity, Usage};
+use crate::limits::CallerName;
+use crate::raft::PeerDiskSpace;
 use crate::raft::replica::Replica;
-use crate::raft::{FEATURE_VERSION, PeerDiskSpace};
 
+/// What the [`Coordinator`](super::coordinator::Coordinator)'s components read, and change through commands.
 pub(crate) struct State {
-    pub(crate) replica: Replica,
-    pub(crate) settings: BrokerSettings,
-    pub(crate) consumers: Consumers,
-    pub(crate) parcels: UnsentBatches,
-    pub(crate) to_dispatch: ToDispatch,
-    pub(crate) no_room: StoppedQueues,
-    /// Queues with dead letters to move.
-    pub(crate) dead: RoundRobin,
-    pub(crate) shares: CallerUsage,
-    pub(crate) quotas: NamespaceUsage,
-    pub(crate) census: Totals,
-    pub(crate) stats: Activities,
-    pub(crate) others: PeerDiskSpace,
-    /// The newest entries that all nodes of the cluster can carry out.
-    pub(crate) level: u32,
+    replica: Replica,
+    settings: BrokerSettings,
+    consumers: Consumers,
+    schedule: Schedule,
+    usage: Usage,
+    peer_disk_space: PeerDiskSpace,
+    /// The newest feature version that every node of the cluster supports.
+    feature_version: u32,
 }
 
 impl State {
-    pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings, feature_version: u32) -> Self {
         Self {
             replica,
-            quotas: NamespaceUsage::new(settings.quotas.clone()),
+            usage: Usage::new(settings.clone()),
             settings,
             consumers: Consumers::default(),
-            parcels: UnsentBatches::default(),
-            to_dispatch: ToDispatch::default(),
-            no_room: StoppedQueues::default(),
-            dead: RoundRobin::default(),
-            shares: CallerUsage::default(),
-            census: Totals::default(),
-            stats: Activities::default(),
-            others: PeerDiskSpace::NoAlternative,
-            level: FEATURE_VERSION,
+            schedule: Schedule::default(),
+            peer_disk_space: PeerDiskSpace::NoAlternative,
+            feature_version,
         }
     }
 
-    /// Carries out a command as part of the batch.
-    pub(crate) fn act(&mut self, batch: &mut Batch, command: Command) -> Outcome {
-        self.act_for(batch, &CallerName::default(), command)
+    /// Adds a command to the batch's entry, applies it, and updates all derived state.
+    pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
+        self.apply_as(batch, &CallerName::default(), command)
     }
 
-    /// The same for a command that publishes: what it stores with a delay or an id counts for `publisher`.
-    pub(crate) fn act_for(&mut self, batch: &mut Batch, publisher: &CallerName, command: Command) -> Outcome {
+    /// Like [`apply`](Self::apply), but attributes new deduplication ids and delayed messages to `publisher`.
+    pub(crate) fn apply_as(
+        &mut self,
+        batch: &mut Batch,
+        publisher: &CallerName,
+        command: Command,
+    ) -> Outcome {
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
-        let blocked = self.replica.engine.blocked_count();
-        let outcome = batch.act(&mut self.replica.engine, command, &mut effects);
-        self.credit(batch, &effects.ended_leases);
-        let (mut counted, mut in_quota) = (None, None);
+        let blocked_before = self.engine().blocked_count();
+        let outcome = batch.apply(&mut self.replica.engine, command, &mut effects);
+        self.consumers.on_leases_ended(batch, &effects.ended_leases, |queue| self.schedule.dispatch(queue));
+        self.usage.record(&self.replica.engine, &effects, publisher, |queue| self.consumers.caller_of(queue));
         for change in &effects.changes {
-            self.census.note(change.queue());
-            if in_quota.replace(change.queue()) != Some(change.queue()) {
-                self.quotas.refresh(&self.replica.engine, change.queue());
+            if is_ack
+                && let Change::Settled { queue, sequence, .. } = change
+                && self.consumers.on_ack(*queue, *sequence)
+            {
+                self.schedule.dispatch(*queue);
             }
-            if !matches!(change, Change::Stored { .. }) && counted != Some(change.queue()) {
-                counted = Some(change.queue());
-                self.count_queue(change.queue());
-            }
-            self.shares.record_change(change, publisher);
-            match change {
-                Change::Tracked { delivery_state, .. }
-                    if delivery_state.lease().is_some()
-                        || matches!(delivery_state.status, DeliveryStatus::Blocked) => {}
-                Change::Tracked { queue, delivery_state, .. } if delivery_state.is_dead() => {
-                    self.dead.insert(*queue);
-                    self.is_settled(*queue);
-                }
-                Change::Stored { queue, messages, .. } => {
-                    self.stats.of(*queue).published += messages.len() as u64;
-                    // A publish to a topic may go to thousands of queues that nobody consumes from.
-                    let expires = || self.replica.engine.queue(*queue).is_some_and(Queue::may_expire);
-                    if self.consumers.of_queue(*queue).is_some() || expires() {
-                        self.to_dispatch.insert(*queue);
-                    }
-                }
-                Change::Tracked { queue, .. } => {
-                    self.to_dispatch.insert(*queue);
-                }
-                Change::Settled { queue, sequence, .. } => {
-                    if is_ack {
-                        self.is_acked(*queue, *sequence);
-                    }
-                    self.is_settled(*queue);
-                }
-                Change::Deleted { queue } => self.is_settled(*queue),
-                Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
-            }
+            self.schedule_for(change);
         }
-        for queue in effects.pruned_queues {
-            self.shares.record_pruning(&self.replica.engine, queue);
-        }
-        if self.replica.engine.blocked_count() < blocked {
-            self.no_room.to_block.look_again();
+        if self.engine().blocked_count() < blocked_before {
+            self.schedule.on_unblocked();
         }
         if effects.dropped > 0 {
             metrics::counter!("bbq_messages_dropped_total").increment(effects.dropped);
@@ -126,105 +82,133 @@ impl State {
         outcome
     }
 
-    /// Leases ended: their consumers may get others. Those that still work on the messages are told.
-    fn credit(&mut self, batch: &mut Batch, ended: &[EndedLease]) {
-        let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
-        for &EndedLease { receipt, lease_owner, end, size } in ended {
-            let Some(group) = self.consumers.of_queue_mut(receipt.queue) else { continue };
-            match end {
-                LeaseEnd::Settled => {
-                    if group.dispatch.settled(lease_owner, size)
-                        && let Some(consumer) = self.consumers.consumer_mut(lease_owner)
-                    {
-                        consumer.unsettled.settled_one();
-                    }
-                }
-                LeaseEnd::Expired => {
-                    group.dispatch.ran_out(lease_owner, (receipt.sequence, size), batch.now);
-                    if let Some(consumer) = self.consumers.consumer_mut(lease_owner) {
-                        consumer.unsettled.lease_ran_out();
-                    }
-                }
-                LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {
-                    group.dispatch.freed(lease_owner, size);
+    /// Schedules the work that a change makes possible.
+    fn schedule_for(&mut self, change: &Change) {
+        match change {
+            Change::Tracked { delivery_state, .. }
+                if delivery_state.lease().is_some()
+                    || matches!(delivery_state.status, DeliveryStatus::Blocked) => {}
+            Change::Tracked { queue, delivery_state, .. } if delivery_state.is_dead() => {
+                self.schedule.dead_letter(*queue);
+                self.on_message_finished(*queue);
+            }
+            Change::Tracked { queue, .. } => self.schedule.dispatch(*queue),
+            Change::Stored { queue, .. } => {
+                // A publish to a topic can reach thousands of queues that have nothing to dispatch.
+                let may_expire = || self.engine().queue(*queue).is_some_and(Queue::may_expire);
+                if self.consumers.count(*queue) > 0 || may_expire() {
+                    self.schedule.dispatch(*queue);
                 }
             }
-            self.to_dispatch.insert(receipt.queue);
-            let why = match end {
-                LeaseEnd::Expired => ReceiptFailure::Expired,
-                LeaseEnd::Revoked => ReceiptFailure::Superseded,
-                LeaseEnd::Deleted => ReceiptFailure::Gone,
-                LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
-            };
-            lost.entry(lease_owner).or_default().push((receipt, why));
+            Change::Settled { queue, .. } | Change::Deleted { queue } => self.on_message_finished(*queue),
+            Change::Purged { .. } | Change::DeduplicationIdAdded { .. } => {}
         }
-        for (lease_owner, receipts) in lost {
-            if let Some(DeliveryChannel::Stream(line)) =
-                self.consumers.consumer(lease_owner).map(|consumer| &consumer.line)
-            {
-                batch.outgoing.push(Outgoing::ToStream(line.clone(), StreamEvent::Lost(receipts)));
+    }
+
+    /// A message was removed or died. In a throttled or ordered queue, that may allow the next delivery.
+    fn on_message_finished(&mut self, queue: QueueId) {
+        let was_throttled = self.schedule.on_untracked(queue);
+        if was_throttled || self.engine().queue(queue).is_some_and(Queue::is_ordered) {
+            self.schedule.dispatch(queue);
+        }
+    }
+
+    /// Builds the derived state for the queues that exist at the start of an epoch.
+    pub(crate) fn index_queues(&mut self) {
+        for queue in self.replica.engine.queues() {
+            let id = queue.record().id;
+            self.usage.add_existing_queue(&self.replica.engine, queue);
+            if queue.dead().next().is_some() {
+                self.schedule.dead_letter(id);
+            }
+            if queue.may_expire() {
+                self.schedule.dispatch(id);
             }
         }
     }
 
-    /// A message is acked. If its lease was over, its consumer is slow, not dead, and may get more.
-    fn is_acked(&mut self, queue: QueueId, sequence: Sequence) {
-        let lease_owner = self.consumers.of_queue_mut(queue).and_then(|group| group.dispatch.acked(sequence));
-        let Some(lease_owner) = lease_owner else { return };
-        if let Some(consumer) = self.consumers.consumer_mut(lease_owner) {
-            consumer.unsettled.settled_one();
-        }
-        self.to_dispatch.insert(queue);
-    }
-
-    /// Something of a queue is done: where there is an order, or it holds its share, that makes room for the next.
-    fn is_settled(&mut self, queue: QueueId) {
-        self.no_room.to_track.look_again();
-        if self.no_room.to_track.take(queue)
-            || self.replica.engine.queue(queue).is_some_and(Queue::is_ordered)
-        {
-            self.to_dispatch.insert(queue);
+    /// Reschedules a queue that serves one consumer at a time, after a consumer got messages or left.
+    pub(crate) fn reschedule_if_exclusive(&mut self, id: QueueId) {
+        let is_exclusive = |queue: &Queue| queue.is_fifo() || queue.settings().single_active_consumer;
+        if self.engine().queue(id).is_some_and(is_exclusive) {
+            self.schedule.dispatch(id);
         }
     }
 
-    /// Notes what a queue has that counts for the caller that consumes from it.
-    fn count_queue(&mut self, id: QueueId) {
-        let queue = self.replica.engine.queue(id);
-        let (known, blocked) =
-            queue.map_or((0, 0), |queue| (crate::limits::tracked_unscheduled(queue), queue.blocked_count()));
-        let caller = || self.consumers.of_queue(id).map(|group| group.caller.clone()).unwrap_or_default();
-        self.shares.tracked.set(id, known, caller);
-        self.shares.blocked.set(id, blocked, caller);
-    }
-
-    /// Where consumers wait for each other, one that has got something or left may have made room for the next.
-    pub(crate) fn took_turns(&mut self, id: QueueId) {
-        let turns = |queue: &Queue| queue.is_fifo() || queue.settings().single_active_consumer;
-        if self.replica.engine.queue(id).is_some_and(turns) {
-            self.to_dispatch.insert(id);
+    /// After a queue was created or updated, retries the dead letters that wait in it or for it.
+    pub(crate) fn retry_dead_letters(&mut self, name: &QueueName) {
+        let engine = &self.replica.engine;
+        for queue in engine.dead_letter_sources(name).chain(engine.queue_by_name(name)) {
+            self.schedule.dead_letter(queue.record().id);
         }
     }
 
-    /// A consumer that got nothing more, because too much of it was unsent, has sent something.
-    pub(crate) fn is_taken(&mut self, lease_owner: LeaseOwnerId) {
-        if let Some(queue) = self.consumers.consumer(lease_owner).map(|consumer| consumer.queue)
-            && let Some(group) = self.consumers.of_queue_mut(queue)
-        {
-            group.dispatch.again(lease_owner);
-            self.to_dispatch.insert(queue);
+    /// How many more of a queue's messages may become tracked or blocked.
+    pub(crate) fn capacity(&self, id: QueueId) -> Capacity {
+        self.usage.capacity(self.engine(), id, self.consumers.caller_of(id))
+    }
+
+    /// Parks a queue that has used up its share of tracked messages.
+    pub(crate) fn throttle_tracked(&mut self, id: QueueId, now: Timestamp) {
+        let Some(queue) = self.replica.engine.queue(id) else { return };
+        if self.schedule.throttle_tracked(id, now) {
+            tracing::warn!(
+                queue = %queue.record().name,
+                messages = queue.tracked_count(),
+                token = self.usage.tracked_by(id).map_or("", |name| &**name),
+                of_all_queues = self.engine().tracked_count(),
+                limit = self.settings.tracked_messages_max,
+                "delivery of new messages is paused: this token name has used up its share of leased, \
+                 requeued, delayed and dead messages; settle some, or raise broker.tracked_messages_max"
+            );
         }
     }
 
-    /// Stops if what was to be read is not there, or could not be read.
-    pub(crate) fn check_found(&self, loaded: &ReadResult) -> Result<(), Stopped> {
-        let ReadResult { queue: id, sub_queue, first, kind, messages } = loaded;
+    /// Parks a queue that has used up its share of blocked messages.
+    pub(crate) fn throttle_blocked(&mut self, id: QueueId, now: Timestamp) {
+        let Some(queue) = self.replica.engine.queue(id) else { return };
+        if self.schedule.throttle_blocked(id, now) {
+            tracing::warn!(
+                queue = %queue.record().name,
+                messages = queue.blocked_count(),
+                of_all_queues = self.engine().blocked_count(),
+                limit = self.settings.blocked_messages_max,
+                "one ordering key is stalling this queue: its token name has used up its share of blocked \
+                 messages; settle leased messages, or raise broker.blocked_messages_max"
+            );
+        }
+    }
+
+    /// Schedules the throttled queues that have capacity again.
+    pub(crate) fn wake_throttled(&mut self) {
+        let Self { replica, consumers, schedule, usage, .. } = self;
+        let capacity = |id| usage.capacity(&replica.engine, id, consumers.caller_of(id));
+        schedule.wake_throttled(|id| capacity(id).tracked > 0, |id| capacity(id).blocked > 0);
+    }
+
+    /// Fails if this node or its cluster has too little disk space for more data.
+    pub(crate) fn check_disk_space(&self) -> Result<(), BrokerError> {
+        match (self.store().disk_space(), self.peer_disk_space) {
+            (_, PeerDiskSpace::Exhausted) => Err(BrokerError::ClusterFull),
+            // Leadership is about to move to a node with more space, so the caller should retry.
+            (DiskSpace::Low { .. }, PeerDiskSpace::Available) => Err(BrokerError::StoreBehind),
+            (DiskSpace::Low { free, needed }, _) => Err(BrokerError::DiskLow { free, needed }),
+            // While a disk check is pending, calls that were already admitted draw on the reserve.
+            (DiskSpace::Enough | DiskSpace::Unknown, _) => Ok(()),
+        }
+    }
+
+    /// Fails if a read failed, or did not find a ready message that is not in memory either. In that case
+    /// confirmed data has been lost, and continuing would hide it.
+    pub(crate) fn verify_read(&self, read: &ReadResult) -> Result<(), Stopped> {
+        let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
         let messages = messages.as_ref().map_err(|error| Stopped::Store(error.clone().into()))?;
         let found = match kind {
-            ReadKind::Returned => messages.first().is_some_and(|message| message.sequence == *first),
+            ReadKind::Tracked => messages.first().is_some_and(|message| message.sequence == *first),
             ReadKind::Untracked => !messages.is_empty(),
         };
         let ready = self.replica.engine.queue(*id).is_some_and(|queue| match kind {
-            ReadKind::Returned => queue.is_ready(*sub_queue, *first),
+            ReadKind::Tracked => queue.is_ready(*sub_queue, *first),
             ReadKind::Untracked => queue.is_untracked(*sub_queue, *first),
         });
         if !found
@@ -238,54 +222,92 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn named(&self, name: &QueueName) -> Result<&Queue, BrokerError> {
-        self.replica.engine.queue_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
+    pub(crate) fn queue_by_name(&self, name: &QueueName) -> Result<&Queue, BrokerError> {
+        self.engine().queue_by_name(name).ok_or_else(|| BrokerError::NoQueue(name.clone()))
     }
 
-    pub(crate) fn id(&self, name: &QueueName) -> Result<QueueId, BrokerError> {
-        self.named(name).map(|queue| queue.record().id)
+    pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, BrokerError> {
+        self.queue_by_name(name).map(|queue| queue.record().id)
     }
 
     pub(crate) fn view(&self, queue: &Queue) -> QueueView {
-        let id = queue.record().id;
-        let consumers = self.consumers.of_queue(id).map_or(0, |group| group.dispatch.len() as u64);
+        let consumers = self.consumers.count(queue.record().id);
         QueueView { record: queue.record().clone(), depth: queue.depth(), consumers }
     }
 
-    pub(crate) fn stats_of(&self, queue: &Queue) -> StatsRow {
-        self.stats.row(queue, &self.replica.store, &self.consumers)
+    /// Checks that callers are not charged for more than the engine holds. For debug assertions.
+    pub(crate) fn is_usage_consistent(&self) -> bool {
+        self.usage.is_consistent_with(self.engine())
     }
 
-    /// Refuses what takes more room on a disk that has none to give.
-    pub(crate) fn has_disk(&self) -> Result<(), BrokerError> {
-        match self.replica.store.disk_space() {
-            _ if self.others == PeerDiskSpace::Exhausted => Err(BrokerError::ClusterFull),
-            // It takes over in a moment.
-            DiskSpace::Low { .. } if self.others == PeerDiskSpace::Available => Err(BrokerError::Behind),
-            DiskSpace::Low { free, needed } => Err(BrokerError::DiskLow { free, needed }),
-            // Calls that waited for the next disk check use the reserve.
-            DiskSpace::Enough | DiskSpace::Unknown => Ok(()),
-        }
+    pub(crate) fn set_cluster_state(&mut self, peer_disk_space: PeerDiskSpace, feature_version: u32) {
+        (self.peer_disk_space, self.feature_version) = (peer_disk_space, feature_version);
     }
 
-    /// The server ends a consumer's stream or call, and says why. What it held has not gone back yet.
-    pub(crate) fn end_consumer(&mut self, batch: &mut Batch, lease_owner: LeaseOwnerId, why: BrokerError) {
-        self.parcels.end(lease_owner);
-        match self.consumers.leave(lease_owner).map(|consumer| consumer.line) {
-            Some(DeliveryChannel::Stream(line)) => {
-                batch.outgoing.push(Outgoing::ToStream(line, StreamEvent::End(why)));
-            }
-            Some(DeliveryChannel::Receive { reply }) => {
-                batch.outgoing.push(Outgoing::answer(reply, Err(why)));
-            }
-            None => {}
-        }
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.replica
     }
 
-    /// Dead letters that wait for this queue, or in it, may go now.
-    pub(crate) fn dead_letters_may_go(&mut self, name: &QueueName) {
-        let waiting = self.replica.engine.dead_letter_sources(name).map(|queue| queue.record().id);
-        let own = self.replica.engine.queue_by_name(name).map(|queue| queue.record().id);
-        self.dead.extend(waiting.chain(own));
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.replica.engine
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.replica.store
+    }
+
+    pub(crate) fn settings(&self) -> &BrokerSettings {
+        &self.settings
+    }
+
+    pub(crate) fn consumers(&self) -> &Consumers {
+        &self.consumers
+    }
+
+    pub(crate) fn schedule(&self) -> &Schedule {
+        &self.schedule
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {
+        self.peer_disk_space
+    }
+
+    pub(crate) fn feature_version(&self) -> u32 {
+        self.feature_version
+    }
+
+    pub(crate) fn schedule_mut(&mut self) -> &mut Schedule {
+        &mut self.schedule
+    }
+
+    pub(crate) fn consumers_mut(&mut self) -> &mut Consumers {
+        &mut self.consumers
+    }
+
+    /// Borrows the consumers mutably while the replica is being read.
+    pub(crate) fn replica_and_consumers(&mut self) -> (&Replica, &mut Consumers) {
+        (&self.replica, &mut self.consumers)
+    }
+
+    /// Borrows the usage counters mutably while the engine is being read.
+    pub(crate) fn engine_and_usage(&mut self) -> (&Engine, &mut Usage) {
+        (&self.replica.engine, &mut self.usage)
+    }
+
+    pub(crate) fn activity_mut(&mut self, queue: QueueId) -> &mut Activity {
+        self.usage.activity_mut(queue)
+    }
+
+    /// For the Raft driver and the store's own operations. Commands must go through [`apply`](Self::apply).
+    pub(crate) fn replica_mut(&mut self) -> &mut Replica {
+        &mut self.replica
+    }
+
+    pub(crate) fn into_replica(self) -> Replica {
+        self.replica
     }
 }

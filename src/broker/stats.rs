@@ -1,48 +1,106 @@
-//! Copies the stats of all queues for watchers.
+//! Per-queue statistics for two readers: watch streams ([`Watch`]) and Prometheus ([`QueueMetrics`]).
 //!
-//! A pass begins only when a watcher waits for it. All watchers share the copy, so a thousand cost as much as one.
-//! A pass over many queues takes several steps, and calls are served in between.
+//! Both read snapshots that the broker task publishes. A watch snapshot is built only on demand, in steps
+//! between which requests are served, and is shared by all watchers. The metrics bypass the global recorder,
+//! which never forgets a series, so that a deleted queue disappears from them.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bbq_engine::Queue;
-use bbq_types::{Overflow, QueueId, QueueName, Sequence, Timestamp};
+use bbq_engine::{Depth, Queue};
+use bbq_store::{Lookup, Store};
+use bbq_types::{Overflow, QueueId, QueueName, Sequence, SubQueue, SubQueueId, Timestamp};
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::admin::peek::first_due;
+use super::admin::peek::first_undelayed;
 use super::clock::ClockView;
 use super::error::BrokerError;
 use super::state::State;
-use super::usage::StatsRow;
+use super::usage::Activity;
 
-/// The least time between the beginnings of two passes: the shortest interval of a watcher.
-const SPACING: Duration = Duration::from_millis(100);
-/// Queues copied at once: less than a millisecond's work.
-const STEP: usize = 2048;
-/// Between two steps.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
+const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The queues copied in one step, which takes under a millisecond.
+const QUEUES_PER_STEP: usize = 2048;
+/// The pause between two steps.
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 
-/// All queues, as one pass found them.
+/// A snapshot of the statistics of all queues.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// When the pass began.
+    /// When the snapshot was started.
     pub at: Timestamp,
-    /// By name.
+    /// Sorted by queue name.
     rows: Vec<StatsRow>,
 }
 
-/// A watcher's view of the stats.
+/// The statistics of one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StatsRow {
+    /// Never reused, so it distinguishes a recreated queue from its predecessor.
+    pub id: QueueId,
+    pub name: QueueName,
+    pub created_at: Timestamp,
+    pub depth: Depth,
+    /// The number of Subscribe streams and pending Receive calls.
+    pub consumers: u64,
+    /// The publish time of the oldest message that was never delivered and is not delayed. `None` if there is
+    /// no such message, or if it has to be read from disk.
+    pub oldest: Option<Timestamp>,
+    pub activity: Activity,
+}
+
+impl StatsRow {
+    fn new(state: &State, queue: &Queue) -> Self {
+        let record = queue.record();
+        Self {
+            id: record.id,
+            name: record.name.clone(),
+            created_at: record.created_at,
+            depth: queue.depth(),
+            consumers: state.consumers().count(record.id),
+            oldest: oldest(queue, state.store()),
+            activity: state.usage().activity(record.id),
+        }
+    }
+}
+
+/// Computes [`StatsRow::oldest`] without reading from disk.
+fn oldest(queue: &Queue, store: &Store) -> Option<Timestamp> {
+    if first_undelayed(queue).is_some() {
+        // The age counts from the end of the delay, which `Handle::oldest` works out.
+        return None;
+    }
+    let mut oldest = None;
+    if let Some((blocked, ..)) = queue.blocked_from(Sequence(0)).next() {
+        match store.lookup(SubQueueId::from(queue.record().id), blocked) {
+            Lookup::Hot(message) => oldest = Some((blocked, message.published_at)),
+            Lookup::Cold | Lookup::Gone => return None,
+        }
+    }
+    for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
+        let id = SubQueueId::new(queue.record().id, SubQueue::of(priority));
+        if sub_queue.cursor < store.cold_end(id) {
+            return None;
+        }
+        let first =
+            store.hot_from(id, sub_queue.cursor).find(|it| !queue.is_deleted(priority, it.sequence))?;
+        oldest = oldest.into_iter().chain([(first.sequence, first.published_at)]).min();
+    }
+    oldest.map(|(_, at)| at)
+}
+
+/// A watcher's handle for requesting snapshots.
 #[derive(Clone)]
 pub struct Watch {
     opened: Timestamp,
-    copies: watch::Receiver<Arc<Stats>>,
-    /// Is told when a copy is waited for.
-    wanted: Arc<Notify>,
+    snapshots: watch::Receiver<Arc<Stats>>,
+    /// Notified to request a new snapshot.
+    requested: Arc<Notify>,
     ended: watch::Receiver<()>,
     stopped: Arc<OnceLock<BrokerError>>,
 }
@@ -50,10 +108,10 @@ pub struct Watch {
 impl Stats {
     #[must_use]
     pub fn named(&self, name: &QueueName) -> Option<&StatsRow> {
-        self.rows.binary_search_by(|row| row.name.cmp(name)).ok().and_then(|place| self.rows.get(place))
+        self.rows.binary_search_by(|row| row.name.cmp(name)).ok().and_then(|index| self.rows.get(index))
     }
 
-    /// The queues whose name begins so, by name.
+    /// The queues whose names start with `prefix`, in name order.
     pub fn prefixed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a StatsRow> {
         let first = self.rows.partition_point(|row| row.name.as_str() < prefix);
         self.rows.iter().skip(first).take_while(move |row| row.name.as_str().starts_with(prefix))
@@ -65,18 +123,18 @@ impl Watch {
         Self { opened, ..self.clone() }
     }
 
-    /// The stats of a pass that began after `after` and after the watch was opened. Cancel safe.
+    /// Waits for a snapshot started later than `after` and not before the watch was opened. Cancel safe.
     ///
     /// # Errors
     /// If the broker is draining or has stopped.
     pub async fn stats(&mut self, after: Option<Timestamp>) -> Result<Arc<Stats>, BrokerError> {
         loop {
-            let stats = Arc::clone(&self.copies.borrow_and_update());
+            let stats = Arc::clone(&self.snapshots.borrow_and_update());
             if stats.at >= self.opened && after.is_none_or(|after| stats.at > after) {
                 return Ok(stats);
             }
-            self.wanted.notify_one();
-            if self.copies.changed().await.is_err() {
+            self.requested.notify_one();
+            if self.snapshots.changed().await.is_err() {
                 return Err(self.stopped());
             }
         }
@@ -89,7 +147,7 @@ impl Watch {
     pub async fn until(&mut self, at: Instant) -> Result<(), BrokerError> {
         tokio::select! {
             biased;
-            // Nothing is ever sent there.
+            // Nothing is ever sent on this channel; it only closes.
             _ = self.ended.changed() => Err(self.stopped()),
             () = tokio::time::sleep_until(at) => Ok(()),
         }
@@ -100,34 +158,38 @@ impl Watch {
     }
 }
 
-/// The broker's end of all watches.
-pub(super) struct StatsCopier {
-    /// None once the broker drains.
+/// Builds the snapshots for all watchers, inside the broker task.
+pub(super) struct StatsPublisher {
+    /// `None` once the broker is draining.
     senders: Option<(watch::Sender<Arc<Stats>>, watch::Sender<()>)>,
-    wanted: Arc<Notify>,
-    /// A pass was asked for and has not ended.
-    is_wanted: bool,
-    begun: Instant,
+    requested: Arc<Notify>,
+    /// A snapshot was requested and is not complete yet.
+    is_requested: bool,
+    started: Instant,
     due: Instant,
-    copy: Stats,
-    /// Where the running pass goes on.
+    snapshot: Stats,
+    /// The queue at which the snapshot in progress continues.
     next: Option<QueueName>,
 }
 
-impl StatsCopier {
+impl StatsPublisher {
     pub(super) fn new(stopped: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
-        let ((sender, copies), (end, ended)) = (watch::channel(Arc::default()), watch::channel(()));
-        let (wanted, now) = (Arc::new(Notify::new()), Instant::now());
-        let watch = Watch { opened: Timestamp(0), copies, wanted: Arc::clone(&wanted), ended, stopped };
-        let (senders, copy) = (Some((sender, end)), Stats::default());
-        (Self { senders, wanted, is_wanted: false, begun: now, due: now, copy, next: None }, watch)
+        let ((sender, snapshots), (end, ended)) = (watch::channel(Arc::default()), watch::channel(()));
+        let (requested, now) = (Arc::new(Notify::new()), Instant::now());
+        let watch =
+            Watch { opened: Timestamp(0), snapshots, requested: Arc::clone(&requested), ended, stopped };
+        let (senders, snapshot) = (Some((sender, end)), Stats::default());
+        (
+            Self { senders, requested, is_requested: false, started: now, due: now, snapshot, next: None },
+            watch,
+        )
     }
 
-    /// Waits until the next step is due. Cancel safe: a watcher asks only once.
+    /// Waits until the next step is due. Cancel safe: a watcher's request is remembered across calls.
     pub(super) async fn due(&mut self) {
-        if !self.is_wanted {
-            self.wanted.notified().await;
-            self.is_wanted = true;
+        if !self.is_requested {
+            self.requested.notified().await;
+            self.is_requested = true;
         }
         tokio::time::sleep_until(self.due).await;
     }
@@ -136,94 +198,93 @@ impl StatsCopier {
         self.senders = None;
     }
 
-    /// Copies some more queues, and shows them once it has all.
-    pub(super) fn step(&mut self, now: Timestamp, core: &State) {
+    /// Copies the next queues into the snapshot, and publishes it once it is complete.
+    pub(super) fn step(&mut self, now: Timestamp, state: &State) {
         let from = self.next.take();
         if from.is_none() {
-            (self.begun, self.copy.at) = (Instant::now(), now);
+            (self.started, self.snapshot.at) = (Instant::now(), now);
         }
-        let mut queues = core.replica.engine.queues_from(from.as_ref().map_or("", QueueName::as_str));
-        self.copy.rows.extend(queues.by_ref().take(STEP).map(|queue| core.stats_of(queue)));
+        let mut queues = state.engine().queues_from(from.as_ref().map_or("", QueueName::as_str));
+        self.snapshot
+            .rows
+            .extend(queues.by_ref().take(QUEUES_PER_STEP).map(|queue| StatsRow::new(state, queue)));
         self.next = queues.next().map(|queue| queue.record().name.clone());
-        self.due = Instant::now() + PAUSE;
+        self.due = Instant::now() + STEP_PAUSE;
         if self.next.is_some() {
             return;
         }
-        self.due = self.due.max(self.begun + SPACING);
-        // A watcher that needs a newer copy asks again.
-        self.is_wanted = false;
-        let _ = self.wanted.notified().now_or_never();
-        let copy = std::mem::take(&mut self.copy);
+        self.due = self.due.max(self.started + SNAPSHOT_INTERVAL_MIN);
+        // Discard pending requests; a watcher that needs a newer snapshot asks again.
+        self.is_requested = false;
+        let _ = self.requested.notified().now_or_never();
+        let snapshot = std::mem::take(&mut self.snapshot);
         if let Some((sender, _)) = &self.senders {
-            sender.send_replace(Arc::new(copy));
+            sender.send_replace(Arc::new(snapshot));
         }
     }
 }
 
-/// The first queues by name. Clones are the same one.
+/// The metrics of the first `broker.queues_in_metrics` queues in name order. Clones share their data.
 #[derive(Clone, Debug)]
 pub struct QueueMetrics {
-    shown: watch::Receiver<ShownMetrics>,
-    read: Arc<Mutex<HashMap<QueueId, HeadTime>>>,
+    snapshot: watch::Receiver<MetricsSnapshot>,
+    head_times: Arc<Mutex<HashMap<QueueId, HeadTime>>>,
     clock: ClockView,
 }
 
-/// Where the broker puts them.
-pub(super) type QueueMetricsSender = watch::Sender<ShownMetrics>;
+pub(super) type QueueMetricsSender = watch::Sender<MetricsSnapshot>;
 
-type ShownMetrics = Arc<[QueueRow]>;
+type MetricsSnapshot = Arc<[QueueRow]>;
 
-/// One queue.
+/// The metrics of one queue.
 #[derive(Clone, Debug)]
 pub(super) struct QueueRow {
     stats: StatsRow,
     takes_dead_letters: bool,
-    /// The used fraction of the queue's own limits, if it refuses messages beyond them.
+    /// The used fraction of the queue's limits; `None` if it has none or drops its oldest messages.
     used: Option<f64>,
     head: Option<Head>,
 }
 
-/// Where the first message is that was never leased. Another place means another message.
+/// A fingerprint of a queue's oldest never-leased message. It changes whenever that message does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
-    frontiers: u64,
+    cursor_sum: u64,
     blocked: Option<Sequence>,
     due: Option<Sequence>,
 }
 
-/// When the message at a head was published, which was read from disk.
+/// The publish time of a [`Head`], cached after a disk read.
 #[derive(Clone, Copy, Debug)]
 struct HeadTime {
     head: Head,
     published_at: Option<Timestamp>,
-    /// The head that was read longest ago is read first.
+    /// The refresh round of the read. The least recently read queues are refreshed first.
     round: u64,
 }
 
-/// A metric: its name, its type, what it tells, and its value.
+/// A metric's name, type, help text and value.
 type Metric = (&'static str, &'static str, &'static str, fn(&QueueRow) -> Option<f64>);
 
 const METRICS: [Metric; 14] = [
-    ("ready", "gauge", "Messages that the next consumer gets", |row| count(row.stats.depth.ready)),
-    ("delayed", "gauge", "Messages that wait for their time", |row| count(row.stats.depth.delayed)),
-    ("blocked", "gauge", "Messages that wait behind others of their key", |row| {
-        count(row.stats.depth.blocked)
-    }),
-    ("dead", "gauge", "Messages that wait for their dead-letter queue", |row| count(row.stats.depth.dead)),
-    ("leased", "gauge", "Messages that a consumer has", |row| count(row.stats.depth.leased)),
+    ("ready", "gauge", "Messages ready for delivery", |row| count(row.stats.depth.ready)),
+    ("delayed", "gauge", "Messages waiting for a delay to end", |row| count(row.stats.depth.delayed)),
+    ("blocked", "gauge", "Messages blocked by their ordering key", |row| count(row.stats.depth.blocked)),
+    ("dead", "gauge", "Messages awaiting dead-lettering", |row| count(row.stats.depth.dead)),
+    ("leased", "gauge", "Messages leased to consumers", |row| count(row.stats.depth.leased)),
     ("bytes", "gauge", "Bytes of all messages", |row| count(row.stats.depth.bytes)),
     ("consumers", "gauge", "Subscriptions and waiting Receive calls", |row| count(row.stats.consumers)),
-    ("is_dead_letter_queue", "gauge", "1 if dead letters of other queues go there", |row| {
+    ("is_dead_letter_queue", "gauge", "1 if this is another queue's dead-letter queue", |row| {
         count(row.takes_dead_letters.into())
     }),
-    ("limit_used_ratio", "gauge", "Which part of max_messages or max_bytes is used", |row| row.used),
-    ("published_total", "counter", "Messages that came in", |row| count(row.stats.activity.published)),
+    ("limit_used_ratio", "gauge", "Used fraction of max_messages or max_bytes", |row| row.used),
+    ("published_total", "counter", "Messages published", |row| count(row.stats.activity.published)),
     ("delivered_total", "counter", "Deliveries", |row| count(row.stats.activity.delivered)),
     ("redelivered_total", "counter", "Deliveries after the first", |row| {
         count(row.stats.activity.redelivered)
     }),
     ("acked_total", "counter", "Messages that were acked", |row| count(row.stats.activity.acked)),
-    ("dead_lettered_total", "counter", "Messages that went to the dead-letter queue", |row| {
+    ("dead_lettered_total", "counter", "Messages moved to the dead-letter queue", |row| {
         count(row.stats.activity.dead_lettered)
     }),
 ];
@@ -239,133 +300,140 @@ fn count(value: u64) -> Option<f64> {
 
 impl QueueMetrics {
     pub(super) fn channel(clock: ClockView) -> (QueueMetricsSender, Self) {
-        let (sender, shown) = watch::channel(ShownMetrics::default());
-        (sender, Self { shown, read: Arc::default(), clock })
+        let (sender, snapshot) = watch::channel(MetricsSnapshot::default());
+        (sender, Self { snapshot, head_times: Arc::default(), clock })
     }
 
-    /// In Prometheus' text format.
+    /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn text(&self) -> String {
-        let shown = Arc::clone(&self.shown.borrow());
+        let snapshot = Arc::clone(&self.snapshot.borrow());
         let mut text = String::new();
         for (metric, kind, help, value) in METRICS {
-            let values = shown.iter().filter_map(|row| Some((row, value(row)?)));
-            write(&mut text, (metric, kind, help), values);
+            let values = snapshot.iter().filter_map(|row| Some((row, value(row)?)));
+            write(&mut text, metric, kind, help, values);
         }
-        let read = self.read();
-        let ages = shown.iter().filter_map(|row| Some((row, self.age(row, &read)?)));
-        let help = "How long the oldest message waits that was never delivered";
-        write(&mut text, ("oldest_message_age_seconds", "gauge", help), ages);
+        let head_times = self.head_times();
+        let ages = snapshot.iter().filter_map(|row| Some((row, self.age(row, &head_times)?)));
+        let help = "Age of the oldest message that has never been delivered";
+        write(&mut text, "oldest_message_age_seconds", "gauge", help, ages);
         text
     }
 
-    /// Nothing while it has to be read.
-    fn age(&self, row: &QueueRow, read: &HashMap<QueueId, HeadTime>) -> Option<f64> {
+    /// The age of the oldest message in seconds; `None` until it has been read from disk.
+    fn age(&self, row: &QueueRow, head_times: &HashMap<QueueId, HeadTime>) -> Option<f64> {
         if row.head.is_none() {
             return Some(0.0);
         }
         let published_at = match row.stats.oldest {
             Some(at) => Some(at),
-            None => read.get(&row.stats.id)?.published_at,
+            None => head_times.get(&row.stats.id)?.published_at,
         };
         Some(published_at.map_or(0.0, |at| std::time::Duration::from(self.clock.since(at)).as_secs_f64()))
     }
 
-    /// Says when the oldest messages were published that were read from disk a moment ago. Of queues that are not shown, nothing is known.
+    /// Fills in `oldest` for rows whose oldest message is on disk, using the times cached for the metrics.
     pub fn fill(&self, rows: &mut [StatsRow]) {
-        let read = self.read();
+        let head_times = self.head_times();
         for row in
             rows.iter_mut().filter(|row| row.oldest.is_none() && row.depth.ready + row.depth.blocked > 0)
         {
-            row.oldest = read.get(&row.id).and_then(|read| read.published_at);
+            row.oldest = head_times.get(&row.id).and_then(|time| time.published_at);
         }
     }
 
-    /// Waits until the queues are shown anew; false once the broker has ended. Cancel safe.
+    /// Waits for the next metrics snapshot. Returns `false` once the broker has stopped. Cancel safe.
     pub(super) async fn changed(&mut self) -> bool {
-        self.shown.changed().await.is_ok()
+        self.snapshot.changed().await.is_ok()
     }
 
-    /// Queues whose first message has to be read from disk, at most so many.
-    pub(super) fn unread(&mut self, most: usize) -> Vec<(QueueId, QueueName, Head)> {
-        let shown = Arc::clone(&self.shown.borrow_and_update());
-        let mut read = self.read();
-        let cold = || shown.iter().filter(|row| row.stats.oldest.is_none());
+    /// Returns up to `limit` queues whose oldest message must be read from disk.
+    pub(super) fn unread(&mut self, limit: usize) -> Vec<(QueueId, QueueName, Head)> {
+        let snapshot = Arc::clone(&self.snapshot.borrow_and_update());
+        let mut head_times = self.head_times();
+        let cold = || snapshot.iter().filter(|row| row.stats.oldest.is_none());
         let heads: HashMap<QueueId, Head> =
             cold().filter_map(|row| Some((row.stats.id, row.head?))).collect();
-        read.retain(|id, _| heads.contains_key(id));
-        let is_unread = |id: &QueueId, head: &Head| read.get(id).is_none_or(|read| read.head != *head);
+        head_times.retain(|id, _| heads.contains_key(id));
+        let is_unread = |id: &QueueId, head: &Head| head_times.get(id).is_none_or(|time| time.head != *head);
         let unread = cold().filter_map(|row| Some((row.stats.id, row.stats.name.clone(), row.head?)));
         let mut unread: Vec<_> = unread.filter(|(id, _, head)| is_unread(id, head)).collect();
-        unread.sort_by_key(|(id, ..)| read.get(id).map_or(0, |read| read.round));
-        unread.truncate(most);
+        unread.sort_by_key(|(id, ..)| head_times.get(id).map_or(0, |time| time.round));
+        unread.truncate(limit);
         unread
     }
 
-    /// The message at a head was published then, if it was still there.
-    pub(super) fn note(&self, (queue, head): (QueueId, Head), published_at: Option<Timestamp>, round: u64) {
-        self.read().insert(queue, HeadTime { head, published_at, round });
+    /// Caches the publish time of a head; `None` if the message no longer existed.
+    pub(super) fn set_head_time(
+        &self,
+        queue: QueueId,
+        head: Head,
+        published_at: Option<Timestamp>,
+        round: u64,
+    ) {
+        self.head_times().insert(queue, HeadTime { head, published_at, round });
     }
 
-    fn read(&self) -> MutexGuard<'_, HashMap<QueueId, HeadTime>> {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner)
+    fn head_times(&self) -> MutexGuard<'_, HashMap<QueueId, HeadTime>> {
+        self.head_times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn write<'a>(
     text: &mut String,
-    (metric, kind, help): (&str, &str, &str),
+    metric: &str,
+    kind: &str,
+    help: &str,
     values: impl Iterator<Item = (&'a QueueRow, f64)>,
 ) {
-    // A string takes everything.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(text, "# HELP bbq_queue_{metric} {help}\n# TYPE bbq_queue_{metric} {kind}");
     for (row, value) in values {
         let _ = writeln!(text, "bbq_queue_{metric}{{queue=\"{}\"}} {value}", row.stats.name);
     }
 }
 
-/// Shows the first queues as they are now.
-pub(super) fn show(core: &State, sender: &QueueMetricsSender) {
-    let engine = &core.replica.engine;
-    let rows = engine.queues_from("").take(core.settings.queues_in_metrics).map(|queue| QueueRow {
-        stats: core.stats_of(queue),
+/// Publishes a new metrics snapshot.
+pub(super) fn publish_metrics(state: &State, sender: &QueueMetricsSender) {
+    let engine = state.engine();
+    let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
+        stats: StatsRow::new(state, queue),
         takes_dead_letters: engine.is_dead_letter_queue(&queue.record().name),
-        used: used(queue),
+        used: limit_used_ratio(queue),
         head: head(queue),
     });
-    // Nobody may be looking.
     sender.send_replace(rows.collect());
 }
 
-/// Another node leads, and shows them.
-pub(super) fn clear(sender: &QueueMetricsSender) {
-    sender.send_replace(ShownMetrics::default());
+/// Clears the metrics after losing leadership, because the new leader reports them.
+pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
+    sender.send_replace(MetricsSnapshot::default());
 }
 
 fn head(queue: &Queue) -> Option<Head> {
     let blocked = queue.blocked_from(Sequence(0)).next().map(|(sequence, ..)| sequence);
-    let due = first_due(queue).map(|(sequence, _)| sequence);
+    let due = first_undelayed(queue).map(|(sequence, _)| sequence);
     let mut sub_queues = queue.record().sub_queues.non_empty().peekable();
     if sub_queues.peek().is_none() && blocked.is_none() && due.is_none() {
         return None;
     }
-    // Each only grows, so the sum changes when one does.
+    // Cursors only grow, so their sum changes whenever one of them does.
     Some(Head {
-        frontiers: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
+        cursor_sum: sub_queues.map(|(_, sub_queue)| sub_queue.cursor.0).fold(0, u64::wrapping_add),
         blocked,
         due,
     })
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a part of a limit is an estimate")]
-fn used(queue: &Queue) -> Option<f64> {
+#[expect(clippy::cast_precision_loss, reason = "the ratio need not be exact")]
+fn limit_used_ratio(queue: &Queue) -> Option<f64> {
     let (limits, depth) = (queue.settings().limits(), queue.depth());
     if limits.overflow == Overflow::DropOldest {
         return None;
     }
-    let parts = [(depth.messages(), limits.messages), (depth.bytes, limits.bytes)];
-    let parts = parts.into_iter().filter(|(_, limit)| *limit > 0);
-    parts.map(|(used, limit)| used as f64 / limit as f64).reduce(f64::max)
+    let limits = [(depth.messages(), limits.messages), (depth.bytes, limits.bytes)];
+    let limits = limits.into_iter().filter(|(_, limit)| *limit > 0);
+    limits.map(|(used, limit)| used as f64 / limit as f64).reduce(f64::max)
 }
 
 #[cfg(test)]
@@ -373,11 +441,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_watcher_is_served_although_other_work_came_first() {
-        let (mut copier, mut watch) = StatsCopier::new(Arc::default());
-        copier.due += SPACING;
+    async fn a_snapshot_request_survives_a_cancelled_wait() {
+        let (mut copier, mut watch) = StatsPublisher::new(Arc::default());
+        copier.due += SNAPSHOT_INTERVAL_MIN;
         assert!(watch.stats(Some(Timestamp(0))).now_or_never().is_none());
-        assert!(copier.due().now_or_never().is_none(), "it is too early");
-        tokio::time::timeout(2 * SPACING, copier.due()).await.expect("the watcher still waits");
+        assert!(copier.due().now_or_never().is_none(), "the step is not due yet");
+        tokio::time::timeout(2 * SNAPSHOT_INTERVAL_MIN, copier.due())
+            .await
+            .expect("the request is still pending");
     }
 }

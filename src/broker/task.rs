@@ -1,7 +1,9 @@
-//! The broker's task: wait for something, put all that has come into one entry, hand it to the journal, let go what
-//! has become durable.
+//! The broker task: the event loop that owns the channels, the clock and the Raft driver.
 //!
-//! It owns the channels and the clock. What follows from what comes is decided by the [`Coordinator`].
+//! Each step waits for input, lets the [`Coordinator`] fill one log entry, appends the entry, and sends the
+//! responses whose entries have been committed. The task makes no decisions about queues itself.
+//!
+//! Invariant: a response is sent only after every entry that it could have observed is committed.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -12,396 +14,409 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::batch::{Batch, CommitBarrier, Outbox, Stage};
-use super::clock::{Clock, Wall, wall_us};
+use super::batch::{Batch, BatchParts, CommitBarrier, Outbox, Stage};
+use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
 use super::error::{BrokerError, Stopped};
 use super::events::{BrokerEvent, Reads};
 use super::gauges::DiskWatch;
 use super::inbox::{Handle, HandleState, Inbox, InboxSender};
-use super::publish::Admission;
 use super::settings::BrokerSettings;
-use super::state::State;
-use super::stats::{QueueMetrics, QueueMetricsSender, StatsCopier};
+use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::{gauges, stats};
 use crate::raft::replica::{RecoveryError, Replica};
 use crate::raft::{DriverEvent, RaftDriver};
 
-/// A checkpoint that runs longer than this hangs: the largest take seconds, and minutes on a disk that is busy with other things.
+/// A checkpoint that takes longer is considered hung. Large ones take seconds, or minutes on a contended
+/// disk.
 const CHECKPOINT_MAX: Duration = Duration::from_secs(600);
-/// How long one step takes calls. What follows from them comes on top.
-const CALLS_TIME: Duration = Duration::from_millis(20);
+/// The most time that one step spends taking requests from the inbox.
+const INBOX_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The broker, to be run by one task.
+/// The broker of one leadership term. [`run`](Self::run) it on a task of its own.
 pub struct Broker {
-    core: State,
-    leader: Coordinator,
-    admission: Admission,
+    coordinator: Coordinator,
     disk: DiskWatch,
     queue_metrics: QueueMetricsSender,
-    stats: StatsCopier,
+    stats: StatsPublisher,
     reads: Reads,
     clock: Clock,
     driver: RaftDriver,
-    /// The election that it was made for.
+    /// The Raft term in which this broker was started.
     term: Option<u64>,
     inbox: Inbox,
     outbox: Outbox,
+    /// Why the broker stopped; read by the handles.
     stopped: Arc<OnceLock<BrokerError>>,
-    finishing: bool,
+    /// The broker was asked to stop, and is completing its pending work.
+    is_stopping: bool,
 }
 
-/// How the time of a broker ended.
+/// Why a broker's term ended.
 pub(super) enum BrokerEnd {
-    /// It was told to finish, and has.
+    /// It shut down as requested.
     Finished,
-    /// Others lead.
+    /// The node lost leadership, and continues as a follower.
     Deposed { replica: Box<Replica>, driver: Box<RaftDriver> },
 }
 
+/// What woke the task.
 enum Wake {
     DriverEvent(DriverEvent),
     BrokerEvent(Option<BrokerEvent>),
-    /// Something was published or asked.
+    /// A publish or a request arrived.
     Call,
     Checkpoint,
     Stats,
     Deadline,
-    /// There is more to do than one entry had room for.
+    /// Work is left over from the previous step.
     More,
 }
 
 impl Broker {
+    /// Creates a broker, and the handle to it, over a replica that has applied its whole log.
     pub(super) fn new(
-        (replica, driver): (Replica, RaftDriver),
+        replica: Replica,
+        driver: RaftDriver,
         clock: Clock,
-        inbox: Inbox,
-        (handle, queue_metrics, stats): (&Handle, QueueMetricsSender, StatsCopier),
         settings: BrokerSettings,
-    ) -> Self {
-        let mut core = State::new(replica, settings);
-        core.level = driver.feature_version();
-        Self {
-            leader: Coordinator::new(core.settings.unsent_bytes_max),
-            core,
-            admission: Admission::default(),
-            disk: DiskWatch::default(),
+    ) -> (Handle, Self) {
+        let sender = InboxSender::new(settings.inbox_calls, settings.inbox_bytes);
+        let (event_sender, events) = mpsc::unbounded_channel();
+        // The epoch in the high bits keeps lease owner ids unique across restarts and elections.
+        let first_lease_owner = u64::from(replica.engine.record().epoch.0 + 1) << 32;
+        let (metrics_sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
+        let stopped = Arc::new(OnceLock::new());
+        let (stats, watch) = StatsPublisher::new(Arc::clone(&stopped));
+        let handle = Handle::new(HandleState {
             queue_metrics,
+            watch,
+            inbox: Arc::clone(&sender),
+            events: event_sender.clone(),
+            next_lease_owner: AtomicU64::new(first_lease_owner),
+            stopped: Arc::clone(&stopped),
+            clock: clock.view().clone(),
+        });
+        let broker = Self {
+            coordinator: Coordinator::new(replica, settings, driver.feature_version()),
+            disk: DiskWatch::default(),
+            queue_metrics: metrics_sender,
             stats,
-            reads: Reads::new(handle.shared.notices.clone()),
+            reads: Reads::new(event_sender),
             clock,
             term: driver.leader_term(),
             driver,
-            inbox,
+            inbox: Inbox { calls: sender, events },
             outbox: Outbox::default(),
-            stopped: Arc::clone(&handle.shared.stopped),
-            finishing: false,
-        }
+            stopped,
+            is_stopping: false,
+        };
+        (handle, broker)
     }
 
-    /// Serves until it is told to stop, then takes a last checkpoint.
+    /// Serves requests until [`Handle::stop`] is called or every handle is dropped, then takes a last
+    /// checkpoint.
     ///
     /// # Errors
-    /// If the store failed. Whoever was waiting has been told; the process must end.
+    /// If the store failed. Waiting callers have received an error, and the process must exit.
     pub async fn run(self) -> Result<(), Stopped> {
         self.serve_term().await.map(drop)
     }
 
-    /// The same for a node of a cluster: it ends as well when others lead.
+    /// Like [`run`](Self::run), but also returns when the node loses leadership.
     pub(super) async fn serve_term(mut self) -> Result<BrokerEnd, Stopped> {
-        let ended = self.serve().await;
-        let why = match &ended {
+        let result = self.serve().await;
+        let error = match &result {
             Ok(()) if self.is_deposed() => BrokerError::LeaderChanged,
             Ok(()) => BrokerError::Draining,
             Err(_) => BrokerError::StoreFailed,
         };
-        // Set before the channels close, so that whoever sees them closed can say why.
-        let _ = self.stopped.set(why.clone());
-        self.core.consumers.end_all(&why);
-        let (is_deposed, hangs) = (self.is_deposed(), self.hangs());
-        let (replica, driver) = (self.core.replica, self.driver);
-        if ended.is_ok() && is_deposed {
+        // Set this before the channels close, so that callers who find them closed can report the reason.
+        let _ = self.stopped.set(error.clone());
+        let (is_deposed, is_checkpoint_hung) = (self.is_deposed(), self.is_checkpoint_hung());
+        let (replica, driver) = (self.coordinator.shut_down(&error), self.driver);
+        if result.is_ok() && is_deposed {
             gauges::clear();
-            stats::clear(&self.queue_metrics);
+            stats::clear_metrics(&self.queue_metrics);
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
         }
-        if hangs {
-            // Dropping the store would wait for what hangs. The journal has everything; the process ends without it.
+        if is_checkpoint_hung {
+            // Dropping the store would block on the hung checkpoint. The journal has every entry, so leak it.
             std::mem::forget(replica);
         }
-        ended.map(|()| BrokerEnd::Finished)
+        result.map(|()| BrokerEnd::Finished)
+    }
+
+    fn replica(&self) -> &Replica {
+        self.coordinator.state().replica()
     }
 
     fn is_deposed(&self) -> bool {
         self.driver.leader_term() != self.term
     }
 
-    fn hangs(&self) -> bool {
-        self.core.replica.store.checkpoint_running_for().is_some_and(|running| running > CHECKPOINT_MAX)
+    fn is_checkpoint_hung(&self) -> bool {
+        self.replica().store.checkpoint_running_for().is_some_and(|running| running > CHECKPOINT_MAX)
     }
 
     async fn serve(&mut self) -> Result<(), Stopped> {
         let mut first = Batch::new(self.clock.now());
-        self.leader.keep_clock(&mut self.core, &mut first, self.clock.view().offset());
-        self.leader.begin(&mut self.core, &mut first);
+        self.coordinator.sync_clock_offset(&mut first, self.clock.view().offset());
+        self.coordinator.start_epoch(&mut first);
         self.commit(first)?;
-        let every = Duration::from_millis(self.core.replica.store.options().checkpoint_interval_ms.max(1));
-        let mut checkpoints = tokio::time::interval(every);
+        let interval = Duration::from_millis(self.replica().store.options().checkpoint_interval_ms.max(1));
+        let mut checkpoints = tokio::time::interval(interval);
         checkpoints.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !self.finished() && !self.is_deposed() {
+        while !self.is_finished() && !self.is_deposed() {
             let wake = self.wait(&mut checkpoints).await;
             if let Wake::BrokerEvent(_) | Wake::Call = wake {
-                self.inbox.gather().await;
+                self.inbox.coalesce().await;
             } else if let Wake::More = wake {
-                // Or who was told something would not run until all is done.
+                // Let the tasks that just received responses run between two chunks of background work.
                 tokio::task::yield_now().await;
             }
-            let begun = Instant::now();
-            self.handle(wake)?;
-            gauges::step(begun.elapsed());
+            let started = Instant::now();
+            self.step(wake)?;
+            gauges::record_step(started.elapsed());
         }
         Ok(())
     }
 
-    /// Whether everything is in a checkpoint and nothing more is to come.
-    fn finished(&self) -> bool {
-        // Members go on without this one, and its journal has what no checkpoint has.
-        let is_saved = self.core.replica.is_checkpointed() || !self.driver.is_standalone();
-        self.finishing && self.leader.is_idle() && self.admission.is_idle() && is_saved
+    /// Whether a requested shutdown is complete.
+    fn is_finished(&self) -> bool {
+        // A cluster node cannot wait for its last entries to commit and be checkpointed; its journal keeps
+        // them.
+        let is_checkpointed = self.replica().is_checkpointed() || !self.driver.is_standalone();
+        self.is_stopping && self.coordinator.is_idle() && is_checkpointed
     }
 
-    /// Whether there is something to do that nothing else wakes it for.
-    fn has_more(&self) -> bool {
-        self.leader.has_long_work(&self.core)
-            || !self.finishing && (self.core.census.is_under_way() || self.leader.has_to_deliver(&self.core))
+    /// Whether work is pending that no event or timer would wake the task for.
+    fn has_pending_work(&self) -> bool {
+        self.coordinator.has_chunked_work() || !self.is_stopping && self.coordinator.has_background_work()
     }
 
-    fn busy(&self) -> bool {
-        let replica = &self.core.replica;
-        replica.in_flight() >= self.core.settings.entries_in_flight
+    /// Whether no entry can be appended now, because too many are in flight or Raft is not ready for one.
+    fn is_backpressured(&self) -> bool {
+        let replica = self.replica();
+        replica.in_flight() >= self.coordinator.state().settings().entries_in_flight
             || self.driver.next_log_id(replica).is_none()
     }
 
     async fn wait(&mut self, checkpoints: &mut Interval) -> Wake {
-        let ready = !self.busy();
-        let publishing = &self.leader.publishing;
-        let calls = ready && self.admission.has_calls(&self.inbox.entrance, &self.core, publishing);
+        let ready = !self.is_backpressured();
+        let calls = ready && self.coordinator.has_admissible_calls(&self.inbox.calls);
         let now = self.clock.now();
-        let deadline = self.leader.next_due(&self.core).filter(|_| !self.finishing);
+        let deadline = self.coordinator.next_deadline().filter(|_| !self.is_stopping);
         let pause = deadline.map_or(Duration::MAX, |at| at.since(now).into());
-        let more = ready && self.has_more();
+        let more = ready && self.has_pending_work();
         let (inbox, driver) = (&mut self.inbox, &mut self.driver);
         tokio::select! {
             biased;
-            heard = driver.next() => Wake::DriverEvent(heard),
+            event = driver.next() => Wake::DriverEvent(event),
             _ = checkpoints.tick() => Wake::Checkpoint,
             () = self.stats.due() => Wake::Stats,
-            notice = inbox.notices.recv(), if ready => Wake::BrokerEvent(notice),
+            event = inbox.events.recv(), if ready => Wake::BrokerEvent(event),
             () = std::future::ready(()), if calls => Wake::Call,
             () = std::future::ready(()), if more => Wake::More,
-            () = inbox.entrance.arrived(), if ready => Wake::Call,
+            () = inbox.calls.arrived(), if ready => Wake::Call,
             () = tokio::time::sleep(pause), if ready && deadline.is_some() => Wake::Deadline,
         }
     }
 
-    fn handle(&mut self, wake: Wake) -> Result<(), Stopped> {
+    /// Runs one step: handles the wake-up, then fills and appends one entry if possible.
+    fn step(&mut self, wake: Wake) -> Result<(), Stopped> {
         let mut batch = Batch::new(self.clock.now());
         self.driver.set_leader_time(batch.now);
         match wake {
-            Wake::DriverEvent(heard) => self.on_heard(heard)?,
-            Wake::BrokerEvent(Some(notice)) => {
-                self.finishing |= self.leader.on_notice(&mut self.core, &mut batch, notice)?;
+            Wake::DriverEvent(event) => self.on_driver_event(event)?,
+            Wake::BrokerEvent(Some(event)) => {
+                self.is_stopping |= self.coordinator.on_event(&mut batch, event)?;
             }
-            Wake::Checkpoint if self.hangs() => {
-                return Err(Stopped::Store("a checkpoint has not ended for 10 minutes: the disk hangs, or is far too slow; the next start reads the journal".into()));
+            Wake::Checkpoint if self.is_checkpoint_hung() => {
+                let reason = "a checkpoint has been running for 10 minutes, so the disk is hung or far \
+                              too slow; the next start replays the journal";
+                return Err(Stopped::Store(reason.into()));
             }
             Wake::Checkpoint => {
-                self.core.census.begin();
-                self.core.to_dispatch.time_passed();
-                stats::show(&self.core, &self.queue_metrics);
-                // First: a checkpoint has the state of the last entry, and nothing of the one that is being filled.
-                self.checkpoint();
-                if !self.busy() {
-                    self.leader.forget(&mut self.core, &mut batch);
+                self.coordinator.on_checkpoint_tick();
+                stats::publish_metrics(self.coordinator.state(), &self.queue_metrics);
+                // Start the checkpoint before applying anything: it must not include the entry being filled.
+                self.coordinator.begin_checkpoint();
+                if !self.is_backpressured() {
+                    self.coordinator.prune(&mut batch);
                 }
             }
-            Wake::Stats => self.stats.step(batch.now, &self.core),
+            Wake::Stats => self.stats.step(batch.now, self.coordinator.state()),
             Wake::Call | Wake::Deadline | Wake::More => {}
-            // The broker holds a sender of them itself.
-            Wake::BrokerEvent(None) => self.finishing = true,
+            // Cannot happen while `self.reads` holds a sender.
+            Wake::BrokerEvent(None) => self.is_stopping = true,
         }
         while let Some(event) = self.driver.try_store_event() {
-            self.on_event(Some(event))?;
+            self.on_store_event(Some(event))?;
         }
-        self.driver.advance(&mut self.core.replica)?;
+        self.driver.advance(self.coordinator.replica_mut())?;
         if self.is_deposed() {
             return Ok(());
         }
-        if !self.busy() {
+        if !self.is_backpressured() {
             self.fill(&mut batch)?;
         }
-        if self.leader.is_draining() {
+        if self.coordinator.is_draining() {
             self.stats.end_watches();
         }
         self.commit(batch)
     }
 
-    /// Puts everything that waits into the entry, then what follows from it.
+    /// Fills the entry in stages: timers, the inbox, chunked work, then dead letters and deliveries.
     fn fill(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
-        self.leader.keep_clock(&mut self.core, batch, self.clock.view().offset());
-        if !self.finishing {
-            self.leader.do_what_is_due(&mut self.core, batch, &|| {
-                is_awaited(&self.inbox, &self.outbox, &self.driver)
-            });
+        let should_yield = || has_waiters(&self.inbox, &self.outbox, &self.driver);
+        self.coordinator.sync_clock_offset(batch, self.clock.view().offset());
+        if !self.is_stopping {
+            self.coordinator.fire_timers(batch, &should_yield);
         }
-        if self.core.census.is_under_way() && self.core.census.count(&self.core.replica.engine) {
-            gauges::set(
-                self.core.census.total(),
-                (&self.core.replica.engine, &self.core.replica.store),
-                &self.core.consumers,
-                &self.core.settings,
-            );
+        if self.coordinator.update_totals() {
+            gauges::set_totals(self.coordinator.state());
         }
-        batch.begin(Stage::Calls);
-        // Calls that change nothing cost time, too.
-        let calls_end = Instant::now() + CALLS_TIME;
-        while batch.bytes() < self.core.settings.entry_bytes && batch.has_room() && Instant::now() < calls_end
+        batch.begin_stage(Stage::Calls);
+        // Read-only requests use none of the work budget, so limit the time as well.
+        let inbox_deadline = Instant::now() + INBOX_TIME_MAX;
+        while batch.bytes() < self.coordinator.state().settings().entry_bytes
+            && batch.has_budget()
+            && Instant::now() < inbox_deadline
         {
-            let notice = self.inbox.notices.try_recv();
-            let request = self.inbox.entrance.next_request();
-            let at = (&self.core, &self.leader.publishing);
-            let publish = self.admission.next(&self.inbox.entrance, at, batch);
-            if notice.is_err() && request.is_none() && publish.is_none() {
+            let event = self.inbox.events.try_recv();
+            let request = self.inbox.calls.next_request();
+            let publish = self.coordinator.next_publish(&self.inbox.calls, batch);
+            if event.is_err() && request.is_none() && publish.is_none() {
                 break;
             }
-            if let Ok(notice) = notice {
-                self.finishing |= self.leader.on_notice(&mut self.core, batch, notice)?;
+            if let Ok(event) = event {
+                self.is_stopping |= self.coordinator.on_event(batch, event)?;
             }
             if let Some((caller, request)) = request {
-                self.leader.on_request(&mut self.core, batch, &caller, request);
+                self.coordinator.on_request(batch, &caller, request);
             }
             if let Some((caller, publish)) = publish {
-                let before = self.core.replica.store.memtable_bytes();
-                self.leader.on_publish(&mut self.core, batch, publish);
-                self.admission
-                    .unsaved
-                    .add(&caller, self.core.replica.store.memtable_bytes().saturating_sub(before));
+                self.coordinator.on_publish(batch, &caller, publish);
             }
         }
-        // After the calls, or these would wait until all of it is done.
-        self.leader.go_on(&mut self.core, batch, &|| is_awaited(&self.inbox, &self.outbox, &self.driver));
-        // Messages that go from queue to queue would keep the server from ending. The next start goes on with them.
-        if !self.finishing {
-            self.leader.deliver(&mut self.core, batch);
+        // Chunked work comes after the inbox, so that requests do not wait for it to finish.
+        self.coordinator.run_chunked_work(batch, &|| has_waiters(&self.inbox, &self.outbox, &self.driver));
+        // Dead-lettering and delivery could keep a shutdown from completing. The next start resumes them.
+        if !self.is_stopping {
+            self.coordinator.deliver(batch);
         }
         Ok(())
     }
 
-    fn commit(&mut self, mut batch: Batch) -> Result<(), Stopped> {
-        debug_assert!(batch.is_bounded(), "one step does too much");
+    /// Appends the batch's entry, if it has commands, and moves its responses to the outbox.
+    fn commit(&mut self, batch: Batch) -> Result<(), Stopped> {
+        debug_assert!(batch.is_bounded(), "a step exceeded its work budget");
         debug_assert!(
-            self.core.shares.is_consistent_with(&self.core.replica.engine),
-            "callers have more than there is"
+            self.coordinator.state().is_usage_consistent(),
+            "callers' usage exceeds the engine's totals"
         );
-        self.reads.start(&mut batch, &self.core.replica.store);
         let changed = !batch.is_empty();
-        let (entry, mut outgoing, mut early) = batch.into_parts();
+        let BatchParts { entry, mut after_commit, mut after_write, reads, events } = batch.into_parts();
+        self.reads.start(reads, events, &self.replica().store);
         if !self.driver.is_standalone() {
-            // That it is written on one node is nothing that lasts.
-            outgoing.append(&mut early);
+            // In a cluster, a local write guarantees nothing: a new leader may not have the entry.
+            after_commit.append(&mut after_write);
         }
         if changed {
-            let awaited = if early.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
-            let replica = &mut self.core.replica;
-            let place = self.driver.next_log_id(replica);
-            let id = place.ok_or_else(|| Stopped::Store("an entry was filled that has no place".into()))?;
-            self.driver.append(replica, id, entry, awaited)?;
+            let notify_on = if after_write.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
+            let replica = self.coordinator.replica_mut();
+            let next_id = self.driver.next_log_id(replica);
+            let id = next_id
+                .ok_or_else(|| Stopped::Store("cannot append a log entry: Raft is not ready".into()))?;
+            self.driver.append(replica, id, entry, notify_on)?;
         }
-        // A reply without an entry may be stale if another node leads by now. An entry needs no check: it would not be committed.
-        let question = if changed || outgoing.is_empty() { 0 } else { self.driver.read_index() };
-        if question > 0 {
-            // Or it would be sent with the next tick.
-            self.driver.advance(&mut self.core.replica)?;
+        // A response without an entry is stale if this node has been deposed, so confirm leadership with
+        // ReadIndex. An entry needs no such check, because a deposed leader cannot commit it.
+        let read_id = if changed || after_commit.is_empty() { 0 } else { self.driver.read_index() };
+        if read_id > 0 {
+            // Send the ReadIndex messages now rather than at the next tick.
+            self.driver.advance(self.coordinator.replica_mut())?;
         }
-        self.outbox.add(CommitBarrier { entry: self.core.replica.last().index, question }, outgoing, early);
-        self.let_go();
-        self.core.replica.store.check_disk_if_due();
-        if self.core.replica.store.checkpoint_due() || self.finishing {
-            self.checkpoint();
+        self.outbox.add(
+            CommitBarrier { entry: self.replica().last().index, read_id },
+            after_commit,
+            after_write,
+        );
+        self.release_committed();
+        self.coordinator.replica_mut().store.check_disk_if_due();
+        if self.replica().store.checkpoint_due() || self.is_stopping {
+            self.coordinator.begin_checkpoint();
         }
         Ok(())
     }
 
-    fn checkpoint(&mut self) {
-        if self.core.replica.begin_checkpoint() {
-            self.admission.unsaved.begin_checkpoint();
-        }
-    }
-
-    fn on_heard(&mut self, heard: DriverEvent) -> Result<(), Stopped> {
-        match heard {
-            DriverEvent::Store(event) => return self.on_event(event),
-            DriverEvent::Message(letter) => self.driver.on_message(letter),
+    fn on_driver_event(&mut self, event: DriverEvent) -> Result<(), Stopped> {
+        match event {
+            DriverEvent::Store(event) => return self.on_store_event(event),
+            DriverEvent::Message(message) => self.driver.on_message(message),
             DriverEvent::Tick => {
-                self.driver.on_tick(&self.core.replica.store);
-                self.core.others = self.driver.peer_disk_space();
-                self.core.level = self.driver.feature_version();
+                self.driver.on_tick(self.coordinator.state().store());
+                self.coordinator
+                    .set_cluster_state(self.driver.peer_disk_space(), self.driver.feature_version());
                 if !self.outbox.is_empty() {
-                    // The last question may have been lost.
+                    // The previous ReadIndex request may have been lost.
                     self.driver.read_index();
                 }
             }
-            DriverEvent::Command(order) => {
-                let was_alone = self.driver.is_standalone();
-                self.driver.on_command(&mut self.core.replica, order);
-                if was_alone && !self.driver.is_standalone() {
-                    self.driver.advance(&mut self.core.replica)?;
+            DriverEvent::Command(command) => {
+                let was_standalone = self.driver.is_standalone();
+                self.driver.on_command(self.coordinator.replica_mut(), command);
+                if was_standalone && !self.driver.is_standalone() {
+                    self.driver.advance(self.coordinator.replica_mut())?;
                     self.term = self.driver.leader_term();
                 }
-                self.finishing |= self.driver.is_stopping();
+                self.is_stopping |= self.driver.is_stopping();
             }
         }
         Ok(())
     }
 
-    fn on_event(&mut self, event: Option<StoreEvent>) -> Result<(), Stopped> {
+    fn on_store_event(&mut self, event: Option<StoreEvent>) -> Result<(), Stopped> {
         let Some(event) = event else {
             return Err(Stopped::Store("the journal's thread ended unexpectedly".into()));
         };
-        gauges::note(&event);
-        self.core.replica.handle(&event).map_err(|error| Stopped::Store(error.to_string().into()))?;
+        gauges::record_store_event(&event);
+        self.coordinator
+            .replica_mut()
+            .handle(&event)
+            .map_err(|error| Stopped::Store(error.to_string().into()))?;
         if let StoreEvent::Checkpointed { .. } = event {
-            self.admission.unsaved.end_checkpoint();
-            self.core.to_dispatch.checkpoint_ended();
+            self.coordinator.on_checkpoint_done();
         }
-        self.disk.note(&self.core.replica.store, self.core.others);
+        let state = self.coordinator.state();
+        self.disk.report(state.store(), state.peer_disk_space());
         if let StoreEvent::Failed { error: what } = event {
             return Err(Stopped::Store(what.into()));
         }
-        self.let_go();
+        self.release_committed();
         Ok(())
     }
 
-    /// Lets go what waited for entries that have become durable, or written.
-    fn let_go(&mut self) {
-        let replica = &self.core.replica;
+    /// Sends the responses and deliveries whose entries are now committed or, for BUFFERED queues, written.
+    fn release_committed(&mut self) {
+        let replica = self.coordinator.state().replica();
         let Replica { journal, store, .. } = replica;
-        let mark = CommitBarrier {
-            entry: self.driver.commit_index(replica),
-            question: self.driver.confirmed_read(),
-        };
-        for outgoing in self.outbox.take(mark, journal.written_index()) {
-            outgoing.leave(|| store.reader());
+        let reached =
+            CommitBarrier { entry: self.driver.commit_index(replica), read_id: self.driver.confirmed_read() };
+        for outgoing in self.outbox.take(reached, journal.written_index()) {
+            outgoing.send(|| store.reader());
         }
     }
 }
 
-/// Whether somebody waits for a step to end: with a call, or for an entry that has become durable.
-fn is_awaited(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
+/// Whether a caller is waiting for this step to end: one with a call in the inbox, or one whose entry may
+/// have just been committed.
+fn has_waiters(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
     inbox.len() > 0 || !outbox.is_empty() && driver.has_store_events()
 }
 
-/// Replays what the checkpoint lacks and gives the broker, to be run, and the way to it.
+/// Recovers a standalone node's state, and returns its broker and the handle to it.
 ///
 /// # Errors
 /// If the journal is damaged.
@@ -409,18 +424,18 @@ pub fn start(opened: Opened, settings: BrokerSettings) -> Result<(Handle, Broker
     start_with_clock(Box::new(wall_us), opened, settings)
 }
 
-/// The same by another wall clock. The monotonic clock and the timers are tokio's.
+/// Like [`start`], with a custom wall clock. The monotonic clock and the timers are always tokio's.
 pub fn start_with_clock(
-    wall: Wall,
+    wall: WallClock,
     opened: Opened,
     settings: BrokerSettings,
 ) -> Result<(Handle, Broker), RecoveryError> {
     let (replica, events) = recover(opened, &settings)?;
     let clock = Clock::starting_after(replica.engine.record(), wall);
-    Ok(open_office(replica, RaftDriver::standalone(events), clock, settings))
+    Ok(Broker::new(replica, RaftDriver::standalone(events), clock, settings))
 }
 
-/// Replays what the checkpoint lacks.
+/// Rebuilds the replica by replaying the journal over the last checkpoint.
 pub(super) fn recover(
     opened: Opened,
     settings: &BrokerSettings,
@@ -436,49 +451,22 @@ pub(super) fn recover(
             bytes = torn.bytes,
             last = torn.last_index,
             kept = %torn.saved_to.display(),
-            "the journal had more behind its last whole entry, which was cut off and kept: after a power cut or a kill that is \
-             nothing that was confirmed; otherwise the disk changed it, and a backup may have more"
+            "truncated an incomplete tail of the journal and saved a copy; after a crash or power loss it \
+             holds nothing that was confirmed, but otherwise the disk is corrupt and a backup may have more"
         );
     }
     if let Some(compacted) = store.compacted() {
-        gauges::compacted(compacted);
+        gauges::record_compaction(compacted);
     }
     tracing::info!(queues = engine.queue_count(), replayed, "state recovered");
     Ok((replica, events))
 }
 
-/// A broker over a state that is up to date, and the way to it.
-pub(super) fn open_office(
-    replica: Replica,
-    driver: RaftDriver,
-    clock: Clock,
-    settings: BrokerSettings,
-) -> (Handle, Broker) {
-    let entrance = InboxSender::new(settings.inbox_calls, settings.inbox_bytes);
-    let (notices, notice_inbox) = mpsc::unbounded_channel();
-    // Holders of different epochs must not be mistaken for one another; 2^32 calls an epoch are far off.
-    let first_holder = u64::from(replica.engine.record().epoch.0 + 1) << 32;
-    let (sender, queue_metrics) = QueueMetrics::channel(clock.view().clone());
-    let stopped = Arc::new(OnceLock::new());
-    let (stats, watch) = StatsCopier::new(Arc::clone(&stopped));
-    let handle = Handle::new(HandleState {
-        queue_metrics,
-        entrance: Arc::clone(&entrance),
-        notices,
-        holders: AtomicU64::new(first_holder),
-        stopped,
-        watch,
-        clock: clock.view().clone(),
-    });
-    let inbox = Inbox { entrance, notices: notice_inbox };
-    let broker = Broker::new((replica, driver), clock, inbox, (&handle, sender, stats), settings);
-    (handle, broker)
-}
-
-/// Messages read each time the queues are shown. If there are more to read, the others keep an older answer until it is their turn.
+/// The most messages read per metrics snapshot. Other queues keep their cached time until their turn.
 const READS_MAX: usize = 200;
 
-/// Reads when they were published, until the broker ends.
+/// Reads the publish time of each queue's oldest message from disk, for the age metric, until the broker
+/// stops.
 pub async fn read_ages(broker: Handle) {
     let mut metrics = broker.queue_metrics();
     let mut round = 1;
@@ -486,11 +474,11 @@ pub async fn read_ages(broker: Handle) {
         for (id, name, head) in metrics.unread(READS_MAX) {
             match broker.oldest(name).await {
                 Ok(oldest) => {
-                    metrics.note((id, head), oldest, round);
+                    metrics.set_head_time(id, head, oldest, round);
                 }
                 Err(BrokerError::NoQueue(_)) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "the age of a message can't be read");
+                    tracing::debug!(%error, "cannot read a queue's oldest message for the age metric");
                     break;
                 }
             }

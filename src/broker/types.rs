@@ -1,4 +1,6 @@
-//! Requests to the broker, and its replies.
+//! The argument and result types of [`Handle`](super::Handle)'s methods.
+//!
+//! The service layer converts protobuf messages to and from these types, and validates them on the way in.
 
 use std::sync::Arc;
 
@@ -14,64 +16,63 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error::BrokerError;
 use crate::limits::{CallerName, Permit};
 
-/// A reply's way back to who asked.
+/// The channel on which a request's response is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
 
-/// How a consumer settles the messages that its receipts name.
+/// What a consumer does with its leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settlement {
-    /// It is done.
+    /// The messages were processed and are removed.
     Ack,
-    /// It could not be handled.
+    /// Processing failed.
     Nack {
-        /// When to try again, if ever.
+        /// Whether and when to redeliver the messages.
         retry: Retry,
-        /// Why, for the dead-letter queue; may be empty.
+        /// Recorded if the message is dead-lettered; may be empty.
         reason: Arc<str>,
     },
-    /// It is still being worked on: so long from now, or as long as the queue says.
+    /// Extends the leases to this long from now; `None` uses the queue's lease duration.
     Extend(Option<Duration>),
 }
 
-/// A receipt that settled nothing: its place in the call, and why.
+/// A receipt that had no effect: its index in the request, and the reason.
 pub type FailedReceipt = (usize, ReceiptFailure);
 
-/// How a consumer wants its messages.
+/// The options of a Subscribe stream or a Receive call.
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
-    /// The most it holds. Without any it gets nothing new.
+    /// The most messages and bytes that the consumer holds at once. With zero, it gets no new messages.
     pub credit: Credit,
-    /// How long a lease lasts; as the queue says if none.
+    /// `None` uses the queue's lease duration.
     pub lease_duration: Option<Duration>,
     pub consumer: Arc<Consumer>,
-    /// How many messages it works on at once; 0 if it does not say.
+    /// How many messages the consumer processes concurrently; 0 if undeclared.
     pub concurrency: u32,
     /// The receipts that the consumer still holds from an earlier stream of its session.
     pub receipts: Vec<Result<Receipt, ReceiptFailure>>,
 }
 
-/// A queue as it stands.
+/// A snapshot of a queue's settings and depth.
 #[derive(Clone, Debug)]
 pub struct QueueView {
     pub record: QueueRecord,
     pub depth: Depth,
-    /// Subscribe streams and waiting Receive calls.
+    /// The number of Subscribe streams and pending Receive calls.
     pub consumers: u64,
 }
 
-/// A message as it lies in its queue.
+/// A message returned by a peek.
 #[derive(Clone, Debug)]
 pub struct PeekedMessage {
-    /// The lane that it was published into.
+    /// The sub-queue that stores the message.
     pub sub_queue: SubQueue,
     pub message: StoredMessage,
-    /// Where it stands.
     pub state: MessageState,
-    /// Its delivery state, if it was ever leased.
+    /// The delivery state, if the message is tracked.
     pub delivery_state: Option<DeliveryState>,
 }
 
-/// A lease that stands.
+/// An active lease.
 #[derive(Clone, Debug)]
 pub struct LeaseView {
     pub sequence: Sequence,
@@ -79,185 +80,184 @@ pub struct LeaseView {
     pub lease: Lease,
 }
 
-/// A part of a listing.
+/// One page of a listing.
 #[derive(Clone, Debug)]
 pub struct Page<T, K> {
     pub items: Vec<T>,
-    /// Where the next one begins, if there is one.
+    /// The key at which the next page starts; `None` on the last page.
     pub next: Option<K>,
 }
 
-/// Where a message stands in its life.
+/// The delivery state of a message, as shown to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageState {
-    /// The next consumer gets it.
+    /// Available for delivery.
     Ready,
-    /// It waits for its time.
+    /// Waiting for a publish delay or a retry delay to end.
     Delayed,
-    /// A consumer holds it.
+    /// Leased to a consumer.
     Leased,
-    /// It waits behind another message of its key.
+    /// Waiting behind another message with the same ordering key.
     Blocked,
-    /// It waits for the dead-letter queue.
+    /// Waiting to be moved to the dead-letter queue.
     Dead,
 }
 
-/// A range of a listing that is wanted.
+/// Selects one page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Window<K> {
-    /// The first that is wanted.
+pub struct PageRequest<K> {
+    /// The first key to include.
     pub from: K,
-    /// The most that are wanted.
+    /// The most items to return.
     pub count: usize,
 }
 
-/// Some settings and their new values.
+/// A partial update of a queue's settings.
 #[derive(Clone, Debug)]
 pub struct Patch {
     pub fields: Vec<SettingsField>,
-    /// The new values; the others count for nothing.
+    /// The new values. Settings that are not listed in `fields` are ignored.
     pub settings: QueueSettings,
 }
 
-/// A message that is to go to another queue.
+/// A message to redrive to another queue.
 #[derive(Clone, Debug)]
-pub struct Relocation {
+pub struct MessageMove {
     pub sequence: Sequence,
-    /// Its size in bytes.
+    /// The stored size in bytes.
     pub size: u32,
-    /// The lane that it was published into.
+    /// The sub-queue that stores the message.
     pub sub_queue: SubQueue,
-    /// Where to, and what is stored there.
+    /// The target queue, and the content to store there.
     pub to: (QueueName, Content),
 }
 
-/// A message that somebody found and wants to be gone.
+/// A message selected for deletion, as found by an earlier peek.
 #[derive(Clone, Copy, Debug)]
-pub struct Chosen {
+pub struct SelectedMessage {
     pub sequence: Sequence,
-    /// Its size in bytes.
+    /// The stored size in bytes.
     pub size: u32,
-    /// The lane that it was published into.
+    /// The sub-queue that stores the message.
     pub sub_queue: SubQueue,
 }
 
-/// The result of moving messages.
+/// The result of a redrive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveResult {
-    /// How many did.
+    /// The number of messages moved.
     pub messages: u64,
-    /// Why the others didn't, if a queue had no room for the next one.
+    /// Set if the redrive stopped early because a target queue was full.
     pub full: Option<BrokerError>,
 }
 
-/// Whether a change is made, or only checked.
+/// Whether a change is applied or only validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunMode {
-    /// It is made.
     Real,
-    /// It is only checked: the answer is what the real run would give now.
+    /// Changes nothing, and returns what a real run would return now.
     Dry,
 }
 
-/// A topic as it stands.
+/// A snapshot of a topic.
 #[derive(Clone, Debug)]
 pub struct TopicView {
     pub name: TopicName,
     pub created_at: Timestamp,
-    /// Its bindings, oldest first.
+    /// Oldest first.
     pub bindings: Vec<NamedBinding>,
 }
 
-/// A binding with its queue's name.
+/// A binding that refers to its queue by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedBinding {
     pub queue: QueueName,
-    /// The routing key must match this.
+    /// The pattern that a message's routing key must match.
     pub pattern: RoutingPattern,
-    /// Attributes that must be equal.
+    /// Attributes that a message must have, with equal values.
     pub attributes: Attributes,
 }
 
-/// Receipts of a queue, as they were read.
+/// A queue and receipts for it. A receipt that could not be parsed is an `Err`.
 pub type Receipts = (QueueName, Vec<Result<Receipt, ReceiptFailure>>);
 
-/// Acks and publishes that happen together, or not at all.
+/// Acks and publishes that are applied atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
-    /// Identifies the call, so that repeating it is safe.
+    /// The idempotency key, which makes retries safe.
     pub id: Option<IdempotencyKey>,
     pub acks: Vec<Receipts>,
     pub parts: SmallList<Part>,
 }
 
-/// Messages that go to one place.
+/// The messages of a submission that share one target.
 #[derive(Clone, Debug)]
 pub struct Part {
     pub target: Target,
     pub messages: Vec<Content>,
-    /// The attributes of each, which a topic looks at; none for a queue.
+    /// Each message's attributes, for matching topic bindings. Empty if the target is a queue.
     pub attributes: Vec<Attributes>,
 }
 
-/// Where messages go.
+/// Where messages are published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// To a queue.
     Queue(QueueName),
-    /// To those that a topic chooses.
+    /// Every queue with a matching binding on the topic.
     Topic(TopicName, RoutingKey),
 }
 
+/// The result of publishing one [`Part`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartResult {
-    /// How the queue numbered it.
+    /// The sequence numbers that the queue assigned.
     Queue(Published),
-    /// Where each message went.
+    /// One result per message.
     Topic(Vec<TopicResult>),
 }
 
-/// Where a message went.
+/// The result of publishing one message to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicResult {
-    /// The queues that took it, or had it already.
+    /// The queues that stored the message or recognized it as a duplicate.
     pub routed: Vec<Routed>,
-    /// Whether there are some, and all of them had it.
+    /// Whether at least one queue matched, and the message was a duplicate in all of them.
     pub duplicate: bool,
 }
 
-/// A queue that took a message.
+/// One copy of a message that was published to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routed {
     pub queue: QueueName,
-    /// The message's number there.
+    /// The copy's sequence number in `queue`.
     pub sequence: Sequence,
 }
 
-/// A submission on its way. All of its messages lie together.
+/// A [`Submission`] in the inbox, with the messages of all parts in one vector.
 pub(crate) struct PublishCall {
     pub(crate) id: Option<IdempotencyKey>,
     pub(crate) acks: Vec<Receipts>,
-    pub(crate) addresses: SmallList<Address>,
+    pub(crate) targets: SmallList<TargetRange>,
     pub(crate) messages: Vec<Content>,
     pub(crate) reply: Reply<SmallList<PartResult>>,
-    pub(crate) room: Permit<CallerName>,
+    pub(crate) permit: Permit<CallerName>,
 }
 
-/// Where some of its messages go.
-pub(crate) struct Address {
+/// The target of a contiguous range of [`PublishCall::messages`].
+pub(crate) struct TargetRange {
     pub(crate) target: Target,
-    /// The first and how many.
+    /// The index of the first message.
     pub(crate) from: u32,
     pub(crate) count: u32,
     pub(crate) attributes: Vec<Attributes>,
 }
 
 impl PublishCall {
-    /// The queue or topic that it goes to, if it is one alone.
+    /// A hash of the call's target, for fair queuing; 0 unless it has exactly one.
     pub(crate) fn destination(&self) -> u64 {
-        match &self.addresses[..] {
-            [Address { target: Target::Queue(queue), .. }] => xxh3_64(queue.as_str().as_bytes()),
-            [Address { target: Target::Topic(topic, _), .. }] => xxh3_64(topic.as_str().as_bytes()),
+        match &self.targets[..] {
+            [TargetRange { target: Target::Queue(queue), .. }] => xxh3_64(queue.as_str().as_bytes()),
+            [TargetRange { target: Target::Topic(topic, _), .. }] => xxh3_64(topic.as_str().as_bytes()),
             _ => 0,
         }
     }

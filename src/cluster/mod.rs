@@ -225,7 +225,7 @@ impl Cluster {
             let mut running = std::pin::pin!(node.run());
             let fetched = tokio::select! {
                 exit = &mut running => {
-                    if let Err(Stopped::Forgot(_)) = &exit
+                    if let Err(Stopped::LostEntries(_)) = &exit
                         && let Err(error) = Membership::mark_lost_entries(&self.data_dir())
                     {
                         tracing::error!(

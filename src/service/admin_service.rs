@@ -16,7 +16,7 @@ use super::status::InvalidField;
 use super::tokens::{blocking, grant_to_proto};
 use super::validate::{PAGE_DEFAULT, PAGE_MAX};
 use super::{Services, proto, queue_settings, topics, validate, wire};
-use crate::broker::{BrokerError, Patch, RunMode, Window};
+use crate::broker::{BrokerError, PageRequest, Patch, RunMode};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE: u32 = 10;
@@ -40,7 +40,7 @@ impl Services {
         for range in caller.visible(&request.prefix) {
             let mut from = Some(first.clone());
             while let Some(next) = from {
-                let window = Window { from: next, count: LIST_STEP };
+                let window = PageRequest { from: next, count: LIST_STEP };
                 let page = self.broker.list(window, range.prefix().to_owned()).await?;
                 for view in page.items.iter().filter(|view| range.contains(view.record.name.as_str())) {
                     if queues.len() == count {

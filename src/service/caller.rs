@@ -189,7 +189,7 @@ impl Caller {
             | BrokerError::NoPriorities(queue)
             | BrokerError::NoDelays(queue)
             | BrokerError::NoKeys(queue)
-            | BrokerError::LateDelay { queue, .. }
+            | BrokerError::DelayTooLong { queue, .. }
                 if hidden(queue) =>
             {
                 error.to_string().replace(&format!("queue {queue}"), "a queue that you may not see")

@@ -6,7 +6,7 @@ use bbq_types::{Duration, Lease, LeaseOwner, QueueName, Sequence, Timestamp};
 use tonic::Status;
 
 use super::{Services, proto};
-use crate::broker::{Asked, ClockView, Obstacle};
+use crate::broker::{BlockedReason, ClockView, ExplainTarget};
 
 struct Explanation {
     reason: proto::BlockedReason,
@@ -26,7 +26,11 @@ impl Services {
             self.find(&queue, vec![sequence], |peeked| found = Some(peeked)).await?;
             let Some(found) = found else { return Ok(self.explain_missing(&queue, sequence).await?.into()) };
             let key = found.message.content.envelope().and_then(|envelope| envelope.key);
-            query = Some(Asked { sequence: Sequence(sequence), priority: found.sub_queue.priority(), key });
+            query = Some(ExplainTarget {
+                sequence: Sequence(sequence),
+                priority: found.sub_queue.priority(),
+                key,
+            });
         }
         let reason = self.broker.explain(queue.clone(), query).await?;
         let subject =
@@ -61,17 +65,17 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    fn explain(&self, reason: &Obstacle) -> Explanation {
+    fn explain(&self, reason: &BlockedReason) -> Explanation {
         let Self { queue, message, .. } = self;
         let subject_text =
             message.map_or("The next message".to_owned(), |sequence| format!("Message {sequence}"));
         let (reason, explanation, advice) = match reason {
-            Obstacle::Nothing { before: 0 } => (
+            BlockedReason::NotBlocked { before: 0 } => (
                 proto::BlockedReason::Unspecified,
                 format!("{subject_text} is delivered next."),
                 String::new(),
             ),
-            Obstacle::Nothing { before } => {
+            BlockedReason::NotBlocked { before } => {
                 let text = format!("{subject_text} is in line behind up to {before} messages.");
                 (
                     proto::BlockedReason::Unspecified,
@@ -79,15 +83,15 @@ impl Subject<'_> {
                     "Add consumers to drain the queue faster.".to_owned(),
                 )
             }
-            Obstacle::Empty => {
+            BlockedReason::Empty => {
                 (proto::BlockedReason::Empty, format!("Queue {queue} is empty."), String::new())
             }
-            Obstacle::Paused => (
+            BlockedReason::Paused => (
                 proto::BlockedReason::Paused,
                 format!("Queue {queue} is paused."),
                 format!("Resume it: `bbq queue resume {queue}`."),
             ),
-            Obstacle::NoConsumer { has_dead_letters } => (
+            BlockedReason::NoConsumer { has_dead_letters } => (
                 proto::BlockedReason::NoConsumer,
                 format!("Queue {queue} has no consumers."),
                 if *has_dead_letters {
@@ -96,7 +100,7 @@ impl Subject<'_> {
                     "Start a worker.".to_owned()
                 },
             ),
-            Obstacle::Busy { consumers, leased } => (
+            BlockedReason::Busy { consumers, leased } => (
                 proto::BlockedReason::Busy,
                 format!(
                     "{} of queue {queue} {} reached the in-flight limit, with {leased} leased in total.",
@@ -105,7 +109,7 @@ impl Subject<'_> {
                 ),
                 format!("Start more workers, or see what they are processing: `bbq leases {queue}`."),
             ),
-            Obstacle::ActiveBusy { waiting, leased } => (
+            BlockedReason::ActiveBusy { waiting, leased } => (
                 proto::BlockedReason::Busy,
                 format!(
                     "Queue {queue} has single_active_consumer set, and the active consumer has reached its \
@@ -114,7 +118,7 @@ impl Subject<'_> {
                 ),
                 format!("See what it is processing: `bbq leases {queue}`. More workers don't help."),
             ),
-            Obstacle::NoneReady(depth) => {
+            BlockedReason::NoneReady(depth) => {
                 let counts = [
                     (depth.leased, "leased"),
                     (depth.delayed, "delayed"),
@@ -135,7 +139,7 @@ impl Subject<'_> {
                     advice,
                 )
             }
-            Obstacle::Leased { lease, attempt } => (
+            BlockedReason::Leased { lease, attempt } => (
                 proto::BlockedReason::Leased,
                 format!(
                     "{subject_text} is leased to {}, as attempt {attempt}. {}",
@@ -152,7 +156,7 @@ impl Subject<'_> {
                 }
                 .to_owned(),
             ),
-            Obstacle::Delayed { until, attempts } => (
+            BlockedReason::Delayed { until, attempts } => (
                 proto::BlockedReason::Delayed,
                 match attempts {
                     0 => format!(
@@ -178,7 +182,7 @@ impl Subject<'_> {
                     )
                 }),
             ),
-            Obstacle::Order { first, why } => {
+            BlockedReason::Order { first, why } => {
                 let first = Self { message: Some(*first), ..*self }.explain(why);
                 let text = format!(
                     "{subject_text} is blocked because queue {queue} is ordered. {}",
@@ -186,7 +190,7 @@ impl Subject<'_> {
                 );
                 (proto::BlockedReason::Order, text, first.advice)
             }
-            Obstacle::Dead { reason, to } => {
+            BlockedReason::Dead { reason, to } => {
                 let (state, advice) = match to {
                     Some((dead, false)) => (
                         format!("and waits for its dead-letter queue {dead}, which does not exist"),
@@ -199,7 +203,7 @@ impl Subject<'_> {
                 };
                 (proto::BlockedReason::Dead, format!("{subject_text} is dead ({reason}) {state}."), advice)
             }
-            Obstacle::NoRoom => (
+            BlockedReason::TrackingLimit => (
                 proto::BlockedReason::Limit,
                 format!(
                     "{subject_text} is blocked because the server has reached its limit of leased, delayed \
@@ -207,7 +211,7 @@ impl Subject<'_> {
                 ),
                 "Have consumers settle their messages, or raise the limit.".to_owned(),
             ),
-            Obstacle::Behind => (
+            BlockedReason::StoreBehind => (
                 proto::BlockedReason::Limit,
                 format!("{subject_text} is blocked because the server's disk cannot keep up."),
                 "Check the disk: the metric `bbq_commit_seconds` shows the write latency.".to_owned(),

@@ -79,7 +79,7 @@ impl Services {
     /// Returns the caller, and a copy of `self` whose broker requests count against the caller's fair share.
     fn for_caller<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
         let caller = Caller::from_request(request)?;
-        let broker = self.broker.by(caller.principal.name());
+        let broker = self.broker.for_caller(caller.principal.name());
         Ok((Self { broker, ..self.clone() }, caller))
     }
 

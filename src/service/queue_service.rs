@@ -33,8 +33,8 @@ use super::response::{Heartbeats, SharedLeaseGuard};
 use super::status::InvalidField;
 use super::{RequestLimits, Services, proto, status, validate, wire};
 use crate::broker::{
-    ANSWER_BYTES, ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, FailedReceipt, Part,
-    PartResult, Settlement, Submission, Subscription, SubscriptionEvent, Target, TopicResult,
+    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, FailedReceipt, Part, PartResult,
+    RESPONSE_BYTES_MAX, Settlement, Submission, Subscription, SubscriptionEvent, Target, TopicResult,
 };
 
 #[tonic::async_trait]
@@ -281,7 +281,7 @@ pub struct Deliveries {
 impl Drop for Deliveries {
     fn drop(&mut self) {
         if self.forwarder_disconnected.load(Ordering::Relaxed) || self.principal.has_expired() {
-            self.subscription.end_for_now();
+            self.subscription.detach();
         }
     }
 }
@@ -355,7 +355,7 @@ impl Services {
             return Err(InvalidField::new("wait", problem).into());
         }
         let overhead = u64::from(messages) * DELIVERY_OVERHEAD;
-        let credit = Credit { messages, bytes: ANSWER_BYTES - overhead };
+        let credit = Credit { messages, bytes: RESPONSE_BYTES_MAX - overhead };
         let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
         let timeout = async move {
             if wait > Duration(0) {
@@ -446,7 +446,7 @@ impl Stream for Deliveries {
         }
         if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
             self.end = None;
-            self.subscription.end_for_now();
+            self.subscription.detach();
             return Poll::Ready(Some(Err(status::max_connection_age())));
         }
         let next = ready!(self.subscription.poll_event(cx));

@@ -18,7 +18,7 @@ use super::response::ResponseStream;
 use super::status::InvalidField;
 use super::{Services, proto, status, validate};
 use crate::broker::{
-    BrokerError, MessageState, MoveResult, Page, PeekedMessage, Relocation, Window, dead_letter_source,
+    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, dead_letter_source,
 };
 
 /// The maximum number of messages and bytes per step.
@@ -144,7 +144,7 @@ impl RedriveRun {
     /// The ready messages of the next page.
     async fn page(&mut self) -> Result<Page<PeekedMessage, Sequence>, Status> {
         let Some(selected) = &mut self.selected else {
-            let window = Window { from: self.from, count: STEP };
+            let window = PageRequest { from: self.from, count: STEP };
             let state = Some(MessageState::Ready);
             return Ok(self.services.broker.peek(self.queue.clone(), window, state, STEP_BYTES).await?);
         };
@@ -158,10 +158,10 @@ impl RedriveRun {
     }
 
     /// Moves the messages, retrying while the store applies backpressure.
-    async fn relocate(&self, relocations: Vec<Relocation>) -> Result<MoveResult, Status> {
+    async fn relocate(&self, relocations: Vec<MessageMove>) -> Result<MoveResult, Status> {
         loop {
-            match self.services.broker.relocate(self.queue.clone(), relocations.clone()).await {
-                Err(BrokerError::Behind) => tokio::time::sleep(RETRY_INTERVAL).await,
+            match self.services.broker.move_messages(self.queue.clone(), relocations.clone()).await {
+                Err(BrokerError::StoreBehind) => tokio::time::sleep(RETRY_INTERVAL).await,
                 done => return done.map_err(Status::from),
             }
         }
@@ -171,7 +171,7 @@ impl RedriveRun {
     async fn relocation(
         &mut self,
         PeekedMessage { message, sub_queue, .. }: PeekedMessage,
-    ) -> Result<Option<Relocation>, Status> {
+    ) -> Result<Option<MessageMove>, Status> {
         let dead_letter_source = dead_letter_source(&message.content);
         if self.source.is_some() && self.source != dead_letter_source {
             return Ok(None);
@@ -182,7 +182,7 @@ impl RedriveRun {
             return Ok(None);
         }
         let (sequence, size) = (message.sequence, message.content.size());
-        Ok(Some(Relocation { sequence, size, sub_queue, to: (target, message.content) }))
+        Ok(Some(MessageMove { sequence, size, sub_queue, to: (target, message.content) }))
     }
 
     async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES, PAGE_MAX};
 use super::{Services, proto, validate, wire};
-use crate::broker::{Chosen, MessageState, Page, PeekedMessage, Window, attribute};
+use crate::broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
 
 /// The maximum number of pages that one call scans without finding a match.
 const SCAN_PAGES_MAX: usize = 10;
@@ -63,7 +63,7 @@ impl Services {
         &self,
         queue: &QueueName,
         filter: &Filter,
-        window: Window<Sequence>,
+        window: PageRequest<Sequence>,
     ) -> Result<Page<PeekedMessage, Sequence>, Status> {
         if filter.attributes.is_empty() {
             return Ok(self.broker.peek(queue.clone(), window, filter.state, PAGE_BYTES).await?);
@@ -71,7 +71,7 @@ impl Services {
         let mut page = Page { items: Vec::new(), next: Some(window.from) };
         for _ in 0..SCAN_PAGES_MAX {
             let Some(from) = page.next.filter(|_| page.items.is_empty()) else { break };
-            let part = Window { from, count: PAGE_MAX as usize };
+            let part = PageRequest { from, count: PAGE_MAX as usize };
             let scanned = self.broker.peek(queue.clone(), part, filter.state, PAGE_BYTES).await?;
             let mut found = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
             page.items = found.by_ref().take(window.count).collect();
@@ -81,7 +81,11 @@ impl Services {
     }
 
     /// Resolves a selection to messages, and returns them with the next page token.
-    async fn select(&self, queue: &QueueName, selection: Selection) -> Result<(Vec<Chosen>, String), Status> {
+    async fn select(
+        &self,
+        queue: &QueueName,
+        selection: Selection,
+    ) -> Result<(Vec<SelectedMessage>, String), Status> {
         let Selection { sequences, filter, page_token } = selection;
         if let Some(proto::MessageFilter { state, attributes }) = filter {
             if !sequences.is_empty() {
@@ -122,7 +126,7 @@ impl Services {
         let (candidates, next_page_token) = self.select(&queue, selection).await?;
         let sequences: Vec<_> = candidates.into_iter().map(|pick| pick.sequence).collect();
         let promoted =
-            if sequences.is_empty() { 0 } else { self.broker.bring_forward(queue, sequences).await? };
+            if sequences.is_empty() { 0 } else { self.broker.promote_messages(queue, sequences).await? };
         Ok(proto::PromoteMessagesResponse { promoted, next_page_token })
     }
 
@@ -145,7 +149,7 @@ impl Services {
     }
 }
 
-fn pick(peeked: &PeekedMessage) -> Chosen {
+fn pick(peeked: &PeekedMessage) -> SelectedMessage {
     let PeekedMessage { message, sub_queue, .. } = peeked;
-    Chosen { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
+    SelectedMessage { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
 }

@@ -66,11 +66,11 @@ impl From<BrokerError> for Status {
         let over_share = |reason, key: &str| new(reason).with("key", key);
         let error = match error {
             BrokerError::NoQueue(queue) => new(Reason::QueueNotFound).with("queue", queue),
-            BrokerError::OtherSettings(queue, _) => new(Reason::QueueExists).with("queue", queue),
+            BrokerError::SettingsConflict(queue, _) => new(Reason::QueueExists).with("queue", queue),
             BrokerError::NotEmpty(queue, field) => {
                 new(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
-            BrokerError::DeadWait { queue, waits_for, .. } => {
+            BrokerError::DeadLettersPending { queue, waits_for, .. } => {
                 new(Reason::DeadLettersPending).with("queue", queue).with("dead_letter_queue", waits_for)
             }
             BrokerError::Cycle(_) => new(Reason::DeadLetterCycle),
@@ -83,7 +83,7 @@ impl From<BrokerError> for Status {
             BrokerError::TooManyDeleted { queue, .. } => {
                 over_share(Reason::TooManyDeletedMessages, "broker.tracked_messages_max").with("queue", queue)
             }
-            BrokerError::OldNode => new(Reason::UpgradeRequired),
+            BrokerError::UpgradeRequired => new(Reason::UpgradeRequired),
             BrokerError::ClusterFull => new(Reason::DiskLow),
             BrokerError::Quota(quota) => new(Reason::QuotaExceeded).with("namespace", &quota.namespace),
             BrokerError::Full(queue, _) => new(Reason::QueueFull).with("queue", queue),
@@ -91,7 +91,7 @@ impl From<BrokerError> for Status {
             BrokerError::NoPriorities(queue) => new(Reason::PriorityNotSupported).with("queue", queue),
             BrokerError::NoKeys(queue) => new(Reason::OrderingKeyNotSupported).with("queue", queue),
             BrokerError::NoDelays(queue) => bad_delay(Reason::DelayNotSupported).with("queue", queue),
-            BrokerError::LateDelay { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
+            BrokerError::DelayTooLong { queue, .. } => bad_delay(Reason::DelayTooLong).with("queue", queue),
             BrokerError::TooManyDelayed { queue, limit, .. } => {
                 over_share(Reason::TooManyDelayedMessages, "broker.delayed_messages_max")
                     .with("queue", queue)
@@ -116,12 +116,14 @@ impl From<BrokerError> for Status {
             BrokerError::QueueBound { queue, topic, pattern, .. } => {
                 new(Reason::QueueBound).with("queue", queue).with("topic", topic).with("pattern", pattern)
             }
-            BrokerError::OtherTransaction(id) => new(Reason::TransactionIdReused).with("transaction_id", id),
+            BrokerError::TransactionIdReused(id) => {
+                new(Reason::TransactionIdReused).with("transaction_id", id)
+            }
             BrokerError::SessionTaken => new(Reason::SessionTaken),
-            BrokerError::OtherCall(_) => new(Reason::SequenceReused),
-            BrokerError::CallOver(_) => new(Reason::SequenceTooOld),
+            BrokerError::SequenceReused(_) => new(Reason::SequenceReused),
+            BrokerError::SequenceTooOld(_) => new(Reason::SequenceTooOld),
             // Its code is INTERNAL, so that no client concludes that nothing was stored.
-            BrokerError::CallForgotten(_) => new(Reason::OutcomeUnknown),
+            BrokerError::OutcomeUnknown(_) => new(Reason::OutcomeUnknown),
             BrokerError::TooManyProducers { .. } => new(Reason::TooManyProducers),
             BrokerError::BackupRunning => new(Reason::BackupRunning),
             BrokerError::Settings(error) => return InvalidField::from(error).into(),
@@ -131,8 +133,10 @@ impl From<BrokerError> for Status {
             }
             BrokerError::RoutedMessages { .. }
             | BrokerError::RoutedBytes { .. }
-            | BrokerError::Comparisons(_) => return InvalidField::over_limit("messages", message).into(),
-            BrokerError::Behind => new(Reason::StoreBehind),
+            | BrokerError::TooManyComparisons(_) => {
+                return InvalidField::over_limit("messages", message).into();
+            }
+            BrokerError::StoreBehind => new(Reason::StoreBehind),
             BrokerError::Draining => new(Reason::Draining),
             BrokerError::LeaderChanged => new(Reason::LeaderChanged),
             BrokerError::StoreFailed => new(Reason::StoreFailed),

@@ -11,7 +11,7 @@ use super::caller::{Caller, Permission};
 use super::status::InvalidField;
 use super::validate::{PAGE_BYTES, PAGE_DEFAULT, PAGE_MAX};
 use super::{Services, proto, validate, wire};
-use crate::broker::{ClockView, NamedBinding, TopicView, Window};
+use crate::broker::{ClockView, NamedBinding, PageRequest, TopicView};
 
 /// The number of topics fetched per broker request while listing.
 const LIST_STEP: usize = 100;
@@ -53,7 +53,7 @@ impl Services {
         let mut from = if request.page_token.is_empty() { String::new() } else { request.page_token + "\0" };
         let (mut topics, mut bytes) = (Vec::<proto::Topic>::new(), 0);
         loop {
-            let page = self.broker.topics(Window { from, count: LIST_STEP }).await?;
+            let page = self.broker.topics(PageRequest { from, count: LIST_STEP }).await?;
             for view in page.items.into_iter().filter(|view| caller.can_see_name(view.name.as_str())) {
                 let topic = topic_to_proto(caller, view, self.broker.clock());
                 bytes += topic.encoded_len();

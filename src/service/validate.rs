@@ -29,7 +29,7 @@ use super::proto::{
 use super::settings::RequestLimits;
 use super::status;
 use super::status::InvalidField;
-use crate::broker::Window;
+use crate::broker::PageRequest;
 
 /// The maximum and the default page size.
 pub(super) const PAGE_MAX: u32 = 1000;
@@ -320,7 +320,7 @@ pub(super) fn window(
     page_token: &str,
     page_size: u32,
     default: u32,
-) -> Result<Window<Sequence>, InvalidField> {
+) -> Result<PageRequest<Sequence>, InvalidField> {
     let count = bounded("page_size", page_size, default, PAGE_MAX)?;
     let from = match page_token {
         "" => 0,
@@ -331,7 +331,7 @@ pub(super) fn window(
             )
         })?,
     };
-    Ok(Window { from: Sequence(from), count: usize::try_from(count).unwrap_or(1) })
+    Ok(PageRequest { from: Sequence(from), count: usize::try_from(count).unwrap_or(1) })
 }
 
 pub(super) fn consumer_name(name: String) -> Result<String, InvalidField> {

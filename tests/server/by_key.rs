@@ -176,7 +176,7 @@ async fn a_key_where_it_has_no_effect_is_refused() {
     let why = server.run(&["publish", "plain", "x", "--key", "k"]).await.refused();
     assert!(why.contains("plain") && why.contains("BY_KEY"), "{why}");
     let why = server.run(&["publish", QUEUE, "x", "--priority", "3"]).await.refused();
-    assert!(why.contains("keeps an order"), "{why}");
+    assert!(why.contains("is ordered"), "{why}");
     let why = server.run(&["publish", QUEUE, "x", "--key", &"k".repeat(257)]).await.refused();
     assert!(why.contains("257") && why.contains("256"), "{why}");
 }

@@ -238,9 +238,12 @@ async fn a_torn_tail_is_told() {
     assert!(offset < at && at - offset < 200, "{torn}");
     let server = server.restart().await;
     let log = server.log();
-    for words in
-        ["behind its last whole entry", journal.to_str().unwrap(), &format!("\"offset\":{offset},"), "torn-"]
-    {
+    for words in [
+        "incomplete tail of the journal",
+        journal.to_str().unwrap(),
+        &format!("\"offset\":{offset},"),
+        "torn-",
+    ] {
         assert!(log.contains(words), "{words:?} is not in {log}");
     }
 }

@@ -142,7 +142,7 @@ async fn a_queue_whose_dead_wait_keeps_its_dead_letter_queue() {
     assert_eq!(nack_all(&client, "early", &Nack::new()).await, 1);
     let without = ["queue", "update", "early", "--dead-letter-queue", ""];
     let why = server.run(&without).await.refused();
-    assert!(why.contains("1 in the state dead") && why.contains("bbq queue create later"), "{why}");
+    assert!(why.contains("has dead messages (1)") && why.contains("bbq queue create later"), "{why}");
     server.run(&["queue", "update", "early", "--max-attempts", "2"]).await.ok();
     server.run(&["queue", "create", "later"]).await.ok();
     eventually("the move", async || (depth(&client, "later").await.ready == 1).then_some(())).await;

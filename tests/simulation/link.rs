@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq::broker::{
-    BrokerError, Delivery, MessageState, NamedBinding, Part, PartResult, Patch, PeekedMessage, Relocation,
-    Settlement, Submission, Subscription, Target, Window,
+    BrokerError, Delivery, MessageMove, MessageState, NamedBinding, PageRequest, Part, PartResult, Patch,
+    PeekedMessage, Settlement, Submission, Subscription, Target,
 };
 use bbq_client::{Message, proto};
 use bbq_types::{
@@ -113,7 +113,7 @@ impl Link for Client {
 
     async fn create(&self, queue: &str, settings: QueueSettings) -> Answer<()> {
         match self.handle.create(name(queue), settings).await {
-            Ok(_) | Err(BrokerError::OtherSettings(..)) => Ok(()),
+            Ok(_) | Err(BrokerError::SettingsConflict(..)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -144,7 +144,7 @@ impl Link for Client {
     async fn peek(&self, queue: &str) -> Answer<Vec<(u64, Message)>> {
         let (mut found, mut next) = (Vec::new(), Some(Sequence(0)));
         while let Some(from) = next {
-            let page = self.handle.peek(name(queue), Window { from, count: 50 }, None, 100_000).await?;
+            let page = self.handle.peek(name(queue), PageRequest { from, count: 50 }, None, 100_000).await?;
             found.extend(page.items.iter().map(|it| (it.message.sequence.0, decode(&it.message.content))));
             next = page.next;
         }
@@ -163,16 +163,16 @@ impl Link for Client {
     }
 
     async fn redrive(&self, from: &str, to: &str, max: u32) -> Answer<()> {
-        let window = Window { from: Sequence(0), count: max as usize };
+        let window = PageRequest { from: Sequence(0), count: max as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
-        let moved = |PeekedMessage { message, sub_queue, .. }| Relocation {
+        let moved = |PeekedMessage { message, sub_queue, .. }| MessageMove {
             sequence: message.sequence,
             size: message.content.size(),
             sub_queue,
             to: (name(to), message.content),
         };
         let messages = page.items.into_iter().map(moved).collect();
-        self.trace(self.call(self.handle.relocate(name(from), messages)).await??.messages);
+        self.trace(self.call(self.handle.move_messages(name(from), messages)).await??.messages);
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bbq::broker::{BrokerError, Chosen, PeekedMessage, Settlement, Window};
+use bbq::broker::{BrokerError, PageRequest, PeekedMessage, SelectedMessage, Settlement};
 use bbq_types::{
     self, Content, DeduplicationId, Envelope, Ordering, Overflow, Priority, QueueSettings, Retry, Sequence,
 };
@@ -91,7 +91,7 @@ impl Client {
                 match action {
                     0 => self.handle.purge(name(queue)).await.unwrap_or_default(),
                     1 | 2 => {
-                        let window = Window { from: Sequence(0), count: 20 };
+                        let window = PageRequest { from: Sequence(0), count: 20 };
                         let peeked = self.handle.peek(name(queue), window, None, 10_000).await;
                         peeked.map_or(0, |page| page.items.len() as u64)
                     }
@@ -115,14 +115,12 @@ impl Client {
 
     /// Deletes random messages, whatever their state, and checks that they are gone.
     async fn delete_some(&self, queue: &str) -> Result<u64, BrokerError> {
-        let window = Window { from: Sequence(0), count: 20 };
+        let window = PageRequest { from: Sequence(0), count: 20 };
         let mut page = self.handle.peek(name(queue), window, None, 10_000).await?;
         page.items.retain(|_| self.draw(|rng| rng.random_ratio(1, 3)));
         let sequences: Vec<_> = page.items.iter().map(|peeked| peeked.message.sequence).collect();
-        let candidates = page.items.into_iter().map(|PeekedMessage { message, sub_queue, .. }| Chosen {
-            sequence: message.sequence,
-            size: message.content.size(),
-            sub_queue,
+        let candidates = page.items.into_iter().map(|PeekedMessage { message, sub_queue, .. }| {
+            SelectedMessage { sequence: message.sequence, size: message.content.size(), sub_queue }
         });
         let deleted = self.handle.delete_messages(name(queue), candidates.collect()).await?;
         self.sleep_up_to(20).await;

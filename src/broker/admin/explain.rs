@@ -1,4 +1,6 @@
-//! Explains why a message is not delivered. It looks and changes nothing.
+//! `ExplainDelivery`: finds the reason why a message, or a whole queue, is not being delivered.
+//!
+//! The checks mirror the conditions under which the dispatcher stops. Nothing here changes any state.
 
 use std::sync::Arc;
 
@@ -9,192 +11,195 @@ use bbq_types::{DeliveryStatus, Lease, OrderingKey, Priority, QueueName, Sequenc
 use crate::broker::dispatch::ring::Selector;
 use crate::broker::error::BrokerError;
 use crate::broker::state::State;
-use crate::broker::usage::room_for;
 
-pub(crate) fn explain(
-    core: &State,
-    name: &QueueName,
-    message: Option<Asked>,
-) -> Result<Obstacle, BrokerError> {
-    let queue = core.named(name)?;
-    Ok(match message {
-        Some(asked) => of_message(core, queue, asked),
-        None => of_queue(core, queue),
-    })
-}
-
-fn of_message(core: &State, queue: &Queue, asked: Asked) -> Obstacle {
-    let Asked { sequence, priority, key } = asked;
-    let delivery_state = queue.delivery_state(sequence);
-    match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
-        Some((DeliveryStatus::Leased(lease), attempt)) => {
-            return Obstacle::Leased { lease: lease.clone(), attempt };
-        }
-        Some((DeliveryStatus::Delayed { until }, attempts)) => {
-            return Obstacle::Delayed { until: *until, attempts };
-        }
-        Some((DeliveryStatus::Dead { reason }, _)) => {
-            let named = queue.settings().dead_letter_queue.clone();
-            let to = named.map(|name| (name.clone(), core.replica.engine.queue_by_name(&name).is_some()));
-            return Obstacle::Dead { reason: Arc::clone(reason), to };
-        }
-        Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
-    }
-    if queue.settings().paused {
-        return Obstacle::Paused;
-    }
-    if let Some(first) = queue.blocked_by(sequence, key) {
-        let why = Box::new(of_message(core, queue, Asked { sequence: first, ..asked }));
-        return Obstacle::Order { first, why };
-    }
-    let before = if delivery_state.is_some() { 0 } else { before(queue, priority, sequence) };
-    of_consumers(core, queue).unwrap_or(Obstacle::Nothing { before })
-}
-
-fn of_queue(core: &State, queue: &Queue) -> Obstacle {
-    let depth = queue.depth();
-    if depth.messages() == 0 {
-        return Obstacle::Empty;
-    }
-    if queue.settings().paused {
-        return Obstacle::Paused;
-    }
-    if depth.ready == 0 {
-        // They need a person, and the others don't.
-        if let Some(sequence) = queue.dead().next() {
-            return of_message(core, queue, Asked { sequence, priority: Priority::default(), key: None });
-        }
-        return Obstacle::NoneReady(depth);
-    }
-    let last = Sequence(u64::MAX);
-    let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_taker(core, queue);
-    if let Some(first) = queue.blocked_by(last, None).filter(|_| is_stuck) {
-        return of_message(core, queue, Asked { sequence: last, priority: Priority::default(), key: None })
-            .or_order(first);
-    }
-    of_consumers(core, queue).unwrap_or(Obstacle::Nothing { before: 0 })
-}
-
-/// The reason why the next ready message is not delivered, if there is one.
-fn of_consumers(core: &State, queue: &Queue) -> Option<Obstacle> {
-    let (id, store) = (queue.record().id, &core.replica.store);
-    let consumers = core.consumers.of_queue(id).map_or(0, |group| group.dispatch.len() as u64);
-    if consumers == 0 {
-        return Some(Obstacle::NoConsumer {
-            has_dead_letters: core.replica.engine.is_dead_letter_queue(&queue.record().name),
-        });
-    }
-    if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
-        return Some(Obstacle::Behind);
-    }
-    if !queue.at_most_once() && room_for(core, id).known == 0 {
-        return Some(Obstacle::NoRoom);
-    }
-    if has_taker(core, queue) {
-        return None;
-    }
-    let leased = queue.depth().leased;
-    Some(if queue.settings().single_active_consumer {
-        Obstacle::ActiveBusy { waiting: consumers - 1, leased }
-    } else {
-        Obstacle::Busy { consumers, leased }
-    })
-}
-
-/// Whether a consumer would take the next message.
-fn has_taker(core: &State, queue: &Queue) -> bool {
-    let dealer = Selector::new(queue, core.replica.engine.record().epoch);
-    core.consumers.of_queue(queue.record().id).is_some_and(|group| dealer.hungry(&group.dispatch))
-}
-
-/// How many messages go before one that nobody ever got, at most.
-fn before(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
-    let sub_queues = queue.record().sub_queues.non_empty();
-    let urgent: u64 =
-        sub_queues.filter(|(other, _)| *other > priority).map(|(_, sub_queue)| sub_queue.messages).sum();
-    let own = queue.sub_queue(priority);
-    urgent + own.messages.min(sequence.0.saturating_sub(own.cursor.0))
-}
-
-/// A message that is asked about, with what the engine does not keep of it.
+/// The message to explain, with the properties that only the store knows.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
+pub struct ExplainTarget {
     pub sequence: Sequence,
     pub priority: Priority,
-    /// Its ordering key, if it has one.
     pub key: Option<OrderingKey>,
 }
 
-/// The reason why a message is not delivered.
+/// Why a message is not being delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// Nothing. So many others may be delivered before it.
-    Nothing {
-        /// How many, at most.
+pub enum BlockedReason {
+    /// The message is not blocked.
+    NotBlocked {
+        /// An upper bound on the number of messages that are delivered first.
         before: u64,
     },
-    /// There is no message.
+    /// The queue is empty.
     Empty,
     /// The queue is paused.
     Paused,
-    /// Nobody consumes from the queue.
+    /// The queue has no consumers.
     NoConsumer {
-        /// It is a dead-letter queue.
+        /// Whether the queue is another queue's dead-letter queue.
         has_dead_letters: bool,
     },
-    /// All consumers hold as much as they want.
+    /// Every consumer has used up its credit.
     Busy {
         consumers: u64,
-        /// How many messages they hold.
+        /// The number of leased messages in the queue.
         leased: u64,
     },
-    /// One consumer alone gets messages, and holds as much as it wants.
+    /// The single active consumer has used up its credit.
     ActiveBusy {
-        /// How many others wait to take its place.
+        /// The number of standby consumers.
         waiting: u64,
-        /// How many messages it holds.
+        /// The number of leased messages in the queue.
         leased: u64,
     },
-    /// No message of the queue is ready.
+    /// The queue has messages, but none is ready.
     NoneReady(Depth),
-    /// A consumer has it.
-    Leased {
-        /// Who, and for how long.
-        lease: Lease,
-        attempt: u32,
-    },
-    /// It waits for its time.
+    /// The message is leased to a consumer.
+    Leased { lease: Lease, attempt: u32 },
+    /// The message's publish delay or retry delay has not ended.
     Delayed {
-        /// When it is ready.
+        /// When the message becomes ready.
         until: Timestamp,
-        /// How many attempts were made.
+        /// The number of counted delivery attempts so far.
         attempts: u32,
     },
-    /// Another message comes first, because the queue keeps an order.
+    /// The queue is ordered, and the message `first` must be delivered before this one.
     Order {
         first: Sequence,
-        /// The reason why `first` is not delivered.
+        /// Why `first` is not being delivered.
         why: Box<Self>,
     },
-    /// It was given up, and waits to be moved.
+    /// The message is dead and waits to be moved to the dead-letter queue.
     Dead {
-        /// Why it was given up.
+        /// Why the message was dead-lettered.
         reason: Arc<str>,
         /// The dead-letter queue, and whether it exists.
         to: Option<(QueueName, bool)>,
     },
-    /// The server may know no more messages one by one.
-    NoRoom,
-    /// The store has to write too much first.
-    Behind,
+    /// The queue has used up its share of `broker.tracked_messages_max`.
+    TrackingLimit,
+    /// Leasing is paused until a checkpoint has flushed the memtable.
+    StoreBehind,
 }
 
-impl Obstacle {
-    /// The same, as what keeps a message behind `first`.
+impl BlockedReason {
+    /// Wraps the reason in [`Self::Order`], unless it already is one.
     pub(crate) fn or_order(self, first: Sequence) -> Self {
         match self {
             order @ Self::Order { .. } => order,
             why => Self::Order { first, why: Box::new(why) },
         }
     }
+}
+
+/// Explains one message or, if `message` is `None`, the whole queue.
+pub(crate) fn explain(
+    state: &State,
+    name: &QueueName,
+    message: Option<ExplainTarget>,
+) -> Result<BlockedReason, BrokerError> {
+    let queue = state.queue_by_name(name)?;
+    Ok(match message {
+        Some(target) => explain_message(state, queue, target),
+        None => explain_queue(state, queue),
+    })
+}
+
+fn explain_message(state: &State, queue: &Queue, target: ExplainTarget) -> BlockedReason {
+    let ExplainTarget { sequence, priority, key } = target;
+    let delivery_state = queue.delivery_state(sequence);
+    match delivery_state.map(|delivery_state| (&delivery_state.status, delivery_state.counted_attempts())) {
+        Some((DeliveryStatus::Leased(lease), attempt)) => {
+            return BlockedReason::Leased { lease: lease.clone(), attempt };
+        }
+        Some((DeliveryStatus::Delayed { until }, attempts)) => {
+            return BlockedReason::Delayed { until: *until, attempts };
+        }
+        Some((DeliveryStatus::Dead { reason }, _)) => {
+            let named = queue.settings().dead_letter_queue.clone();
+            let to = named.map(|name| (name.clone(), state.engine().queue_by_name(&name).is_some()));
+            return BlockedReason::Dead { reason: Arc::clone(reason), to };
+        }
+        Some((DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted, _)) | None => {}
+    }
+    if queue.settings().paused {
+        return BlockedReason::Paused;
+    }
+    if let Some(first) = queue.blocked_by(sequence, key) {
+        let why = Box::new(explain_message(state, queue, ExplainTarget { sequence: first, ..target }));
+        return BlockedReason::Order { first, why };
+    }
+    let before = if delivery_state.is_some() { 0 } else { messages_ahead(queue, priority, sequence) };
+    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { before })
+}
+
+fn explain_queue(state: &State, queue: &Queue) -> BlockedReason {
+    let depth = queue.depth();
+    if depth.messages() == 0 {
+        return BlockedReason::Empty;
+    }
+    if queue.settings().paused {
+        return BlockedReason::Paused;
+    }
+    if depth.ready == 0 {
+        // Report dead messages first: unlike leased or delayed ones, they need an operator.
+        if let Some(sequence) = queue.dead().next() {
+            return explain_message(
+                state,
+                queue,
+                ExplainTarget { sequence, priority: Priority::default(), key: None },
+            );
+        }
+        return BlockedReason::NoneReady(depth);
+    }
+    let last = Sequence(u64::MAX);
+    let is_stuck = queue.is_fifo() && queue.fifo_head().is_none() || !has_consumer_with_credit(state, queue);
+    if let Some(first) = queue.blocked_by(last, None).filter(|_| is_stuck) {
+        return explain_message(
+            state,
+            queue,
+            ExplainTarget { sequence: last, priority: Priority::default(), key: None },
+        )
+        .or_order(first);
+    }
+    explain_consumers(state, queue).unwrap_or(BlockedReason::NotBlocked { before: 0 })
+}
+
+/// Returns why no consumer can take the queue's next ready message, or `None` if one can.
+fn explain_consumers(state: &State, queue: &Queue) -> Option<BlockedReason> {
+    let (id, store) = (queue.record().id, state.store());
+    let consumers = state.consumers().count(id);
+    if consumers == 0 {
+        return Some(BlockedReason::NoConsumer {
+            has_dead_letters: state.engine().is_dead_letter_queue(&queue.record().name),
+        });
+    }
+    if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
+        return Some(BlockedReason::StoreBehind);
+    }
+    if !queue.at_most_once() && state.capacity(id).tracked == 0 {
+        return Some(BlockedReason::TrackingLimit);
+    }
+    if has_consumer_with_credit(state, queue) {
+        return None;
+    }
+    let leased = queue.depth().leased;
+    Some(if queue.settings().single_active_consumer {
+        BlockedReason::ActiveBusy { waiting: consumers - 1, leased }
+    } else {
+        BlockedReason::Busy { consumers, leased }
+    })
+}
+
+/// Whether some consumer has credit for the next message.
+fn has_consumer_with_credit(state: &State, queue: &Queue) -> bool {
+    let selector = Selector::new(queue, state.engine().record().epoch);
+    state.consumers().ring(queue.record().id).is_some_and(|ring| selector.has_credit(ring))
+}
+
+/// An upper bound on the number of messages that are delivered before an untracked one.
+fn messages_ahead(queue: &Queue, priority: Priority, sequence: Sequence) -> u64 {
+    let sub_queues = queue.record().sub_queues.non_empty();
+    let higher_priority: u64 =
+        sub_queues.filter(|(other, _)| *other > priority).map(|(_, sub_queue)| sub_queue.messages).sum();
+    let own = queue.sub_queue(priority);
+    higher_priority + own.messages.min(sequence.0.saturating_sub(own.cursor.0))
 }

@@ -1,13 +1,13 @@
-//! Queues come, change and go, and messages go from one to another.
+//! Administrative requests: creating, updating, listing and deleting queues, and redriving, deleting or
+//! promoting individual messages.
 //!
-//! Always true: a dry run asks the engine the same question as the real one, and changes nothing.
+//! Invariant: a dry run performs the same checks as a real run and changes nothing.
 
 pub(super) mod explain;
 pub(super) mod peek;
 pub(super) mod topics;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use bbq_engine::{Created, Depth, Outcome, Queue, Removals, Updated};
 use bbq_store::Pressure;
@@ -18,24 +18,23 @@ use bbq_types::{
 
 use super::batch::Batch;
 use super::error::BrokerError;
-use super::maintenance::dead_letters::anew;
+use super::maintenance::dead_letters::content_for_move;
 use super::state::State;
-use super::types::{Chosen, MoveResult, Page, Patch, QueueView, Relocation, RunMode, Window};
-use super::usage::{may_make_queue, room_for};
+use super::types::{MessageMove, MoveResult, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage};
 use crate::limits::{CallerName, NamespaceChange};
 
-/// The amount that a move adds to a queue.
+/// The messages and bytes that a redrive has assigned to one target queue so far.
 #[derive(Debug, Default)]
-struct Coming {
+struct Incoming {
     messages: u64,
     bytes: u64,
 }
 
-impl Coming {
-    /// Adds a message, or says why it has no room.
+impl Incoming {
+    /// Counts one more message, or returns the queue limit that it would exceed.
     fn add(&mut self, queue: &Queue, size: u64) -> Option<LimitExceeded> {
         let Self { messages, bytes } = *self;
-        // A queue that drops its oldest messages makes room with the next publish.
+        // A DROP_OLDEST queue accepts the message; its next publish trims the excess.
         let rejects = queue.settings().overflow == Overflow::Reject;
         let full = queue.exceeded_limit(&Removals::default(), messages + 1, bytes + size).filter(|_| rejects);
         if full.is_none() {
@@ -48,56 +47,61 @@ impl Coming {
     }
 }
 
+/// Creates a queue. Succeeds without a change if it already exists with the same settings.
 pub(crate) fn create(
-    core: &mut State,
+    state: &mut State,
     batch: &mut Batch,
     caller: &CallerName,
     name: QueueName,
     settings: QueueSettings,
-    run: RunMode,
+    mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
-    match core.replica.engine.check_create(&name, &settings) {
-        Some(Created::New(_) | Created::Existed(_)) => return core.named(&name).map(|it| core.view(it)),
-        Some(Created::Conflict) => return Err(other_settings(core, name, &settings)),
+    match state.engine().check_create(&name, &settings) {
+        Some(Created::New(_) | Created::Existed(_)) => {
+            return state.queue_by_name(&name).map(|it| state.view(it));
+        }
+        Some(Created::Conflict) => return Err(other_settings(state, name, &settings)),
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        None => core.has_disk()?,
+        None => state.check_disk_space()?,
     }
-    may_make_queue(core, caller)?;
-    core.quotas.check(&NamespaceChange::new_queue(&name))?;
-    match run {
+    state.usage().check_new_queue(state.engine(), caller)?;
+    state.usage().check_quota(&NamespaceChange::new_queue(&name))?;
+    match mode {
         RunMode::Dry => {
             let record = QueueRecord::new(QueueId(0), name, settings, batch.now);
             Ok(QueueView { record, depth: Depth::default(), consumers: 0 })
         }
         RunMode::Real => {
-            core.act(batch, Command::CreateQueue { name: name.clone(), settings });
-            core.dead_letters_may_go(&name);
-            let queue = core.named(&name)?;
-            let (id, view) = (queue.record().id, core.view(queue));
-            core.shares.queues.set(id, 1, || Arc::clone(caller));
-            core.quotas.delivery_state(&core.replica.engine, id, &name);
+            state.apply(batch, Command::CreateQueue { name: name.clone(), settings });
+            state.retry_dead_letters(&name);
+            let queue = state.queue_by_name(&name)?;
+            let (id, view) = (queue.record().id, state.view(queue));
+            let (engine, usage) = state.engine_and_usage();
+            usage.add_queue(engine, id, &name, caller);
+
             Ok(view)
         }
     }
 }
 
-fn other_settings(core: &State, name: QueueName, wanted: &QueueSettings) -> BrokerError {
-    let settings = match core.named(&name) {
+/// Builds the error that lists the settings in which an existing queue differs from `requested`.
+fn other_settings(state: &State, name: QueueName, requested: &QueueSettings) -> BrokerError {
+    let settings = match state.queue_by_name(&name) {
         Ok(queue) => queue.settings(),
         Err(error) => return error,
     };
-    let differs = |field: &SettingsField| settings.clone().with(wanted, &[*field]) != *settings;
-    BrokerError::OtherSettings(name, SettingsField::ALL.iter().copied().filter(differs).collect())
+    let differs = |field: &SettingsField| settings.clone().with(requested, &[*field]) != *settings;
+    BrokerError::SettingsConflict(name, SettingsField::ALL.iter().copied().filter(differs).collect())
 }
 
 pub(crate) fn update(
-    core: &mut State,
+    state: &mut State,
     batch: &mut Batch,
     name: QueueName,
     patch: &Patch,
-    run: RunMode,
+    mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
-    let queue = core.named(&name)?;
+    let queue = state.queue_by_name(&name)?;
     let id = queue.record().id;
     let settings = queue.settings().clone().with(&patch.settings, &patch.fields);
     settings.check().map_err(BrokerError::Settings)?;
@@ -106,47 +110,47 @@ pub(crate) fn update(
         && queue.dead().next().is_some()
     {
         let (dead, waits_for) = (queue.depth().dead, waits_for.clone());
-        return Err(BrokerError::DeadWait { queue: name, dead, waits_for });
+        return Err(BrokerError::DeadLettersPending { queue: name, dead, waits_for });
     }
-    match core.replica.engine.check_update(queue, &settings) {
+    match state.engine().check_update(queue, &settings) {
         None | Some(Updated::Done) => {}
         Some(Updated::NotEmpty(field)) => return Err(BrokerError::NotEmpty(name, field)),
         Some(Updated::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
     }
-    if run == RunMode::Dry {
-        let view = core.view(queue);
+    if mode == RunMode::Dry {
+        let view = state.view(queue);
         return Ok(QueueView { record: QueueRecord { settings, ..view.record }, ..view });
     }
-    core.act(batch, Command::UpdateQueue { queue: id, settings });
-    core.to_dispatch.insert(id);
-    core.dead_letters_may_go(&name);
-    core.named(&name).map(|queue| core.view(queue))
+    state.apply(batch, Command::UpdateQueue { queue: id, settings });
+    state.schedule_mut().dispatch(id);
+    state.retry_dead_letters(&name);
+    state.queue_by_name(&name).map(|queue| state.view(queue))
 }
 
-/// Moves what is still ready, up to the first for which its new queue has no room, and says how many that were.
-pub(crate) fn relocate(
-    core: &mut State,
+/// Moves the selected messages that still exist to their targets, stopping at the first full target.
+pub(crate) fn move_messages(
+    state: &mut State,
     batch: &mut Batch,
     name: &QueueName,
-    messages: Vec<Relocation>,
+    messages: Vec<MessageMove>,
 ) -> Result<MoveResult, BrokerError> {
-    let queue = core.named(name)?.record().id;
-    if !matches!(core.replica.store.pressure(), Pressure::None) {
-        return Err(BrokerError::Behind);
+    let queue = state.queue_by_name(name)?.record().id;
+    if !matches!(state.store().pressure(), Pressure::None) {
+        return Err(BrokerError::StoreBehind);
     }
-    core.has_disk()?;
-    may_choose(core, name)?;
+    state.check_disk_space()?;
+    check_selective_removal(state, name)?;
     let mut moves = Vec::with_capacity(messages.len());
-    let mut coming: HashMap<QueueId, Coming> = HashMap::new();
+    let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
     let mut full = None;
-    for Relocation { sequence, size, sub_queue, to: (target, content) } in messages {
-        if !core.replica.engine.queue(queue).is_some_and(|queue| is_there(queue, sub_queue, sequence)) {
+    for MessageMove { sequence, size, sub_queue, to: (target, content) } in messages {
+        if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
             continue;
         }
-        let queue = core.named(&target)?;
-        let (id, content) = (queue.record().id, anew(&content, Attributes::new()));
-        if let Some(why) = coming.entry(id).or_default().add(queue, u64::from(content.size())) {
-            full = Some(BrokerError::Full(target, why));
+        let queue = state.queue_by_name(&target)?;
+        let (id, content) = (queue.record().id, content_for_move(&content, Attributes::new()));
+        if let Some(limit) = incoming.entry(id).or_default().add(queue, u64::from(content.size())) {
+            full = Some(BrokerError::Full(target, limit));
             break;
         }
         let to = Some(MoveTarget { queue: id, content });
@@ -155,9 +159,9 @@ pub(crate) fn relocate(
     if moves.is_empty() {
         return Ok(MoveResult { messages: 0, full });
     }
-    let outcome = core.act(batch, Command::Move { queue, kind: MoveKind::Selected, messages: moves });
-    // The messages behind the moved ones may be in front now.
-    core.to_dispatch.insert(queue);
+    let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Selected, messages: moves });
+    // Other messages may now be at the head of the queue.
+    state.schedule_mut().dispatch(queue);
     match outcome {
         Outcome::Moved { messages } => {
             metrics::counter!("bbq_messages_redriven_total").increment(messages);
@@ -167,10 +171,11 @@ pub(crate) fn relocate(
     }
 }
 
-pub(crate) fn delete(core: &mut State, batch: &mut Batch, name: QueueName) -> Result<u64, BrokerError> {
-    let queue = core.id(&name)?;
-    let holders = core.consumers.at(queue);
-    let outcome = core.act(batch, Command::DeleteQueue { queue });
+/// Deletes a queue, disconnects its consumers, and returns the number of messages that it held.
+pub(crate) fn delete(state: &mut State, batch: &mut Batch, name: QueueName) -> Result<u64, BrokerError> {
+    let queue = state.queue_id(&name)?;
+    let consumers = state.consumers().ids_of(queue);
+    let outcome = state.apply(batch, Command::DeleteQueue { queue });
     if let Outcome::DeadLetterQueueOf(by) = outcome {
         return Err(BrokerError::InUse { queue: name, by });
     }
@@ -178,11 +183,13 @@ pub(crate) fn delete(core: &mut State, batch: &mut Batch, name: QueueName) -> Re
         let (pattern, attributes) = (binding.pattern, binding.attributes);
         return Err(BrokerError::QueueBound { queue: name, topic, pattern, attributes });
     }
-    core.stats.remove(queue);
-    // Callers that wait for the queue learn that it is gone.
-    core.to_dispatch.insert(queue);
-    for lease_owner in holders {
-        core.end_consumer(batch, lease_owner, BrokerError::NoQueue(name.clone()));
+    let (_, usage) = state.engine_and_usage();
+    usage.remove_queue(queue);
+
+    // Dispatching a deleted queue clears its expiry timer.
+    state.schedule_mut().dispatch(queue);
+    for lease_owner in consumers {
+        state.consumers_mut().close(batch, lease_owner, BrokerError::NoQueue(name.clone()));
     }
     match outcome {
         Outcome::Deleted { messages } => Ok(messages),
@@ -190,57 +197,60 @@ pub(crate) fn delete(core: &mut State, batch: &mut Batch, name: QueueName) -> Re
     }
 }
 
-pub(crate) fn list(core: &State, window: &Window<String>, prefix: &str) -> Page<QueueView, QueueName> {
+pub(crate) fn list(state: &State, window: &PageRequest<String>, prefix: &str) -> Page<QueueView, QueueName> {
     let from = if window.from.as_str() < prefix { prefix } else { &window.from };
-    let mut queues = core
-        .replica
-        .engine
-        .queues_from(from)
-        .take_while(|queue| queue.record().name.as_str().starts_with(prefix));
-    let items = queues.by_ref().take(window.count).map(|queue| core.view(queue)).collect();
+    let mut queues =
+        state.engine().queues_from(from).take_while(|queue| queue.record().name.as_str().starts_with(prefix));
+    let items = queues.by_ref().take(window.count).map(|queue| state.view(queue)).collect();
     Page { items, next: queues.next().map(|queue| queue.record().name.clone()) }
 }
 
-/// Since this level nodes know the commands for it.
+/// The first cluster feature version that has commands for individual messages.
 const SINCE_VERSION: u32 = 2;
 
-/// Whether messages may be taken out of the middle of a queue.
-pub(crate) fn may_choose(core: &State, name: &QueueName) -> Result<(), BrokerError> {
-    if core.level < SINCE_VERSION {
-        return Err(BrokerError::OldNode);
+/// Checks that individual messages may be removed from the middle of the queue.
+///
+/// Deleting an untracked message leaves a tombstone until the cursor passes it. Tombstones count towards
+/// `broker.tracked_messages_max`.
+fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), BrokerError> {
+    if state.feature_version() < SINCE_VERSION {
+        return Err(BrokerError::UpgradeRequired);
     }
-    let queue = core.named(name)?;
+    let queue = state.queue_by_name(name)?;
     let deleted = queue.deleted_count();
-    if deleted > 0 && room_for(core, queue.record().id).known == 0 {
+    if deleted > 0 && state.capacity(queue.record().id).tracked == 0 {
         return Err(BrokerError::TooManyDeleted { queue: name.clone(), deleted });
     }
     Ok(())
 }
 
-/// Whether a message that somebody found is still there. The engine can't tell that of one that nobody knows by itself: it would take another one
-/// for it.
-pub(crate) fn is_there(queue: &Queue, sub_queue: SubQueue, sequence: Sequence) -> bool {
+/// Whether a message that the caller found earlier is still in the queue. This must be checked here: the
+/// engine only counts untracked messages, so it would remove a different one in its place.
+fn still_exists(queue: &Queue, sub_queue: SubQueue, sequence: Sequence) -> bool {
     queue.delivery_state(sequence).is_some()
         || queue.is_blocked(sequence)
         || queue.is_untracked(sub_queue, sequence)
 }
 
-/// Deletes those that are still there, and says how many that were.
+/// Deletes the selected messages that still exist, and returns how many were deleted.
 pub(crate) fn delete_messages(
-    core: &mut State,
+    state: &mut State,
     batch: &mut Batch,
     name: &QueueName,
-    mut candidates: Vec<Chosen>,
+    mut candidates: Vec<SelectedMessage>,
 ) -> Result<u64, BrokerError> {
-    may_choose(core, name)?;
-    let queue = core.named(name)?;
-    candidates.sort_unstable_by_key(|pick| pick.sequence);
-    candidates.dedup_by_key(|pick| pick.sequence);
-    candidates.retain(|pick| is_there(queue, pick.sub_queue, pick.sequence));
-    let pick =
-        |Chosen { sequence, size, sub_queue }| MessageRef { sequence, size, priority: sub_queue.priority() };
-    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(pick).collect());
-    match core.act(batch, Command::DeleteMessages { queue, candidates }) {
+    check_selective_removal(state, name)?;
+    let queue = state.queue_by_name(name)?;
+    candidates.sort_unstable_by_key(|selected| selected.sequence);
+    candidates.dedup_by_key(|selected| selected.sequence);
+    candidates.retain(|selected| still_exists(queue, selected.sub_queue, selected.sequence));
+    let selected = |SelectedMessage { sequence, size, sub_queue }| MessageRef {
+        sequence,
+        size,
+        priority: sub_queue.priority(),
+    };
+    let (queue, candidates) = (queue.record().id, candidates.into_iter().map(selected).collect());
+    match state.apply(batch, Command::DeleteMessages { queue, candidates }) {
         Outcome::Dropped { messages } => {
             metrics::counter!("bbq_messages_deleted_total").increment(messages);
             Ok(messages)
@@ -249,16 +259,16 @@ pub(crate) fn delete_messages(
     }
 }
 
-/// Makes those that are delayed ready, and says how many that were.
-pub(crate) fn bring_forward(
-    core: &mut State,
+/// Makes the given messages ready if they are delayed, and returns how many were promoted.
+pub(crate) fn promote_messages(
+    state: &mut State,
     batch: &mut Batch,
     name: &QueueName,
     sequences: Vec<Sequence>,
 ) -> Result<u64, BrokerError> {
-    may_choose(core, name)?;
-    let queue = core.id(name)?;
-    match core.act(batch, Command::Promote { queue, sequences }) {
+    check_selective_removal(state, name)?;
+    let queue = state.queue_id(name)?;
+    match state.apply(batch, Command::Promote { queue, sequences }) {
         Outcome::Requeued { messages } => Ok(messages),
         _ => Err(BrokerError::NoQueue(name.clone())),
     }

@@ -1,21 +1,55 @@
-//! Looks inside: messages in every state, whose bodies a thread of its own reads within a bound, and leases.
+//! Read-only inspection of a queue's messages and leases.
+//!
+//! A peek has two phases. The broker task collects the matches that are in memory into a [`PeekJob`]; a
+//! blocking thread then reads the rest from disk and sends the response. Both phases are bounded, so a page
+//! may be short, or even empty, without being the last one.
 
 use std::collections::BTreeSet;
 
 use bbq_engine::Queue;
 use bbq_store::{Lookup, ReadError, Reader, Store};
-use bbq_types::{DeliveryState, DeliveryStatus, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId};
+use bbq_types::{
+    DeliveryState, DeliveryStatus, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
+};
 
+use crate::broker::batch::{Outgoing, respond};
 use crate::broker::error::BrokerError;
-use crate::broker::types::{LeaseView, MessageState, Page, PeekedMessage, Reply, Window};
+use crate::broker::state::State;
+use crate::broker::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply};
 
-/// The most tracked messages that one look passes over, so that a search for rare ones does not hold up the broker.
-const LOOK_MAX: usize = 16_384;
-/// Behind every message.
+/// The most messages that one peek scans, so that a filter with few matches cannot stall the broker.
+const SCAN_MAX: usize = 16_384;
+/// A sequence number greater than that of any message.
 const END: Sequence = Sequence(u64::MAX);
 
+/// A peek whose on-disk messages have not been read yet.
+pub(crate) struct PeekJob {
+    /// The matches so far. There may be more than one page needs.
+    found: Vec<PeekHit>,
+    /// The ranges of untracked messages to read from disk: sub-queue, start, exclusive end.
+    cold: Vec<(SubQueueId, Sequence, Sequence)>,
+    /// The tombstones within those ranges.
+    deleted: BTreeSet<Sequence>,
+    /// The page size in messages.
+    count: usize,
+    /// The scan is complete only below this sequence number, so the page must end before it.
+    horizon: Sequence,
+    queue: QueueId,
+    /// The page size in bytes.
+    bytes: usize,
+}
+
+/// One match of a peek. `message` is `None` until it has been read from disk.
+struct PeekHit {
+    sequence: Sequence,
+    sub_queue: SubQueue,
+    state: MessageState,
+    delivery_state: Option<DeliveryState>,
+    message: Option<StoredMessage>,
+}
+
 impl MessageState {
-    /// Where a tracked message stands. Untracked ones are ready.
+    /// The state of a tracked message. Untracked messages are always ready.
     fn of(delivery_state: &DeliveryState) -> Self {
         match &delivery_state.status {
             DeliveryStatus::Ready => Self::Ready,
@@ -27,32 +61,48 @@ impl MessageState {
     }
 }
 
+/// Plans a peek at the named queue. Its disk reads start once the current batch is committed.
+pub(crate) fn run(
+    state: &State,
+    name: &QueueName,
+    reply: Reply<Page<PeekedMessage, Sequence>>,
+    plan: impl FnOnce(&Store, &Queue) -> PeekJob,
+) -> Outgoing {
+    match state.queue_by_name(name) {
+        Ok(queue) => {
+            let job = plan(state.store(), queue);
+            Outgoing::Read(Box::new(move |reader| job.start(reader, reply)))
+        }
+        Err(error) => respond(reply, Err(error)),
+    }
+}
+
+/// Plans one page of messages, optionally only those in `state`, with at most `bytes` of content.
 pub(crate) fn peek(
     store: &Store,
     queue: &Queue,
-    window: &Window<Sequence>,
+    window: &PageRequest<Sequence>,
     state: Option<MessageState>,
     bytes: usize,
-    reply: Reply<Page<PeekedMessage, Sequence>>,
 ) -> PeekJob {
     let id = queue.record().id;
     let Page { items: found, next } = tracked(queue, window, |sequence, delivery_state| {
-        let behind = delivery_state.is_ready() && queue.waits_for_key(sequence);
-        let its = if behind { MessageState::Blocked } else { MessageState::of(delivery_state) };
-        let wanted = state.is_none_or(|state| state == its);
-        wanted.then(|| {
+        let is_blocked = delivery_state.is_ready() && queue.waits_for_key(sequence);
+        let actual = if is_blocked { MessageState::Blocked } else { MessageState::of(delivery_state) };
+        let is_match = state.is_none_or(|state| state == actual);
+        is_match.then(|| {
             let message = in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
             PeekHit {
                 sequence,
                 sub_queue: delivery_state.sub_queue,
-                state: its,
+                state: actual,
                 delivery_state: Some(delivery_state.clone()),
                 message,
             }
         })
     });
     let horizon = next.unwrap_or(END);
-    let mut job = PeekJob { found, horizon, ..PeekJob::new(reply, id, window.count, bytes) };
+    let mut job = PeekJob { found, horizon, ..PeekJob::new(id, window.count, bytes) };
     add_blocked(store, queue, window.from, state, &mut job);
     if state.is_none_or(|state| state == MessageState::Ready) {
         add_untracked(store, queue, window.from, &mut job);
@@ -67,31 +117,31 @@ fn in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option
     }
 }
 
-/// Adds what was stepped over in a BY_KEY queue, as many as may be shown.
+/// Adds up to a page of the messages that the dispatcher skipped in a BY_KEY queue.
 fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<MessageState>, job: &mut PeekJob) {
     let sub_queue = SubQueue::default();
-    let mut shown = 0;
-    for (looked, (sequence, _, open)) in queue.blocked_from(from).enumerate() {
-        if looked == LOOK_MAX || shown > job.count {
+    let mut added = 0;
+    for (scanned, (sequence, _, is_head)) in queue.blocked_from(from).enumerate() {
+        if scanned == SCAN_MAX || added > job.count {
             job.horizon = job.horizon.min(sequence);
             return;
         }
-        let its = if open { MessageState::Ready } else { MessageState::Blocked };
-        if state.is_some_and(|state| state != its) {
+        let actual = if is_head { MessageState::Ready } else { MessageState::Blocked };
+        if state.is_some_and(|state| state != actual) {
             continue;
         }
-        shown += 1;
+        added += 1;
         let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
-        job.found.push(PeekHit { sequence, sub_queue, state: its, delivery_state: None, message });
+        job.found.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
     }
 }
 
-/// A look at the first message that was never leased and does not wait for a delay.
-pub(crate) fn oldest(store: &Store, queue: &Queue, reply: Reply<Page<PeekedMessage, Sequence>>) -> PeekJob {
-    let mut job = PeekJob::new(reply, queue.record().id, 1, 1);
+/// Plans a read of the oldest message that was never leased and is not delayed.
+pub(crate) fn oldest(store: &Store, queue: &Queue) -> PeekJob {
+    let mut job = PeekJob::new(queue.record().id, 1, 1);
     add_untracked(store, queue, Sequence(0), &mut job);
     add_blocked(store, queue, Sequence(0), None, &mut job);
-    if let Some((sequence, sub_queue)) = first_due(queue) {
+    if let Some((sequence, sub_queue)) = first_undelayed(queue) {
         let message = in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
         job.found.push(PeekHit {
             sequence,
@@ -104,18 +154,19 @@ pub(crate) fn oldest(store: &Store, queue: &Queue, reply: Reply<Page<PeekedMessa
     job
 }
 
-/// The next message whose delay is over and that was never leased, unless many that came back go before it.
-pub(crate) fn first_due(queue: &Queue) -> Option<(Sequence, SubQueue)> {
-    const LOOKS: usize = 16;
+/// The next message whose publish delay has ended and that was never leased. Scans only the first few
+/// requeued messages, so it may miss one.
+pub(crate) fn first_undelayed(queue: &Queue) -> Option<(Sequence, SubQueue)> {
+    const SCAN_REQUEUED_MAX: usize = 16;
     let mut next = queue
         .requeued()
-        .take(LOOKS)
+        .take(SCAN_REQUEUED_MAX)
         .filter_map(|(_, sequence)| Some((sequence, queue.delivery_state(sequence)?)));
     next.find(|(_, delivery_state)| delivery_state.attempt.0 == 0)
         .map(|(sequence, delivery_state)| (sequence, delivery_state.sub_queue))
 }
 
-/// Adds as many messages of each lane that are in memory as may be shown, and says what to read of it.
+/// Adds up to a page of in-memory untracked messages per sub-queue, and the ranges to read from disk.
 fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob) {
     for (priority, record) in queue.record().sub_queues.non_empty() {
         let sub_queue = SubQueue::of(priority);
@@ -124,31 +175,25 @@ fn add_untracked(store: &Store, queue: &Queue, from: Sequence, job: &mut PeekJob
         if from < until {
             job.cold.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
-            job.deleted.extend(deleted.by_ref().take(LOOK_MAX));
+            job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
             job.horizon = deleted.next().map_or(job.horizon, |next| job.horizon.min(next));
         }
         let mut hot = store.hot_from(id, from);
-        let shown = hot.by_ref().take(LOOK_MAX).filter(|it| !queue.is_deleted(priority, it.sequence));
-        let shown: Vec<_> = shown.take(job.count.saturating_add(1)).collect();
-        if shown.len() <= job.count
+        let matches = hot.by_ref().take(SCAN_MAX).filter(|it| !queue.is_deleted(priority, it.sequence));
+        let matches: Vec<_> = matches.take(job.count.saturating_add(1)).collect();
+        if matches.len() <= job.count
             && let Some(next) = hot.next()
         {
             job.horizon = job.horizon.min(next.sequence);
         }
-        job.found.extend(shown.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
+        job.found.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message)));
     }
 }
 
-/// A look at these messages, of which some may be gone.
-pub(crate) fn find(
-    store: &Store,
-    queue: &Queue,
-    sequences: &[Sequence],
-    bytes: usize,
-    reply: Reply<Page<PeekedMessage, Sequence>>,
-) -> PeekJob {
+/// Plans a read of the given messages. Those that no longer exist are left out.
+pub(crate) fn find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes: usize) -> PeekJob {
     let id = queue.record().id;
-    let mut job = PeekJob::new(reply, id, sequences.len(), bytes);
+    let mut job = PeekJob::new(id, sequences.len(), bytes);
     for &sequence in sequences {
         if let Some(delivery_state) = queue.delivery_state(sequence) {
             let (sub_queue, state) = (delivery_state.sub_queue, MessageState::of(delivery_state));
@@ -163,7 +208,7 @@ pub(crate) fn find(
             let (sub_queue, state) = (SubQueue::default(), MessageState::Blocked);
             job.found.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
         } else {
-            // It is in one of them at most. Only the store knows in which.
+            // The message is in at most one sub-queue, but only the store knows which.
             let sub_queues =
                 queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
             let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
@@ -196,23 +241,23 @@ impl PeekHit {
     }
 }
 
-/// A page of the leases of a queue.
-pub(crate) fn leases(queue: &Queue, window: &Window<Sequence>) -> Page<LeaseView, Sequence> {
+/// Returns one page of a queue's leases.
+pub(crate) fn leases(queue: &Queue, window: &PageRequest<Sequence>) -> Page<LeaseView, Sequence> {
     tracked(queue, window, |sequence, delivery_state| {
         let lease = delivery_state.lease()?.clone();
         Some(LeaseView { sequence, attempt: delivery_state.counted_attempts(), lease })
     })
 }
 
-/// A page of what `show` makes of tracked messages. Full, at its end, or where enough was looked at.
+/// Maps tracked messages with `show` until the page is full or `SCAN_MAX` have been scanned.
 fn tracked<T>(
     queue: &Queue,
-    window: &Window<Sequence>,
+    window: &PageRequest<Sequence>,
     mut show: impl FnMut(Sequence, &DeliveryState) -> Option<T>,
 ) -> Page<T, Sequence> {
     let mut items = Vec::new();
-    for (looked, (&sequence, delivery_state)) in queue.tracked_from(window.from).enumerate() {
-        if items.len() == window.count || looked == LOOK_MAX {
+    for (scanned, (&sequence, delivery_state)) in queue.tracked_from(window.from).enumerate() {
+        if items.len() == window.count || scanned == SCAN_MAX {
             return Page { items, next: Some(sequence) };
         }
         items.extend(show(sequence, delivery_state));
@@ -221,27 +266,26 @@ fn tracked<T>(
 }
 
 impl PeekJob {
-    fn new(reply: Reply<Page<PeekedMessage, Sequence>>, queue: QueueId, count: usize, bytes: usize) -> Self {
+    fn new(queue: QueueId, count: usize, bytes: usize) -> Self {
         let (found, cold, deleted) = (Vec::new(), Vec::new(), BTreeSet::new());
-        Self { reply, found, cold, deleted, count, horizon: END, queue, bytes }
+        Self { found, cold, deleted, count, horizon: END, queue, bytes }
     }
 
-    /// Reads the bodies that are on disk and answers. Returns at once.
-    pub(crate) fn start(mut self, reader: Reader) {
-        // If the reader fails, whoever asked is told that the broker has stopped.
+    /// Reads the remaining messages on a blocking thread, which sends the response. Does not block.
+    fn start(mut self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
+        // If the closure never runs, `reply` is dropped and the caller sees a stopped broker.
         drop(reader.spawn_blocking(move |reader| {
-            let page = self.gather(reader).and_then(|next| page(reader, &mut self, next));
+            let page = self.read_untracked(reader).and_then(|next| page(reader, &mut self, next));
             let page = page.map_err(|error| {
-                tracing::error!(%error, "messages could not be read for a peek");
+                tracing::error!(%error, "cannot read messages for a peek");
                 BrokerError::Read
             });
-            let _ = self.reply.send(page);
+            let _ = reply.send(page);
         }));
     }
 
-    /// Adds what is on disk of the lanes; says where the next page begins, if there is one. What lies at or past the horizon was not
-    /// looked at in full.
-    fn gather(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
+    /// Reads the on-disk ranges and cuts the matches down to one page. Returns where the next page starts.
+    fn read_untracked(&mut self, reader: &Reader) -> Result<Option<Sequence>, ReadError> {
         for (sub_queue, from, until) in std::mem::take(&mut self.cold) {
             let messages = reader.scan(sub_queue, (from, until), self.count.saturating_add(1), self.bytes)?;
             let Some(last) = messages.last().map(|message| message.sequence) else { continue };
@@ -259,7 +303,7 @@ impl PeekJob {
     }
 }
 
-/// As much as fits. What is gone by now is left out.
+/// Loads the matches up to the job's byte limit, but at least one. Skips messages removed in the meantime.
 fn page(
     reader: &Reader,
     job: &mut PeekJob,
@@ -284,31 +328,4 @@ fn page(
         });
     }
     Ok(Page { items, next })
-}
-
-/// A peek whose bodies are still to be read from disk, by a reader of its own.
-pub(crate) struct PeekJob {
-    pub(crate) reply: Reply<Page<PeekedMessage, Sequence>>,
-    /// The matches found so far, by sequence. There may be more than the page needs.
-    pub(crate) found: Vec<PeekHit>,
-    /// Untracked messages of lanes, from where to where, that are on disk.
-    pub(crate) cold: Vec<(SubQueueId, Sequence, Sequence)>,
-    /// Those among them that were deleted.
-    pub(crate) deleted: BTreeSet<Sequence>,
-    /// How many are wanted.
-    pub(crate) count: usize,
-    /// The search of tracked messages went up to here.
-    pub(crate) horizon: Sequence,
-    pub(crate) queue: QueueId,
-    /// How much all of it may be.
-    pub(crate) bytes: usize,
-}
-
-/// A message that a peek is to show.
-pub(crate) struct PeekHit {
-    pub(crate) sequence: Sequence,
-    pub(crate) sub_queue: SubQueue,
-    pub(crate) state: MessageState,
-    pub(crate) delivery_state: Option<DeliveryState>,
-    pub(crate) message: Option<StoredMessage>,
 }

@@ -1,66 +1,73 @@
-//! Consumers: Subscribe streams and waiting Receive calls, and the queues they wait at.
+//! The registry of connected consumers (Subscribe streams and pending Receive calls) and of the deliveries
+//! that are in flight to them.
+//!
+//! Invariants:
+//! - A queue has a [`QueueConsumers`] entry if and only if it has at least one consumer.
+//! - A delivery that never left the server does not count as an attempt (see [`UnsentBatches`]).
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bbq_engine::{Engine, Queue};
+use bbq_engine::{EndedLease, Engine, LeaseEnd, Queue};
 use bbq_types::{
-    Attempt, Consumer as Who, CountedAttempts, Credit, Duration, LeaseOwner, LeaseOwnerId, LeaseRef,
-    LeaseTerms, QueueId, Sequence, SessionId, Timestamp,
+    Attempt, Consumer, CountedAttempts, Credit, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms,
+    QueueId, Receipt, ReceiptFailure, Sequence, SessionId, Timestamp,
 };
 use tokio::sync::mpsc;
 
-use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, Unsent, answers};
-use super::read_ahead::{ReadAhead, Total};
+use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, Unsent, split_into_responses};
+use super::read_ahead::{ReadAhead, SharedBytes};
 use super::ring::ConsumerRing;
+use crate::broker::batch::{Batch, Outgoing, respond};
 use crate::broker::error::BrokerError;
 use crate::broker::types::Reply;
 use crate::limits::CallerName;
 
-/// One consumer.
-pub(crate) struct ConnectedConsumer {
-    pub(crate) queue: QueueId,
-    pub(crate) caller: CallerName,
-    pub(crate) lease_duration: Option<Duration>,
-    pub(crate) who: Arc<Who>,
-    pub(crate) unsent: Arc<Unsent>,
-    pub(crate) unsettled: Unsettled,
-    pub(crate) line: DeliveryChannel,
+pub(super) struct ConnectedConsumer {
+    pub(super) queue: QueueId,
+    pub(super) caller: CallerName,
+    pub(super) lease_duration: Option<Duration>,
+    pub(super) identity: Arc<Consumer>,
+    pub(super) unsent: Arc<Unsent>,
+    pub(super) unsettled: Unsettled,
+    pub(super) channel: DeliveryChannel,
 }
 
-/// How a consumer gets its messages. The channel of a stream needs no bound of its own: credit bounds what is unsent.
-pub(crate) enum DeliveryChannel {
+/// Where a consumer's deliveries are sent. A stream's channel can be unbounded because credit bounds it.
+pub(super) enum DeliveryChannel {
     Stream(mpsc::UnboundedSender<StreamEvent>),
     Receive { reply: Reply<DeliveryBatch> },
 }
 
-/// A queue that has consumers.
+/// The consumers of one queue, and the dispatch state that they share.
 #[derive(Default)]
 pub struct QueueConsumers {
-    /// Whose consumer was there first. What is out counts for this name, if it counts for nobody yet.
-    pub(crate) caller: CallerName,
-    pub dispatch: ConsumerRing,
-    pub(crate) ahead: ReadAhead,
-    /// How many of its consumers are streams.
-    pub(crate) streams: usize,
-    /// Receive calls that want an answer now, even an empty one, and how many reads had begun when they said so.
-    pub(crate) last_calls: Vec<(LeaseOwnerId, u64)>,
+    /// The caller of the first consumer. The queue's leases count towards its fair share unless they are
+    /// already attributed to another caller.
+    pub(super) caller: CallerName,
+    pub ring: ConsumerRing,
+    pub(super) read_ahead: ReadAhead,
+    /// How many of the consumers are Subscribe streams.
+    pub(super) streams: usize,
+    /// Receive calls whose wait has ended, each with the value of `ReadAhead::reads` at that moment.
+    pub(super) timed_out_receives: Vec<(LeaseOwnerId, u64)>,
 }
 
-/// All consumers, by queue. Always true: a queue is known here if and only if it has a consumer.
+/// All connected consumers.
 #[derive(Default)]
 pub(crate) struct Consumers {
     all: HashMap<LeaseOwnerId, ConnectedConsumer>,
     by_queue: HashMap<QueueId, QueueConsumers>,
-    /// The stream of each session.
+    /// The current stream of each session.
     sessions: HashMap<(QueueId, SessionId), LeaseOwnerId>,
-    /// The total that is read ahead for all queues.
-    fetched: Total,
+    /// The bytes held or reserved by the read-ahead buffers of all queues.
+    read_ahead_bytes: SharedBytes,
+    pub(super) unsent_batches: UnsentBatches,
 }
 
 impl DeliveryChannel {
-    /// 1 if it is a stream.
+    /// This channel's contribution to `QueueConsumers::streams`.
     fn streams(&self) -> usize {
         match self {
             Self::Stream(_) => 1,
@@ -70,8 +77,8 @@ impl DeliveryChannel {
 }
 
 impl Consumers {
-    /// A consumer comes, holding something already if it came back.
-    pub(crate) fn join(
+    /// Registers a consumer. `held` is the credit that its resumed leases already use.
+    pub(super) fn join(
         &mut self,
         id: LeaseOwnerId,
         credit: Credit,
@@ -80,85 +87,223 @@ impl Consumers {
     ) {
         let group = self.by_queue.entry(consumer.queue).or_insert_with(|| QueueConsumers {
             caller: Arc::clone(&consumer.caller),
-            dispatch: ConsumerRing::default(),
-            ahead: ReadAhead::new(Arc::clone(&self.fetched)),
+            ring: ConsumerRing::default(),
+            read_ahead: ReadAhead::new(Arc::clone(&self.read_ahead_bytes)),
             streams: 0,
-            last_calls: Vec::new(),
+            timed_out_receives: Vec::new(),
         });
-        group.dispatch.join(id, credit, held, Arc::clone(&consumer.unsent));
-        if consumer.unsettled.is_known() {
-            group.dispatch.works_at_once(id);
+        group.ring.join(id, credit, held, Arc::clone(&consumer.unsent));
+        if consumer.unsettled.has_concurrency() {
+            group.ring.set_concurrent(id);
         }
-        group.streams += consumer.line.streams();
-        if let Some(session) = consumer.who.session {
+        group.streams += consumer.channel.streams();
+        if let Some(session) = consumer.identity.session {
             self.sessions.insert((consumer.queue, session), id);
         }
         self.all.insert(id, consumer);
     }
 
-    /// Takes a consumer out of its queue.
-    pub(crate) fn leave(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
+    /// Unregisters a consumer. Its leases are not affected.
+    pub(super) fn leave(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.all.remove(&id)?;
-        if let Some(session) = consumer.who.session {
+        if let Some(session) = consumer.identity.session {
             self.sessions.remove(&(consumer.queue, session));
         }
         if let Some(group) = self.by_queue.get_mut(&consumer.queue) {
-            group.dispatch.leave(id);
-            group.streams -= consumer.line.streams();
-            if group.dispatch.is_empty() {
+            group.ring.leave(id);
+            group.streams -= consumer.channel.streams();
+            if group.ring.is_empty() {
                 self.by_queue.remove(&consumer.queue);
             }
         }
         Some(consumer)
     }
 
-    /// The offer for a consumer. It uses the queue's lease duration unless the consumer asked for its own.
-    pub(crate) fn offer(&self, id: LeaseOwnerId, standard: Duration) -> Option<LeaseTerms> {
+    /// The terms for a consumer's next leases. `default_duration` applies unless the consumer chose its own
+    /// duration.
+    pub(super) fn lease_terms(&self, id: LeaseOwnerId, default_duration: Duration) -> Option<LeaseTerms> {
         let consumer = self.all.get(&id)?;
-        let lease_owner = match consumer.line {
+        let lease_owner = match consumer.channel {
             DeliveryChannel::Stream(_) => LeaseOwner::Stream(id),
             DeliveryChannel::Receive { .. } => LeaseOwner::Receive(id),
         };
-        let duration = consumer.lease_duration.unwrap_or(standard);
-        Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.who) })
+        let duration = consumer.lease_duration.unwrap_or(default_duration);
+        Some(LeaseTerms { lease_owner, duration, consumer: Arc::clone(&consumer.identity) })
     }
 
-    pub(crate) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
+    pub(super) fn consumer(&self, id: LeaseOwnerId) -> Option<&ConnectedConsumer> {
         self.all.get(&id)
     }
 
-    pub(crate) fn consumer_mut(&mut self, id: LeaseOwnerId) -> Option<&mut ConnectedConsumer> {
-        self.all.get_mut(&id)
-    }
-
-    /// The stream of a session, if one stands.
-    pub(crate) fn of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
+    /// The connected stream of a session, if any.
+    pub(super) fn of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
         self.sessions.get(&(queue, session)).copied()
     }
 
-    pub(crate) fn of_queue(&self, queue: QueueId) -> Option<&QueueConsumers> {
+    pub(super) fn of_queue(&self, queue: QueueId) -> Option<&QueueConsumers> {
         self.by_queue.get(&queue)
     }
 
-    pub(crate) fn of_queue_mut(&mut self, queue: QueueId) -> Option<&mut QueueConsumers> {
+    pub(super) fn of_queue_mut(&mut self, queue: QueueId) -> Option<&mut QueueConsumers> {
         self.by_queue.get_mut(&queue)
     }
 
-    pub(crate) fn at(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
-        self.by_queue.get(&queue).map(|group| group.dispatch.holders().collect()).unwrap_or_default()
+    pub(crate) fn ids_of(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
+        self.by_queue.get(&queue).map(|group| group.ring.holders().collect()).unwrap_or_default()
     }
 
-    pub(crate) fn ids(&self) -> Vec<LeaseOwnerId> {
+    pub(super) fn ids(&self) -> Vec<LeaseOwnerId> {
         self.all.keys().copied().collect()
     }
 
-    /// Tells every consumer why it ends.
-    pub(crate) fn end_all(&mut self, why: &BrokerError) {
+    /// The number of consumers of a queue.
+    pub(crate) fn count(&self, queue: QueueId) -> u64 {
+        self.ring(queue).map_or(0, |ring| ring.len() as u64)
+    }
+
+    /// See [`QueueConsumers::caller`].
+    pub(crate) fn caller_of(&self, queue: QueueId) -> Option<&CallerName> {
+        self.of_queue(queue).map(|group| &group.caller)
+    }
+
+    pub(crate) fn ring(&self, queue: QueueId) -> Option<&ConsumerRing> {
+        self.of_queue(queue).map(|group| &group.ring)
+    }
+
+    pub(crate) fn read_ahead(&self, queue: QueueId) -> Option<&ReadAhead> {
+        self.of_queue(queue).map(|group| &group.read_ahead)
+    }
+
+    pub(crate) fn declared_concurrency(&self, id: LeaseOwnerId) -> bool {
+        self.all.get(&id).is_some_and(|consumer| consumer.unsettled.has_concurrency())
+    }
+
+    /// The attempts that a connected consumer may have started. See [`Unsettled`].
+    pub(crate) fn started_attempts(&self, engine: &Engine, id: LeaseOwnerId) -> Option<CountedAttempts> {
+        self.all.get(&id).map(|consumer| consumer.unsettled.started_attempts(engine, consumer.queue, id))
+    }
+
+    /// Adds deliveries for a consumer to the batch. This completes a Receive call, even with no deliveries.
+    pub(super) fn deliver(
+        &mut self,
+        engine: &Engine,
+        batch: &mut Batch,
+        id: LeaseOwnerId,
+        deliveries: Vec<Delivery>,
+    ) {
+        let Some(ConnectedConsumer { channel, unsent, unsettled, queue, .. }) = self.all.get_mut(&id) else {
+            return;
+        };
+        let attempts =
+            deliveries.iter().map(|delivery| (delivery.receipt.sequence, delivery.receipt.attempt));
+        unsettled.add(engine.queue(*queue), id, attempts);
+        match channel {
+            DeliveryChannel::Stream(stream) => {
+                for deliveries in self.unsent_batches.pack(id, unsent, deliveries) {
+                    batch.send(Outgoing::ToStream(stream.clone(), StreamEvent::DeliveryBatch(deliveries)));
+                }
+            }
+            DeliveryChannel::Receive { .. } => {
+                let deliveries = self.unsent_batches.pack_one(id, unsent, deliveries);
+                if let Some(DeliveryChannel::Receive { reply }) =
+                    self.leave(id).map(|consumer| consumer.channel)
+                {
+                    batch.send(respond(reply, Ok(deliveries)));
+                }
+            }
+        }
+    }
+
+    /// Returns the credit of ended leases, and notifies streams of those that they did not end themselves.
+    /// Calls `reschedule` for each queue in which a consumer may have regained credit.
+    pub(crate) fn on_leases_ended(
+        &mut self,
+        batch: &mut Batch,
+        ended: &[EndedLease],
+        mut reschedule: impl FnMut(QueueId),
+    ) {
+        let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
+        for &EndedLease { receipt, lease_owner, end, size } in ended {
+            let Some(group) = self.by_queue.get_mut(&receipt.queue) else { continue };
+            match end {
+                LeaseEnd::Settled => {
+                    if group.ring.on_settled(lease_owner, size)
+                        && let Some(consumer) = self.all.get_mut(&lease_owner)
+                    {
+                        consumer.unsettled.on_settled();
+                    }
+                }
+                LeaseEnd::Expired => {
+                    group.ring.on_lease_timeout(lease_owner, receipt.sequence, size, batch.now);
+                    if let Some(consumer) = self.all.get_mut(&lease_owner) {
+                        consumer.unsettled.on_lease_timeout();
+                    }
+                }
+                LeaseEnd::Unstarted | LeaseEnd::Revoked | LeaseEnd::Released | LeaseEnd::Deleted => {
+                    group.ring.return_credit(lease_owner, size);
+                }
+            }
+            reschedule(receipt.queue);
+            let failure = match end {
+                LeaseEnd::Expired => ReceiptFailure::Expired,
+                LeaseEnd::Revoked => ReceiptFailure::Superseded,
+                LeaseEnd::Deleted => ReceiptFailure::Gone,
+                LeaseEnd::Settled | LeaseEnd::Unstarted | LeaseEnd::Released => continue,
+            };
+            lost.entry(lease_owner).or_default().push((receipt, failure));
+        }
+        for (lease_owner, receipts) in lost {
+            self.notify_lost(batch, lease_owner, receipts);
+        }
+    }
+
+    /// Tells a connected stream that it has lost these leases.
+    pub(crate) fn notify_lost(
+        &self,
+        batch: &mut Batch,
+        id: LeaseOwnerId,
+        lost: Vec<(Receipt, ReceiptFailure)>,
+    ) {
+        if let Some(DeliveryChannel::Stream(stream)) = self.all.get(&id).map(|consumer| &consumer.channel) {
+            batch.send(Outgoing::ToStream(stream.clone(), StreamEvent::Lost(lost)));
+        }
+    }
+
+    /// Handles an ack. Returns `true` if it came after the lease timed out and ended a consumer's probation.
+    pub(crate) fn on_ack(&mut self, queue: QueueId, sequence: Sequence) -> bool {
+        let id = self.by_queue.get_mut(&queue).and_then(|group| group.ring.on_ack(sequence));
+        if let Some(consumer) = id.and_then(|id| self.all.get_mut(&id)) {
+            consumer.unsettled.on_settled();
+        }
+        id.is_some()
+    }
+
+    /// Readmits a consumer whose unsent deliveries have dropped below its limit, and returns its queue.
+    pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) -> Option<QueueId> {
+        let queue = self.all.get(&id)?.queue;
+        self.by_queue.get_mut(&queue)?.ring.readmit(id);
+        Some(queue)
+    }
+
+    /// Ends a consumer's stream or call with `error`. Releasing its leases is up to the caller.
+    pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
+        self.unsent_batches.withdraw_all(id);
+        match self.leave(id).map(|consumer| consumer.channel) {
+            Some(DeliveryChannel::Stream(stream)) => {
+                batch.send(Outgoing::ToStream(stream, StreamEvent::End(error)))
+            }
+            Some(DeliveryChannel::Receive { reply }) => batch.send(respond(reply, Err(error))),
+            None => {}
+        }
+    }
+
+    /// Fails every consumer with `error` immediately, bypassing the outbox. For when the broker stops.
+    pub(crate) fn close_all(&mut self, error: &BrokerError) {
         for (_, consumer) in self.all.drain() {
-            // A consumer that is gone needs no reason.
-            match consumer.line {
-                DeliveryChannel::Stream(line) => _ = line.send(StreamEvent::End(why.clone())),
-                DeliveryChannel::Receive { reply } => _ = reply.send(Err(why.clone())),
+            // A send fails only if the consumer has already disconnected.
+            match consumer.channel {
+                DeliveryChannel::Stream(channel) => _ = channel.send(StreamEvent::End(error.clone())),
+                DeliveryChannel::Receive { reply } => _ = reply.send(Err(error.clone())),
             }
         }
         self.by_queue.clear();
@@ -169,47 +314,51 @@ impl Consumers {
         self.all.len()
     }
 
-    /// Bytes that all queues together have read ahead, or are reading.
-    pub(crate) fn read_ahead_bytes(&self) -> usize {
-        self.fetched.load(Ordering::Relaxed)
+    /// The bytes held or reserved by the read-ahead buffers of all queues.
+    pub(super) fn read_ahead_bytes(&self) -> usize {
+        self.read_ahead_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// Messages below which nobody looks for those that are settled.
-const KNOWN_MIN: usize = 64;
+/// `Unsettled` does not sweep out settled deliveries while it has fewer entries than this.
+const UNSETTLED_SWEEP_MIN: usize = 64;
 
+/// A stream's unsettled deliveries, in the order in which they were sent.
+///
+/// A consumer with a declared concurrency of N can have started only the first N of them. When its stream
+/// breaks or its leases time out, only those count as attempts. Settled deliveries are removed lazily.
 #[derive(Debug, Default)]
-pub(crate) struct Unsettled {
-    /// How many messages the consumer works on at once; 0 if it does not say.
+pub(super) struct Unsettled {
+    /// How many messages the consumer processes concurrently; 0 if undeclared, in which case nothing is
+    /// recorded.
     concurrency: usize,
-    /// How many leases have run out on messages that it worked on, since it last settled one. It is still busy with them, or dead.
-    ran_out: usize,
+    /// Leases that timed out since the consumer last settled one. Each presumably still occupies a handler.
+    timed_out: usize,
     sent: VecDeque<(Sequence, Attempt)>,
-    /// Twice the number of deliveries left after the last sweep for settled ones.
-    most: usize,
+    /// The length of `sent` above which settled deliveries are swept out.
+    sweep_at: usize,
 }
 
 impl Unsettled {
-    pub(crate) fn new(concurrency: u32) -> Self {
+    pub(super) fn new(concurrency: u32) -> Self {
         let concurrency = usize::try_from(concurrency).unwrap_or(usize::MAX);
-        Self { concurrency, ran_out: 0, sent: VecDeque::new(), most: KNOWN_MIN }
+        Self { concurrency, timed_out: 0, sent: VecDeque::new(), sweep_at: UNSETTLED_SWEEP_MIN }
     }
 
-    /// Whether it is known what the consumer has begun.
-    pub(crate) fn is_known(&self) -> bool {
+    pub(super) fn has_concurrency(&self) -> bool {
         self.concurrency > 0
     }
 
-    pub(crate) fn lease_ran_out(&mut self) {
-        self.ran_out += 1;
+    pub(super) fn on_lease_timeout(&mut self) {
+        self.timed_out += 1;
     }
 
-    pub(crate) fn settled_one(&mut self) {
-        self.ran_out = 0;
+    pub(super) fn on_settled(&mut self) {
+        self.timed_out = 0;
     }
 
-    /// The stream is sent more.
-    pub(crate) fn add(
+    /// Records deliveries that are about to be sent.
+    pub(super) fn add(
         &mut self,
         queue: Option<&Queue>,
         lease_owner: LeaseOwnerId,
@@ -219,14 +368,14 @@ impl Unsettled {
             return;
         }
         self.sent.extend(messages);
-        if self.sent.len() > self.most {
+        if self.sent.len() > self.sweep_at {
             self.sent.retain(|&sent| queue.is_some_and(|queue| holds(queue, lease_owner, sent)));
-            self.most = KNOWN_MIN.max(2 * self.sent.len());
+            self.sweep_at = UNSETTLED_SWEEP_MIN.max(2 * self.sent.len());
         }
     }
 
-    /// The attempts that count if the consumer is gone.
-    pub(crate) fn charged(
+    /// The attempts that count if the consumer's leases end now: those that it may have started.
+    pub(super) fn started_attempts(
         &self,
         engine: &Engine,
         queue: QueueId,
@@ -237,10 +386,10 @@ impl Unsettled {
         }
         let Some(queue) = engine.queue(queue) else { return CountedAttempts::None };
         let held = self.sent.iter().filter(|&&sent| holds(queue, lease_owner, sent));
-        let busy = self.concurrency.saturating_sub(self.ran_out);
-        let mut begun: Vec<_> = held.take(busy).map(|&(sequence, _)| sequence).collect();
-        begun.sort_unstable();
-        CountedAttempts::Only(begun.into())
+        let busy = self.concurrency.saturating_sub(self.timed_out);
+        let mut started: Vec<_> = held.take(busy).map(|&(sequence, _)| sequence).collect();
+        started.sort_unstable();
+        CountedAttempts::Only(started.into())
     }
 }
 
@@ -252,70 +401,81 @@ fn holds(queue: &Queue, lease_owner: LeaseOwnerId, (sequence, attempt): (Sequenc
         .is_some_and(|lease| lease.lease_owner.id() == lease_owner)
 }
 
-/// Streams below which nobody looks for those that have sent everything.
-const STREAMS_MIN: usize = 1024;
+/// `UnsentBatches` does not sweep out idle streams while it has fewer entries than this.
+const STREAMS_SWEEP_MIN: usize = 1024;
 
-/// The parcels that streams may not have sent yet.
+/// The delivery batches that may not have been sent yet, by consumer.
+///
+/// Such a batch is withdrawn when its leases expire or its consumer disconnects, so that its attempts do not
+/// count. A stream sends its batches in order, so one timer per stream suffices. A Receive call is treated
+/// as a stream with one batch.
 #[derive(Debug, Default)]
-pub(crate) struct UnsentBatches {
+pub(super) struct UnsentBatches {
     streams: HashMap<LeaseOwnerId, StreamBatches>,
-    /// When the first lease of a stream that stands may end, or an earlier one did.
+    /// One timer per connected stream, set no later than the lease deadline of its first unsent batch.
     due: BTreeSet<(Timestamp, LeaseOwnerId)>,
-    /// Streams that have ended.
-    left: VecDeque<LeaseOwnerId>,
-    /// Twice the number of streams left after the last sweep for those that have sent everything.
-    most: usize,
+    /// Disconnected streams that still have batches to withdraw.
+    disconnected: VecDeque<LeaseOwnerId>,
+    /// The length of `streams` at which idle streams are swept out.
+    sweep_at: usize,
 }
 
-/// The parcels that one stream may not have sent yet.
+/// One stream's batches that may not have been sent yet.
 #[derive(Debug)]
 struct StreamBatches {
     queue: QueueId,
-    /// In the order in which they go out, with a time at which they must not any more. It never decreases.
-    parcels: VecDeque<(Timestamp, Arc<SendState>)>,
-    /// Its place in `due`; none if it has ended.
+    /// The batches in send order, each with its withdrawal deadline. Deadlines never decrease.
+    batches: VecDeque<(Timestamp, Arc<SendState>)>,
+    /// The stream's timer in `UnsentBatches::due`; `None` once it has disconnected.
     due: Option<Timestamp>,
 }
 
-pub(crate) struct Withdrawn {
-    pub(crate) queue: QueueId,
-    pub(crate) lease_refs: Vec<LeaseRef>,
-    /// Its stream, if that has ended and has nothing more that is unsent.
-    pub(crate) left: Option<LeaseOwnerId>,
+/// Deliveries that were withdrawn before being sent, and must be requeued.
+pub(super) struct Withdrawn {
+    pub(super) queue: QueueId,
+    pub(super) lease_refs: Vec<LeaseRef>,
+    /// Set if the stream has disconnected and these were its last unsent deliveries.
+    pub(super) disconnected: Option<LeaseOwnerId>,
 }
 
 impl UnsentBatches {
-    /// Packs what a stream gets.
-    pub(crate) fn pack(
+    /// Splits deliveries into batches of one response each, and tracks them.
+    pub(super) fn pack(
         &mut self,
         lease_owner: LeaseOwnerId,
         unsent: &Arc<Unsent>,
         deliveries: Vec<Delivery>,
     ) -> impl Iterator<Item = DeliveryBatch> {
-        answers(deliveries).map(move |deliveries| self.pack_one(lease_owner, unsent, deliveries))
+        split_into_responses(deliveries).map(move |deliveries| self.pack_one(lease_owner, unsent, deliveries))
     }
 
-    /// Packs one answer.
-    pub(crate) fn pack_one(
+    /// Wraps deliveries in a single batch, and tracks it.
+    pub(super) fn pack_one(
         &mut self,
         lease_owner: LeaseOwnerId,
         unsent: &Arc<Unsent>,
         deliveries: Vec<Delivery>,
     ) -> DeliveryBatch {
         let first = deliveries.first().map(|delivery| (delivery.receipt.queue, delivery.lease_expires_at));
-        let parcel = DeliveryBatch::new(deliveries, Arc::clone(unsent));
-        if let (Some((queue, Some(until))), Some(fate)) = (first, parcel.fate()) {
-            self.add(lease_owner, queue, until, Arc::clone(fate));
+        let batch = DeliveryBatch::new(deliveries, Arc::clone(unsent));
+        if let (Some((queue, Some(until))), Some(send_state)) = (first, batch.send_state()) {
+            self.add(lease_owner, queue, until, Arc::clone(send_state));
         }
-        parcel
+        batch
     }
 
-    fn add(&mut self, lease_owner: LeaseOwnerId, queue: QueueId, until: Timestamp, fate: Arc<SendState>) {
-        self.forget_sent();
+    fn add(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        queue: QueueId,
+        until: Timestamp,
+        send_state: Arc<SendState>,
+    ) {
+        self.sweep_idle();
         let Self { streams, due, .. } = self;
         let stream = streams.entry(lease_owner).or_insert_with(|| StreamBatches {
             queue,
-            parcels: VecDeque::new(),
+            batches: VecDeque::new(),
             due: None,
         });
         if stream.due.is_none_or(|at| until < at) {
@@ -324,78 +484,84 @@ impl UnsentBatches {
             }
             due.insert((until, lease_owner));
         }
-        while stream.parcels.pop_front_if(|(_, first)| !first.is_waiting()).is_some() {}
-        // Leases became shorter meanwhile. What is in front of this one goes back with it.
-        for (earlier, _) in stream.parcels.iter_mut().rev().take_while(|(earlier, _)| *earlier > until) {
+        while stream.batches.pop_front_if(|(_, first)| !first.is_waiting()).is_some() {}
+        // If the lease duration was shortened, withdraw earlier batches together with this one.
+        for (earlier, _) in stream.batches.iter_mut().rev().take_while(|(earlier, _)| *earlier > until) {
             *earlier = until;
         }
-        stream.parcels.push_back((until, fate));
+        stream.batches.push_back((until, send_state));
     }
 
-    /// Forgets who has sent everything, once there are many: a Receive call that was answered is not heard of again.
-    fn forget_sent(&mut self) {
-        if self.streams.len() < self.most.max(STREAMS_MIN) {
+    /// Sweeps out streams that have sent everything. No event reports that a Receive call has completed.
+    fn sweep_idle(&mut self) {
+        if self.streams.len() < self.sweep_at.max(STREAMS_SWEEP_MIN) {
             return;
         }
         let due = &mut self.due;
-        self.streams.retain(|&lease_owner, StreamBatches { parcels, due: at, .. }| {
+        self.streams.retain(|&lease_owner, StreamBatches { batches, due: at, .. }| {
             let Some(at) = *at else { return true };
-            let waits = parcels.back().is_some_and(|(_, last)| last.is_waiting());
-            waits || !due.remove(&(at, lease_owner))
+            let has_unsent = batches.back().is_some_and(|(_, last)| last.is_waiting());
+            has_unsent || !due.remove(&(at, lease_owner))
         });
-        self.most = 2 * self.streams.len();
+        self.sweep_at = 2 * self.streams.len();
     }
 
-    /// A stream has ended. Whether it leaves something unsent, which goes back before all else that it held.
-    pub(crate) fn leave(&mut self, lease_owner: LeaseOwnerId) -> bool {
+    /// Marks a stream as disconnected. Returns whether it has unsent batches, which must be withdrawn before
+    /// its other leases are released.
+    pub(super) fn on_disconnect(&mut self, lease_owner: LeaseOwnerId) -> bool {
         let Some(stream) = self.streams.get_mut(&lease_owner) else { return false };
         if let Some(at) = stream.due.take() {
             self.due.remove(&(at, lease_owner));
         }
-        let unsent = stream.parcels.back().is_some_and(|(_, last)| last.is_waiting());
+        let unsent = stream.batches.back().is_some_and(|(_, last)| last.is_waiting());
         if unsent {
-            self.left.push_back(lease_owner);
+            self.disconnected.push_back(lease_owner);
         } else {
             self.streams.remove(&lease_owner);
         }
         unsent
     }
 
-    /// The server ends a stream: nothing more of it is sent, and no attempt counts.
-    pub(crate) fn end(&mut self, lease_owner: LeaseOwnerId) {
+    /// Withdraws all unsent batches of a stream that the server is closing.
+    pub(super) fn withdraw_all(&mut self, lease_owner: LeaseOwnerId) {
         let Some(stream) = self.streams.remove(&lease_owner) else { return };
         if let Some(at) = stream.due {
             self.due.remove(&(at, lease_owner));
         }
-        for (_, fate) in stream.parcels {
-            fate.withdraw();
+        for (_, send_state) in stream.batches {
+            send_state.withdraw();
         }
     }
 
-    /// When to look again, if nothing else happens.
-    pub(crate) fn next(&self) -> Option<Timestamp> {
-        if self.left.is_empty() { self.due.first().map(|&(at, _)| at) } else { Some(Timestamp::default()) }
+    /// When `withdraw` next has work to do.
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        if self.disconnected.is_empty() {
+            self.due.first().map(|&(at, _)| at)
+        } else {
+            Some(Timestamp::default())
+        }
     }
 
-    /// Withdraws some of what must not be sent any more, about `most` messages of one stream; nothing if that was all.
-    pub(crate) fn withdraw(
+    /// Withdraws about `limit` overdue deliveries of one stream. Returns `None` if no stream is overdue.
+    pub(super) fn withdraw(
         &mut self,
         now: Timestamp,
-        most: u32,
+        limit: u32,
         is_ordered: impl Fn(QueueId) -> bool,
     ) -> Option<Withdrawn> {
-        let left = self.left.front().copied();
+        let disconnected = self.disconnected.front().copied();
         let due = || self.due.first().filter(|&&(at, _)| at <= now).map(|&(_, lease_owner)| lease_owner);
-        let lease_owner = left.or_else(due)?;
+        let lease_owner = disconnected.or_else(due)?;
         let Some(stream) = self.streams.get_mut(&lease_owner) else {
-            debug_assert!(false, "a stream that is looked at is known");
+            debug_assert!(false, "a stream with a timer must have an entry");
             return None;
         };
-        let (queue, most) = (stream.queue, usize::try_from(most).unwrap_or(usize::MAX));
-        // Where there is an order, what was leased later goes back with what was leased before, and the last goes first.
-        let whole = left.is_some() || is_ordered(queue);
-        let lease_refs = if whole { stream.withdraw_last(most) } else { stream.withdraw_over(now, most) };
-        let next = stream.parcels.front().map(|&(at, _)| at);
+        let (queue, limit) = (stream.queue, usize::try_from(limit).unwrap_or(usize::MAX));
+        // In an ordered queue, requeuing a message also revokes later leases, so withdraw all, newest first.
+        let withdraw_all = disconnected.is_some() || is_ordered(queue);
+        let lease_refs =
+            if withdraw_all { stream.withdraw_newest(limit) } else { stream.withdraw_expired(now, limit) };
+        let next = stream.batches.front().map(|&(at, _)| at);
         if let Some(at) = stream.due {
             self.due.remove(&(at, lease_owner));
             self.due.extend(next.map(|at| (at, lease_owner)));
@@ -404,39 +570,40 @@ impl UnsentBatches {
         if next.is_none() {
             self.streams.remove(&lease_owner);
         }
-        let left = left.filter(|_| next.is_none());
-        if left.is_some() {
-            self.left.pop_front();
+        let disconnected = disconnected.filter(|_| next.is_none());
+        if disconnected.is_some() {
+            self.disconnected.pop_front();
         }
-        Some(Withdrawn { queue, lease_refs, left })
+        Some(Withdrawn { queue, lease_refs, disconnected })
     }
 }
 
 impl StreamBatches {
-    /// The last that wait; if fewer than `most` messages come of it, nothing is left.
-    fn withdraw_last(&mut self, most: usize) -> Vec<LeaseRef> {
+    /// Withdraws unsent batches, newest first. If fewer than `limit` messages are returned, none remain.
+    fn withdraw_newest(&mut self, limit: usize) -> Vec<LeaseRef> {
         let mut lease_refs = Vec::new();
-        while lease_refs.len() < most
-            && let Some((_, fate)) = self.parcels.pop_back()
+        while lease_refs.len() < limit
+            && let Some((_, send_state)) = self.batches.pop_back()
         {
-            if !fate.withdraw() {
-                // Those before it were sent, too.
-                self.parcels.clear();
+            if !send_state.withdraw() {
+                // Batches are sent in order, so the earlier ones were sent too.
+                self.batches.clear();
                 break;
             }
-            lease_refs.extend_from_slice(&fate.lease_refs);
+            lease_refs.extend_from_slice(&send_state.lease_refs);
         }
         lease_refs
     }
 
-    /// The first, as far as their leases are over.
-    fn withdraw_over(&mut self, now: Timestamp, most: usize) -> Vec<LeaseRef> {
+    /// Withdraws unsent batches whose leases have expired, oldest first.
+    fn withdraw_expired(&mut self, now: Timestamp, limit: usize) -> Vec<LeaseRef> {
         let mut lease_refs = Vec::new();
-        while lease_refs.len() < most
-            && let Some((_, fate)) = self.parcels.pop_front_if(|(at, fate)| *at <= now || !fate.is_waiting())
+        while lease_refs.len() < limit
+            && let Some((_, send_state)) =
+                self.batches.pop_front_if(|(at, send_state)| *at <= now || !send_state.is_waiting())
         {
-            if fate.withdraw() {
-                lease_refs.extend_from_slice(&fate.lease_refs);
+            if send_state.withdraw() {
+                lease_refs.extend_from_slice(&send_state.lease_refs);
             }
         }
         lease_refs

@@ -1,7 +1,10 @@
-//! A parcel: deliveries on their way to a consumer, as many as fit into one answer.
+//! The hand-off of deliveries from the broker task to a consumer's transport.
 //!
-//! Either the consumer's side sends it or the broker withdraws it, never both, and both know which. It counts as unsent until the
-//! transport has taken it or the stream has skipped it.
+//! Invariants:
+//! - A [`DeliveryBatch`] is either sent by the consumer's task or withdrawn by the broker. An atomic
+//!   [`SendState`] decides which.
+//! - A batch counts towards its consumer's [`Unsent`] until the transport takes it or the stream skips it.
+//! - Dropping a [`Subscription`] or a [`LeaseGuard`] requeues the consumer's messages.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -21,44 +24,44 @@ use crate::broker::events::BrokerEvent;
 use crate::broker::types::FailedReceipt;
 use crate::limits::CallerName;
 
-/// An answer takes no more deliveries beyond this size, so that it stays below the 4 MiB of stock clients.
-pub const ANSWER_BYTES: u64 = (4 << 20) - (64 << 10);
-/// The most bytes that an encoded delivery adds to its message.
+/// The most bytes of deliveries in one response. Stays below gRPC's default receive limit of 4 MiB.
+pub const RESPONSE_BYTES_MAX: u64 = (4 << 20) - (64 << 10);
+/// An upper bound on the bytes that an encoded delivery adds to its message.
 pub const DELIVERY_OVERHEAD: u64 = 128;
-/// An answer takes no more deliveries than this, so that withdrawing one takes the broker no time that others notice.
-const ANSWER_MESSAGES: usize = 2048;
+/// The most deliveries in one response, which bounds the cost of withdrawing a batch.
+const RESPONSE_MESSAGES_MAX: usize = 2048;
 
-/// A message on its way to a consumer.
+/// One delivery of a message to a consumer.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Names this attempt; none if the message is gone with its delivery.
+    /// Identifies this attempt. Unused in an at-most-once queue, where delivery removes the message.
     pub receipt: Receipt,
-    /// The number of this attempt, among those that count towards `max_attempts`.
+    /// The attempt number, starting at 1. Includes only attempts that count towards `max_attempts`.
     pub attempt: u32,
-    /// Whether the queue allows no further one.
+    /// Whether this attempt reaches the queue's `max_attempts`.
     pub is_last_attempt: bool,
-    /// When the lease ends; none in an at-most-once queue.
+    /// When the lease ends; `None` in an at-most-once queue.
     pub lease_expires_at: Option<Timestamp>,
     pub message: StoredMessage,
 }
 
-/// Deliveries on their way to a consumer.
+/// The deliveries of one response.
 #[derive(Debug)]
 pub(crate) struct DeliveryBatch {
     deliveries: Vec<Delivery>,
-    /// None if the messages were gone when they were handed out: then nobody withdraws them.
-    fate: Option<Arc<SendState>>,
-    load: SendPermit,
+    /// `None` if there are no leases, and hence nothing to withdraw.
+    send_state: Option<Arc<SendState>>,
+    permit: SendPermit,
 }
 
-/// Whether a parcel was sent, and what it holds.
+/// Records whether a batch is waiting, sent or withdrawn. Shared by the broker and the consumer's task.
 #[derive(Debug)]
 pub(crate) struct SendState {
     state: AtomicU8,
     pub(crate) lease_refs: Vec<LeaseRef>,
 }
 
-/// The share of a parcel in what is unsent, until it is dropped.
+/// A batch's part of its consumer's [`Unsent`] counters. Released on drop.
 #[derive(Debug)]
 pub(crate) struct SendPermit {
     unsent: Arc<Unsent>,
@@ -70,76 +73,77 @@ const SENT: u8 = 1;
 const WITHDRAWN: u8 = 2;
 
 impl DeliveryBatch {
-    /// Packs deliveries that were counted as unsent when they were dealt.
+    /// The deliveries must already have been added to `unsent`; the ring does so when it assigns them.
     pub(crate) fn new(deliveries: Vec<Delivery>, unsent: Arc<Unsent>) -> Self {
         let bytes = deliveries.iter().map(|delivery| u64::from(delivery.message.content.size())).sum();
         let messages = u32::try_from(deliveries.len()).unwrap_or(u32::MAX);
         let leased = deliveries.first().is_some_and(|delivery| delivery.lease_expires_at.is_some());
-        let fate = leased.then(|| {
+        let send_state = leased.then(|| {
             let lease_refs = deliveries.iter().map(|delivery| LeaseRef::from(delivery.receipt)).collect();
             Arc::new(SendState { state: AtomicU8::new(WAITING), lease_refs })
         });
-        Self { deliveries, fate, load: SendPermit { unsent, credit: Credit { messages, bytes } } }
+        Self { deliveries, send_state, permit: SendPermit { unsent, credit: Credit { messages, bytes } } }
     }
 
-    pub(crate) fn fate(&self) -> Option<&Arc<SendState>> {
-        self.fate.as_ref()
+    pub(crate) fn send_state(&self) -> Option<&Arc<SendState>> {
+        self.send_state.as_ref()
     }
 
-    /// The deliveries, and what is to be told once they are sent.
-    pub(crate) fn answer(self) -> (Vec<Delivery>, UnsentAnswer) {
-        let Self { deliveries, fate, load } = self;
-        (deliveries, UnsentAnswer { fate, _load: load })
+    /// Unpacks the batch for a Receive call, which must report when it has been sent.
+    pub(crate) fn into_response(self) -> (Vec<Delivery>, UnsentResponse) {
+        let Self { deliveries, send_state, permit } = self;
+        (deliveries, UnsentResponse { send_state, _permit: permit })
     }
 
-    /// The deliveries, to be sent now, unless the broker has withdrawn them.
-    pub(crate) fn open(self) -> (Option<Vec<Delivery>>, SendPermit) {
-        let Self { deliveries, fate, load } = self;
-        let sent = fate.is_none_or(|fate| fate.becomes(SENT));
-        (sent.then_some(deliveries), load)
+    /// Marks the batch as sent and unpacks it. The deliveries are `None` if the broker withdrew it first.
+    pub(crate) fn try_send(self) -> (Option<Vec<Delivery>>, SendPermit) {
+        let Self { deliveries, send_state, permit } = self;
+        let sent = send_state.is_none_or(|send_state| send_state.transition(SENT));
+        (sent.then_some(deliveries), permit)
     }
 }
 
-/// An answer to a Receive call that is not yet with the transport.
+/// A Receive response that the transport has not taken yet.
 #[derive(Debug)]
-pub(crate) struct UnsentAnswer {
-    fate: Option<Arc<SendState>>,
-    _load: SendPermit,
+pub(crate) struct UnsentResponse {
+    send_state: Option<Arc<SendState>>,
+    _permit: SendPermit,
 }
 
-impl UnsentAnswer {
-    /// The transport has all of it.
-    pub(crate) fn sent(self) {
-        if let Some(fate) = self.fate {
-            // If it was withdrawn, its receipts still count until somebody else gets the messages.
-            fate.becomes(SENT);
+impl UnsentResponse {
+    /// Records that the transport has taken the whole response.
+    pub(crate) fn mark_sent(self) {
+        if let Some(send_state) = self.send_state {
+            // If the batch was withdrawn meanwhile, its receipts stay valid until the messages are leased
+            // again.
+            send_state.transition(SENT);
         }
     }
 }
 
 impl SendState {
-    /// Takes the parcel back, unless it was sent.
+    /// Withdraws the batch. Returns `false` if it was already sent or withdrawn.
     pub(crate) fn withdraw(&self) -> bool {
-        self.becomes(WITHDRAWN)
+        self.transition(WITHDRAWN)
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
         self.state.load(Ordering::Acquire) == WAITING
     }
 
-    fn becomes(&self, state: u8) -> bool {
+    fn transition(&self, state: u8) -> bool {
         self.state.compare_exchange(WAITING, state, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }
 
 impl SendPermit {
-    /// The transport has taken it, or it was skipped. Whether the broker waits for that.
-    pub(crate) fn ends(mut self) -> bool {
+    /// Releases the permit. Returns whether the broker must be notified.
+    pub(crate) fn release(mut self) -> bool {
         self.unsent.sent(std::mem::take(&mut self.credit))
     }
 }
 
-/// Its stream is gone, so nobody waits for it.
+/// Dropped without `release` only when the consumer is gone, so the broker needs no notification.
 impl Drop for SendPermit {
     fn drop(&mut self) {
         if self.credit.messages > 0 {
@@ -148,18 +152,19 @@ impl Drop for SendPermit {
     }
 }
 
-/// Cuts deliveries into those of one answer each.
-pub(crate) fn answers(mut deliveries: Vec<Delivery>) -> impl Iterator<Item = Vec<Delivery>> {
+/// Splits deliveries into groups that each fit one response. A group has at least one delivery.
+pub(crate) fn split_into_responses(mut deliveries: Vec<Delivery>) -> impl Iterator<Item = Vec<Delivery>> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let mut fits = |delivery: &Delivery| {
             bytes += u64::from(delivery.message.content.size()) + DELIVERY_OVERHEAD;
-            bytes <= ANSWER_BYTES
+            bytes <= RESPONSE_BYTES_MAX
         };
-        let count = deliveries.iter().take(ANSWER_MESSAGES).take_while(|delivery| fits(delivery)).count();
-        let behind = deliveries.split_off(count.max(1).min(deliveries.len()));
-        let answer = std::mem::replace(&mut deliveries, behind);
-        (!answer.is_empty()).then_some(answer)
+        let count =
+            deliveries.iter().take(RESPONSE_MESSAGES_MAX).take_while(|delivery| fits(delivery)).count();
+        let rest = deliveries.split_off(count.max(1).min(deliveries.len()));
+        let response = std::mem::replace(&mut deliveries, rest);
+        (!response.is_empty()).then_some(response)
     })
 }
 
@@ -167,18 +172,18 @@ pub(crate) fn answers(mut deliveries: Vec<Delivery>) -> impl Iterator<Item = Vec
 #[derive(Clone, Debug)]
 pub enum SubscriptionEvent {
     Deliveries(Vec<Delivery>),
-    /// Messages that it held, and why it does not any more.
+    /// Leases that the consumer has lost, each with the reason.
     Lost(Vec<(Receipt, ReceiptFailure)>),
 }
 
-/// A stream that has begun.
+/// The broker's response to a Subscribe request.
 pub(crate) struct OpenedStream {
-    pub(crate) feed: mpsc::UnboundedReceiver<StreamEvent>,
-    /// The receipts from an earlier stream that the consumer can't keep.
-    pub(crate) refused: Vec<FailedReceipt>,
+    pub(crate) receiver: mpsc::UnboundedReceiver<StreamEvent>,
+    /// The receipts from the session's previous stream that could not be resumed.
+    pub(crate) failures: Vec<FailedReceipt>,
 }
 
-/// An item that the broker sends to a stream.
+/// What the broker task sends to a [`Subscription`].
 #[derive(Debug)]
 pub(crate) enum StreamEvent {
     DeliveryBatch(DeliveryBatch),
@@ -186,94 +191,95 @@ pub(crate) enum StreamEvent {
     End(BrokerError),
 }
 
-/// A consumer's messages. A drop requeues them, unless they are kept.
+/// Requeues a consumer's leased messages when dropped, unless [`keep`](Self::keep) was called.
 pub struct LeaseGuard {
     pub(crate) lease_owner: LeaseOwnerId,
-    notices: mpsc::UnboundedSender<BrokerEvent>,
-    /// The answer to a Receive call.
-    pub(crate) leaving: Option<UnsentAnswer>,
+    events: mpsc::UnboundedSender<BrokerEvent>,
+    /// The response of a Receive call, until the transport has taken it.
+    pub(crate) unsent: Option<UnsentResponse>,
     kept: bool,
 }
 
 impl LeaseGuard {
-    pub(crate) fn new(lease_owner: LeaseOwnerId, notices: mpsc::UnboundedSender<BrokerEvent>) -> Self {
-        Self { lease_owner, notices, leaving: None, kept: false }
+    pub(crate) fn new(lease_owner: LeaseOwnerId, events: mpsc::UnboundedSender<BrokerEvent>) -> Self {
+        Self { lease_owner, events, unsent: None, kept: false }
     }
 
-    /// The messages are with the consumer: their leases end by their deadlines alone.
+    /// Confirms that the consumer has the messages. Their leases now last until they are settled or time out.
     pub fn keep(mut self) {
         self.kept = true;
-        self.leaving.take().into_iter().for_each(UnsentAnswer::sent);
+        self.unsent.take().into_iter().for_each(UnsentResponse::mark_sent);
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
         if !self.kept {
-            // If the broker is gone, the next start gives everything back.
-            let _ = self.notices.send(BrokerEvent::Left(self.lease_owner));
+            // If the broker has stopped, the next epoch requeues the messages.
+            let _ = self.events.send(BrokerEvent::Disconnected(self.lease_owner));
         }
     }
 }
 
-/// A stream of deliveries. What it holds when it is dropped is ready again at once.
+/// The receiving end of a Subscribe stream. Dropping it requeues its leased messages immediately.
 pub struct Subscription {
-    feed: mpsc::UnboundedReceiver<StreamEvent>,
-    /// The load that was returned last. The transport has it once the stream is polled again.
-    taken: Option<SendPermit>,
-    handout: LeaseGuard,
+    receiver: mpsc::UnboundedReceiver<StreamEvent>,
+    /// The permit of the batch returned last. The next poll shows that the transport has taken that batch.
+    last_permit: Option<SendPermit>,
+    guard: LeaseGuard,
 }
 
 impl Subscription {
-    pub(crate) fn new(feed: mpsc::UnboundedReceiver<StreamEvent>, handout: LeaseGuard) -> Self {
-        Self { feed, taken: None, handout }
+    pub(crate) fn new(receiver: mpsc::UnboundedReceiver<StreamEvent>, guard: LeaseGuard) -> Self {
+        Self { receiver, last_permit: None, guard }
     }
 
-    fn sent(&self, load: SendPermit) {
-        if load.ends() {
-            // If the broker is gone, nothing more comes.
-            let _ = self.handout.notices.send(BrokerEvent::Taken(self.handout.lease_owner));
+    fn release(&self, permit: SendPermit) {
+        if permit.release() {
+            // If the broker has stopped, there is nothing left to wake.
+            let _ = self.guard.events.send(BrokerEvent::Sent(self.guard.lease_owner));
         }
     }
 
-    /// The server ends the stream, and not its consumer: if that has a session, its messages wait for it for a while.
-    pub fn end_for_now(&mut self) {
-        if !std::mem::replace(&mut self.handout.kept, true) {
-            // If the broker is gone, the next start waits for them.
-            let _ = self.handout.notices.send(BrokerEvent::Ended(self.handout.lease_owner));
+    /// Closes the stream from the server's side. If the consumer has a session, its leases are kept for
+    /// `broker.session_grace_ms` so that it can reconnect.
+    pub fn detach(&mut self) {
+        if !std::mem::replace(&mut self.guard.kept, true) {
+            // If the broker has stopped, the next epoch starts the grace period.
+            let _ = self.guard.events.send(BrokerEvent::Detached(self.guard.lease_owner));
         }
     }
 
-    /// Polls for the next event, with as much as fits into one response.
+    /// Polls for the next event. Each event fits into one response.
     pub fn poll_event(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<SubscriptionEvent, BrokerError>>> {
-        if let Some(load) = self.taken.take() {
-            self.sent(load);
+        if let Some(permit) = self.last_permit.take() {
+            self.release(permit);
         }
         loop {
-            let parcel = match ready!(self.feed.poll_recv(cx)) {
+            let batch = match ready!(self.receiver.poll_recv(cx)) {
                 None => return Poll::Ready(None),
-                Some(StreamEvent::End(why)) => return Poll::Ready(Some(Err(why))),
+                Some(StreamEvent::End(error)) => return Poll::Ready(Some(Err(error))),
                 Some(StreamEvent::Lost(receipts)) => {
                     return Poll::Ready(Some(Ok(SubscriptionEvent::Lost(receipts))));
                 }
-                Some(StreamEvent::DeliveryBatch(parcel)) => parcel,
+                Some(StreamEvent::DeliveryBatch(batch)) => batch,
             };
-            let (deliveries, load) = parcel.open();
+            let (deliveries, permit) = batch.try_send();
             match deliveries {
                 Some(deliveries) => {
-                    self.taken = Some(load);
+                    self.last_permit = Some(permit);
                     return Poll::Ready(Some(Ok(SubscriptionEvent::Deliveries(deliveries))));
                 }
-                None => self.sent(load),
+                None => self.release(permit),
             }
         }
     }
 }
 
-/// The deliveries alone, those of one answer at a time.
+/// Yields only the deliveries, one response at a time, and skips notifications of lost leases.
 impl Stream for Subscription {
     type Item = Result<Vec<Delivery>, BrokerError>;
 
@@ -284,74 +290,76 @@ impl Stream for Subscription {
                     return Poll::Ready(Some(Ok(deliveries)));
                 }
                 Some(Ok(SubscriptionEvent::Lost(_))) => {}
-                Some(Err(why)) => return Poll::Ready(Some(Err(why))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }
         }
     }
 }
 
-/// Messages and bytes that were dealt to a consumer and that its transport has not taken.
+/// Counts the deliveries assigned to a consumer that its transport has not taken yet.
+///
+/// The broker adds and the consumer's task subtracts, so the common case needs no message between them.
 #[derive(Debug, Default)]
 pub struct Unsent {
     messages: AtomicU64,
     bytes: AtomicU64,
-    /// The broker wants to know when something is taken.
-    awaited: AtomicBool,
-    owner: Arc<UnsentOfOwner>,
+    /// Set when the broker has hit a limit and wants an event once the counters drop.
+    wants_event: AtomicBool,
+    caller_share: Arc<CallerUnsent>,
 }
 
-/// Unsent bytes of all consumers of one owner.
+/// The unsent bytes of all consumers of one caller, limited to a fair share of `broker.unsent_bytes_max`.
 #[derive(Debug)]
-pub struct UnsentOfOwner {
+pub struct CallerUnsent {
     bytes: AtomicU64,
     all: Arc<AtomicU64>,
     limit: u64,
 }
 
-/// A single consumer without a limit.
-impl Default for UnsentOfOwner {
+/// Unlimited, and shared with no other caller.
+impl Default for CallerUnsent {
     fn default() -> Self {
         Self::new(Arc::default(), u64::MAX)
     }
 }
 
-impl UnsentOfOwner {
-    /// One of those that have `all` bytes together, and may have `limit`.
+impl CallerUnsent {
+    /// `all` counts the unsent bytes of all callers, and `limit` bounds that total.
     #[must_use]
     pub fn new(all: Arc<AtomicU64>, limit: u64) -> Self {
         Self { bytes: AtomicU64::new(0), all, limit }
     }
 
-    fn has_room(&self, size: u32) -> bool {
+    fn has_capacity(&self, size: u32) -> bool {
         u64::from(size) <= remaining_share(self.limit, self.all.load(SeqCst), self.bytes.load(SeqCst))
     }
 }
 
 impl Unsent {
-    /// Nothing yet, of this owner.
     #[must_use]
-    pub fn new(owner: Arc<UnsentOfOwner>) -> Self {
-        Self { owner, ..Self::default() }
+    pub fn new(caller_share: Arc<CallerUnsent>) -> Self {
+        Self { caller_share, ..Self::default() }
     }
 
-    /// Whether one more message of `size` bytes may wait. If not, the next call of `sent` says that the broker waits for it.
+    /// Whether another message of `size` bytes fits. If not, the next call to `sent` returns `true`.
     pub(crate) fn fits(&self, limit: Credit, size: u32) -> bool {
-        if self.has_room(limit, size) {
+        if self.has_capacity(limit, size) {
             return true;
         }
-        self.awaited.store(true, SeqCst);
-        // Something may have been taken before that was seen.
-        self.has_room(limit, size)
+        self.wants_event.store(true, SeqCst);
+        // Check again: the consumer may have called `sent` before it could see the flag.
+        self.has_capacity(limit, size)
     }
 
-    /// One message may always wait. So whoever is refused has something unsent, and goes on once that is taken, whatever others do.
-    fn has_room(&self, limit: Credit, size: u32) -> bool {
+    /// The first message always fits. A refused consumer therefore has something unsent, and is woken by its
+    /// own progress rather than by that of other consumers.
+    fn has_capacity(&self, limit: Credit, size: u32) -> bool {
         let messages = self.messages.load(SeqCst);
         messages == 0
             || messages < u64::from(limit.messages)
                 && self.bytes.load(SeqCst).saturating_add(u64::from(size)) <= limit.bytes
-                && self.owner.has_room(size)
+                && self.caller_share.has_capacity(size)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -359,56 +367,56 @@ impl Unsent {
     }
 
     pub(crate) fn add(&self, size: u32) {
-        for bytes in [&self.bytes, &self.owner.bytes, &*self.owner.all] {
+        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.all] {
             bytes.fetch_add(u64::from(size), SeqCst);
         }
         self.messages.fetch_add(1, SeqCst);
     }
 
-    /// The transport took these, or they were skipped. Whether the broker waits for that.
+    /// Subtracts deliveries that were sent or skipped. Returns whether the broker must be notified.
     #[must_use]
-    pub fn sent(&self, these: Credit) -> bool {
-        for bytes in [&self.bytes, &self.owner.bytes, &*self.owner.all] {
-            bytes.fetch_sub(these.bytes, SeqCst);
+    pub fn sent(&self, credit: Credit) -> bool {
+        for bytes in [&self.bytes, &self.caller_share.bytes, &*self.caller_share.all] {
+            bytes.fetch_sub(credit.bytes, SeqCst);
         }
-        self.messages.fetch_sub(u64::from(these.messages), SeqCst);
-        self.awaited.load(SeqCst) && self.awaited.swap(false, SeqCst)
+        self.messages.fetch_sub(u64::from(credit.messages), SeqCst);
+        self.wants_event.load(SeqCst) && self.wants_event.swap(false, SeqCst)
     }
 }
 
-/// Callers below which nobody looks for those that are gone.
-const CALLERS_MIN: usize = 64;
+/// `UnsentShares` does not sweep out inactive callers while it has fewer entries than this.
+const CALLERS_SWEEP_MIN: usize = 64;
 
-/// Unsent bytes by caller.
+/// Creates the [`Unsent`] counters of consumers, grouped by caller.
 #[derive(Debug)]
 pub(crate) struct UnsentShares {
     limit: u64,
     all: Arc<AtomicU64>,
-    /// Those that have consumers, and some that had.
-    callers: HashMap<CallerName, Weak<UnsentOfOwner>>,
-    /// As many as were there when it was last looked for those that are gone, twice.
-    most: usize,
+    /// Callers with consumers. Entries of inactive callers are removed lazily.
+    callers: HashMap<CallerName, Weak<CallerUnsent>>,
+    /// The length of `callers` at which inactive callers are swept out.
+    sweep_at: usize,
 }
 
 impl UnsentShares {
-    /// All callers together may have so many bytes.
+    /// `limit` is the most unsent bytes of all callers together.
     pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, all: Arc::default(), callers: HashMap::new(), most: CALLERS_MIN }
+        Self { limit, all: Arc::default(), callers: HashMap::new(), sweep_at: CALLERS_SWEEP_MIN }
     }
 
-    /// That of a new consumer.
+    /// Creates the counters for a new consumer of `caller`.
     pub(crate) fn join(&mut self, caller: &CallerName) -> Arc<Unsent> {
-        let known = self.callers.get(caller).and_then(Weak::upgrade);
-        let owner = known.unwrap_or_else(|| {
-            if self.callers.len() >= self.most {
-                self.callers.retain(|_, owner| owner.strong_count() > 0);
-                self.most = CALLERS_MIN.max(2 * self.callers.len());
+        let existing = self.callers.get(caller).and_then(Weak::upgrade);
+        let caller_share = existing.unwrap_or_else(|| {
+            if self.callers.len() >= self.sweep_at {
+                self.callers.retain(|_, caller_share| caller_share.strong_count() > 0);
+                self.sweep_at = CALLERS_SWEEP_MIN.max(2 * self.callers.len());
             }
-            let owner = Arc::new(UnsentOfOwner::new(Arc::clone(&self.all), self.limit));
-            self.callers.insert(Arc::clone(caller), Arc::downgrade(&owner));
-            owner
+            let caller_share = Arc::new(CallerUnsent::new(Arc::clone(&self.all), self.limit));
+            self.callers.insert(Arc::clone(caller), Arc::downgrade(&caller_share));
+            caller_share
         });
-        Arc::new(Unsent::new(owner))
+        Arc::new(Unsent::new(caller_share))
     }
 }
 
@@ -419,10 +427,10 @@ mod tests {
     const CREDIT: Credit = Credit { messages: 100, bytes: 1000 };
 
     #[test]
-    fn an_owner_has_as_much_as_it_leaves_free_and_each_consumer_one_message() {
+    fn a_caller_gets_its_fair_share_and_every_consumer_at_least_one_message() {
         let all = Arc::new(AtomicU64::new(0));
-        let owner = || Arc::new(UnsentOfOwner::new(Arc::clone(&all), 100));
-        let (greedy, other) = (owner(), owner());
+        let caller_share = || Arc::new(CallerUnsent::new(Arc::clone(&all), 100));
+        let (greedy, other) = (caller_share(), caller_share());
         let of_greedy = [(); 2].map(|()| Unsent::new(Arc::clone(&greedy)));
         let fill = |unsent: &Unsent| {
             std::iter::repeat_with(|| unsent.fits(CREDIT, 10))
@@ -433,17 +441,17 @@ mod tests {
         assert_eq!([fill(&of_greedy[0]), fill(&of_greedy[1])], [5, 1]);
         let other = Unsent::new(other);
         assert_eq!(fill(&other), 2, "half of what is left");
-        assert!(of_greedy[0].sent(Credit { messages: 5, bytes: 50 }), "the broker waits for that");
+        assert!(of_greedy[0].sent(Credit { messages: 5, bytes: 50 }), "the broker must be notified");
         assert!(fill(&of_greedy[0]) > 0);
     }
 
     #[test]
-    fn callers_that_are_gone_are_forgotten() {
+    fn inactive_callers_are_swept_out() {
         let mut shares = UnsentShares::new(1);
         let _stays = shares.join(&"stays".into());
         for name in 0..10_000 {
             drop(shares.join(&name.to_string().into()));
         }
-        assert!(shares.callers.len() <= CALLERS_MIN && shares.callers.contains_key("stays"));
+        assert!(shares.callers.len() <= CALLERS_SWEEP_MIN && shares.callers.contains_key("stays"));
     }
 }

@@ -1,7 +1,8 @@
-//! Dealing by ordering key: one pass over a BY_KEY queue.
+//! The dispatch pass for BY_KEY queues, where messages with the same ordering key are delivered in order.
 //!
-//! First come the messages whose key's turn it is and that were stepped over or came back, then the lane. A message in the
-//! lane whose key has to wait is blocked, so that it stalls nobody else; it is met once, and known by its number from then on.
+//! The pass first assigns the *heads*: requeued or previously blocked messages that are now first for their
+//! key. It then scans the untracked messages. One whose key is busy is marked as blocked and skipped, so that
+//! it neither stalls other keys nor is scanned again.
 
 use std::collections::HashMap;
 
@@ -13,99 +14,96 @@ use bbq_types::{
 };
 
 use super::consumers::QueueConsumers;
+use super::read_ahead::{COLD_MAX, RUN_MAX};
 use super::ring::{ConsumerRing, Selector};
-use super::{DispatchPass, Flow, MessageSource, PICKS_MAX, Step, walk_untracked};
-use crate::broker::maintenance::expiry::is_over;
+use super::{DispatchPass, Flow, MessageSource, PASS_MESSAGES_MAX, PassInput, Step, walk_untracked};
+use crate::broker::maintenance::expiry::is_expired;
+use crate::broker::usage::Capacity;
 
-/// The most messages of one key that follow its first within a pass.
-pub(crate) const RUN_MAX: usize = 64;
-/// The most heads on disk that a pass looks at: enough for the next read.
-pub(crate) const COLD_MAX: usize = 256;
-
-/// A pass under way.
-struct Pass<'a, S> {
+/// The working state of one pass.
+struct KeyedPass<'a, S> {
     store: &'a S,
     queue: &'a Queue,
     epoch: Epoch,
     now: Timestamp,
     expires: bool,
-    dealer: Selector,
-    /// Whom the latest message of a key went to in this pass; nobody, if one was blocked.
-    dealt: HashMap<OrderingKey, Option<LeaseOwnerId>>,
-    /// How many messages may be blocked, and how many more may be known one by one besides.
-    room: u64,
-    most: usize,
-    deal: DispatchPass,
+    selector: Selector,
+    /// For each key seen in this pass, the consumer that got its latest message; `None` if the key is
+    /// blocked.
+    assigned: HashMap<OrderingKey, Option<LeaseOwnerId>>,
+    /// `blocked` counts down as messages are blocked.
+    capacity: Capacity,
+    pass: DispatchPass,
 }
 
-/// One pass over a queue, in which at most `room` messages are blocked, and after which at most `most` more are known one by one.
-pub(crate) fn deal(
-    store: &impl MessageSource,
-    queue: &Queue,
-    (epoch, now): (Epoch, Timestamp),
-    (room, most): (u64, usize),
+/// Plans one pass over a BY_KEY queue.
+pub(super) fn plan_pass(
+    input: PassInput<'_, impl MessageSource>,
     group: &mut QueueConsumers,
 ) -> DispatchPass {
-    let (dealer, dealt, deal) = (Selector::new(queue, epoch), HashMap::new(), DispatchPass::default());
+    let PassInput { store, queue, epoch, now, capacity } = input;
+    let (selector, assigned, pass) = (Selector::new(queue, epoch), HashMap::new(), DispatchPass::default());
     let expires = queue.may_expire();
-    let mut pass = Pass { store, queue, epoch, now, expires, dealer, dealt, room, most, deal };
-    if pass.heads(group) == Flow::On {
-        let QueueConsumers { dispatch, ahead, .. } = group;
-        walk_untracked((store, queue, Priority::default()), ahead, |step| match step {
-            Step::Ready(_, message) => pass.meet(dispatch, message),
+    let mut keyed = KeyedPass { store, queue, epoch, now, expires, selector, assigned, capacity, pass };
+    if keyed.assign_heads(group) == Flow::Continue {
+        let QueueConsumers { ring, read_ahead, .. } = group;
+        walk_untracked(store, queue, Priority::default(), read_ahead, |step| match step {
+            Step::Ready(_, message) => keyed.visit_untracked(ring, message),
             Step::Cold => {
-                pass.deal.cold = true;
+                keyed.pass.cold = true;
                 Flow::Stop
             }
-            Step::Alone => unreachable!("where there is an order nothing goes alone"),
+            Step::Isolated => unreachable!("ordered queues do not isolate messages"),
         });
     }
-    pass.deal
+    keyed.pass
 }
 
-impl<S: MessageSource> Pass<'_, S> {
-    fn is_over(&self, dispatch: &ConsumerRing) -> bool {
-        self.deal.len() >= PICKS_MAX || !self.dealer.hungry(dispatch)
+impl<S: MessageSource> KeyedPass<'_, S> {
+    fn is_done(&self, ring: &ConsumerRing) -> bool {
+        self.pass.len() >= PASS_MESSAGES_MAX || !self.selector.has_credit(ring)
     }
 
-    /// Deals what is not untracked. Keys don't wait for each other: what is on disk is left for the next pass.
-    fn heads(&mut self, group: &mut QueueConsumers) -> Flow {
+    /// Assigns the head of each key. Keys are independent, so a head that is on disk is left for a later
+    /// pass.
+    fn assign_heads(&mut self, group: &mut QueueConsumers) -> Flow {
         let mut cold = Vec::new();
         for head in self.queue.heads() {
-            if self.is_over(&group.dispatch) || cold.len() == COLD_MAX {
+            if self.is_done(&group.ring) || cold.len() == COLD_MAX {
                 return Flow::Stop;
             }
             let Some(message) = self.find(group, head) else {
                 cold.push(head);
-                self.deal.cold = true;
+                self.pass.cold = true;
                 continue;
             };
             let size = message.content.size();
-            if !self.has_room(head) {
+            if !self.may_track(head) {
                 return Flow::Stop;
             }
             if self.has_expired(&message) {
                 if self.expire(&message) == Flow::Stop {
                     return Flow::Stop;
                 }
-                // The next round looks at the later messages of this key.
-                self.deal.again = true;
-                self.dealt.extend(self.queue.key_of(head).map(|key| (key, None)));
+                // The next pass continues with the later messages of this key.
+                self.pass.needs_another_pass = true;
+                self.assigned.extend(self.queue.key_of(head).map(|key| (key, None)));
                 continue;
             }
-            let Some(lease_owner) = self.dealer.deal(&mut group.dispatch, size) else { return Flow::Stop };
+            let Some(lease_owner) = self.selector.assign(&mut group.ring, size) else { return Flow::Stop };
             let key = self.queue.key_of(head);
-            self.give(group, lease_owner, key, message);
+            self.add(group, lease_owner, key, message);
             if let Some(key) = key {
-                let all = self.follow(group, lease_owner, key, head);
-                self.dealt.insert(key, all.then_some(lease_owner));
+                let all_assigned = self.assign_followers(group, lease_owner, key, head);
+                self.assigned.insert(key, all_assigned.then_some(lease_owner));
             }
         }
-        Flow::On
+        Flow::Continue
     }
 
-    /// Deals to the same holder what comes behind the head of a key; whether that was all of the key but what is in the lane.
-    fn follow(
+    /// Assigns the messages queued behind `head` to the same consumer. Returns whether all of them were
+    /// assigned.
+    fn assign_followers(
         &mut self,
         group: &mut QueueConsumers,
         lease_owner: LeaseOwnerId,
@@ -114,66 +112,67 @@ impl<S: MessageSource> Pass<'_, S> {
     ) -> bool {
         let (run, more) = self.queue.followers(head, RUN_MAX);
         for next in run {
-            let message = if self.deal.len() < PICKS_MAX { self.find(group, next) } else { None };
+            let message = if self.pass.len() < PASS_MESSAGES_MAX { self.find(group, next) } else { None };
             let Some(message) = message.filter(|message| !self.has_expired(message)) else { return false };
-            if !self.has_room(next)
-                || !self.dealer.deal_to(&mut group.dispatch, lease_owner, message.content.size())
+            if !self.may_track(next)
+                || !self.selector.assign_to(&mut group.ring, lease_owner, message.content.size())
             {
                 return false;
             }
-            self.give(group, lease_owner, Some(key), message);
+            self.add(group, lease_owner, Some(key), message);
         }
         !more
     }
 
-    /// Whether a message may be known one by one, if it is not.
-    fn has_room(&mut self, sequence: Sequence) -> bool {
-        let lasts = !self.queue.at_most_once();
-        self.queue.delivery_state(sequence).is_some() || !lasts || !self.deal.has_no_room(self.most)
+    /// Whether the message can be leased without exceeding the limit on tracked messages.
+    fn may_track(&mut self, sequence: Sequence) -> bool {
+        let has_leases = !self.queue.at_most_once();
+        self.queue.delivery_state(sequence).is_some()
+            || !has_leases
+            || !self.pass.is_at_tracked_limit(self.capacity)
     }
 
-    /// Whether the time of a message is over.
     fn has_expired(&self, message: &StoredMessage) -> bool {
-        self.expires && is_over(self.queue, message, self.now)
+        self.expires && is_expired(self.queue, message, self.now)
     }
 
     fn expire(&mut self, message: &StoredMessage) -> Flow {
         let (sequence, size) = (message.sequence, message.content.size());
-        self.deal.expire(MessageRef { sequence, size, priority: Priority::default() })
+        self.pass.expire(MessageRef { sequence, size, priority: Priority::default() })
     }
 
-    fn give(
+    fn add(
         &mut self,
         group: &mut QueueConsumers,
         lease_owner: LeaseOwnerId,
         key: Option<OrderingKey>,
         message: StoredMessage,
     ) {
-        group.ahead.take(SubQueue::default(), message.sequence);
-        self.deal.fresh += usize::from(self.queue.delivery_state(message.sequence).is_none());
-        self.deal.give(Some(lease_owner), SubQueue::default(), key, message);
+        group.read_ahead.take(SubQueue::default(), message.sequence);
+        self.pass.newly_tracked += usize::from(self.queue.delivery_state(message.sequence).is_none());
+        self.pass.add(Some(lease_owner), SubQueue::default(), key, message);
     }
 
     fn find(&self, group: &QueueConsumers, sequence: Sequence) -> Option<StoredMessage> {
         let sub_queue = SubQueue::default();
         match self.store.lookup(SubQueueId::new(self.queue.record().id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
-            Lookup::Cold => group.ahead.get(sub_queue, sequence).cloned(),
-            Lookup::Gone => unreachable!("a ready message is in the store"),
+            Lookup::Cold => group.read_ahead.get(sub_queue, sequence).cloned(),
+            Lookup::Gone => unreachable!("a ready message must be in the store"),
         }
     }
 
-    /// Deals or parks the next message of the lane.
-    fn meet(&mut self, dispatch: &mut ConsumerRing, message: StoredMessage) -> Flow {
-        if self.is_over(dispatch) {
+    /// Assigns the next untracked message, or blocks it if its key is busy.
+    fn visit_untracked(&mut self, ring: &mut ConsumerRing, message: StoredMessage) -> Flow {
+        if self.is_done(ring) {
             return Flow::Stop;
         }
         let priority = Priority::default();
         if self.queue.is_deleted(priority, message.sequence) {
             let (sequence, size) = (message.sequence, message.content.size());
-            return self.deal.pass(MessageRef { sequence, size, priority });
+            return self.pass.skip_tombstone(MessageRef { sequence, size, priority });
         }
-        if !self.has_room(message.sequence) {
+        if !self.may_track(message.sequence) {
             return Flow::Stop;
         }
         if self.has_expired(&message) {
@@ -181,35 +180,35 @@ impl<S: MessageSource> Pass<'_, S> {
         }
         let key = message.content.envelope().and_then(|envelope| envelope.key);
         let size = message.content.size();
-        let lease_owner = match self.turn(key, message.sequence) {
-            Eligibility::Anyone => match self.dealer.deal(dispatch, size) {
+        let lease_owner = match self.eligibility(key, message.sequence) {
+            Eligibility::Anyone => match self.selector.assign(ring, size) {
                 None => return Flow::Stop,
                 lease_owner => lease_owner,
             },
             Eligibility::Only(epoch, lease_owner) => {
-                let may = epoch == self.epoch && self.dealer.deal_to(dispatch, lease_owner, size);
-                may.then_some(lease_owner)
+                let assigned = epoch == self.epoch && self.selector.assign_to(ring, lease_owner, size);
+                assigned.then_some(lease_owner)
             }
             Eligibility::Nobody => None,
         };
-        // At most once, nothing is blocked, as nothing is in anybody's hands for long.
-        if lease_owner.is_none() && (self.queue.at_most_once() || self.room == 0) {
-            self.deal.no_room_to_block = !self.queue.at_most_once();
+        // At-most-once queues never block messages: without leases, a key does not stay busy.
+        if lease_owner.is_none() && (self.queue.at_most_once() || self.capacity.blocked == 0) {
+            self.pass.hit_blocked_limit = !self.queue.at_most_once();
             return Flow::Stop;
         }
-        self.room -= u64::from(lease_owner.is_none());
-        self.deal.fresh += usize::from(lease_owner.is_some());
+        self.capacity.blocked -= u64::from(lease_owner.is_none());
+        self.pass.newly_tracked += usize::from(lease_owner.is_some());
         if let Some(key) = key {
-            self.dealt.insert(key, lease_owner);
+            self.assigned.insert(key, lease_owner);
         }
-        self.deal.give(lease_owner, SubQueue::default(), key, message);
-        Flow::On
+        self.pass.add(lease_owner, SubQueue::default(), key, message);
+        Flow::Continue
     }
 
-    /// Decides which consumer may get an untracked message, given everything dealt in this pass.
-    fn turn(&self, key: Option<OrderingKey>, sequence: Sequence) -> Eligibility {
+    /// Which consumers may get an untracked message, taking this pass's assignments into account.
+    fn eligibility(&self, key: Option<OrderingKey>, sequence: Sequence) -> Eligibility {
         let Some(key) = key else { return Eligibility::Anyone };
-        match self.dealt.get(&key) {
+        match self.assigned.get(&key) {
             Some(Some(_)) if self.queue.at_most_once() => Eligibility::Anyone,
             Some(Some(lease_owner)) => Eligibility::Only(self.epoch, *lease_owner),
             Some(None) => Eligibility::Nobody,

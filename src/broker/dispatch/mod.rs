@@ -1,4 +1,10 @@
-//! Leases ready messages to consumers, in the entry that made that possible. `deal` lists the messages, and `dispatch` says whose turn it is.
+//! Delivery: leases ready messages to consumers, usually in the same log entry that made them ready.
+//!
+//! For each scheduled queue, the [`Dispatcher`] plans a [`DispatchPass`], applies it as one `Command::Lease`,
+//! and adds the deliveries to the batch. [`ring`] chooses each message's consumer, [`read_ahead`] fetches
+//! messages from disk, [`delivery`] hands them to the transport, and [`streams`] handles (dis)connects.
+//!
+//! Invariant: a pass never waits for the disk. It stops at a message that has not been read yet.
 
 pub(super) mod consumers;
 pub(super) mod delivery;
@@ -16,354 +22,351 @@ use bbq_types::{
     OrderingKey, Priority, QueueId, Receipt, Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 
-use self::consumers::{ConnectedConsumer, DeliveryChannel, QueueConsumers};
-use self::delivery::{Delivery, StreamEvent};
-use self::read_ahead::{ReadAhead, wanted};
+use self::consumers::QueueConsumers;
+use self::delivery::Delivery;
+use self::read_ahead::ReadAhead;
 use self::ring::Selector;
-use super::batch::{Batch, Outgoing};
+use super::batch::Batch;
 use super::error::Stopped;
 use super::events::{BrokerEvent, DiskRead, ReadResult};
 use super::gauges;
-use super::maintenance::expiry::{Expiry, expire, is_over};
+use super::maintenance::expiry::{Expiry, expire, is_expired};
 use super::state::State;
-use super::usage::{QueueRoom, may_wake, room_for, stop_blocking, stop_tracking, wake_those_with_room};
+use super::usage::Capacity;
 
-/// Reads after which a Receive call that has waited long enough is answered, whatever else there is to read.
-const LAST_READS: u64 = 16;
-/// The most grants of a queue in one entry, with what has expired between them.
-const ROUNDS_MAX: usize = 1024;
+/// A timed-out Receive call is completed after this many further reads, even if more are pending.
+const TIMEOUT_READS_MAX: u64 = 16;
+/// The most passes over one queue per entry. A pass ends early when it meets an expired message.
+const PASSES_MAX: usize = 1024;
 
-/// The state of a queue after one grant.
-struct Round {
-    /// The next message is on disk.
+/// The outcome of one pass.
+struct PassOutcome {
+    /// The pass met a message that must be read from disk.
     cold: bool,
-    /// There is more, behind an expired message.
-    again: bool,
-    /// Messages were stepped over.
+    /// Another pass may make further progress.
+    needs_another_pass: bool,
+    /// The pass blocked at least one message.
     blocked: bool,
 }
 
-/// Receive calls that want an answer now, even an empty one.
+/// Leases ready messages to the consumers of scheduled queues.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
-    /// The queues where they wait.
-    last_calls: BTreeSet<QueueId>,
+    /// The queues that have timed-out Receive calls to complete.
+    timed_out_receives: BTreeSet<QueueId>,
 }
 
 impl Dispatcher {
-    /// Hands out what can be handed out.
-    pub(crate) fn dispatch(&mut self, core: &mut State, expiry: &mut Expiry, batch: &mut Batch) {
-        if matches!(core.replica.store.pressure(), Pressure::Leases) {
-            // A caller that doesn't want to wait is told that there is nothing now.
-            for id in std::mem::take(&mut self.last_calls) {
-                self.answer_last_calls(core, batch, id);
+    /// Dispatches scheduled queues in round-robin order until the batch's budget is used up.
+    pub(crate) fn dispatch(&mut self, state: &mut State, expiry: &mut Expiry, batch: &mut Batch) {
+        if matches!(state.store().pressure(), Pressure::Leases) {
+            // The memtable is too full for new leases, but timed-out Receive calls still need a response.
+            for id in std::mem::take(&mut self.timed_out_receives) {
+                self.complete_timed_out_receives(state, batch, id);
             }
             return;
         }
-        wake_those_with_room(core);
-        for _ in 0..core.to_dispatch.len() {
-            if !batch.has_room() {
+        state.wake_throttled();
+        for _ in 0..state.schedule().ready_len() {
+            if !batch.has_budget() {
                 break;
             }
-            let Some(id) = core.to_dispatch.next() else { break };
-            if core.replica.store.may_lease(id) {
-                self.dispatch_queue(core, batch, id);
+            let Some(id) = state.schedule_mut().next_ready() else { break };
+            if state.store().may_lease(id) {
+                self.dispatch_queue(state, batch, id);
             } else {
-                core.to_dispatch.wait_for_checkpoint(id);
-                self.answer_last_calls(core, batch, id);
+                state.schedule_mut().dispatch_after_checkpoint(id);
+                self.complete_timed_out_receives(state, batch, id);
             }
-            expiry.watch(core, batch, id, None);
+            expiry.check(state, batch, id, None);
         }
     }
 
-    fn dispatch_queue(&mut self, core: &mut State, batch: &mut Batch, id: QueueId) {
-        let (mut cold, mut blocked, mut rounds) = (false, false, 0);
-        while let Some(round) = deal_round(core, batch, id) {
-            cold = round.cold;
-            blocked |= round.blocked;
-            rounds += 1;
-            if !round.again {
+    fn dispatch_queue(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
+        let (mut cold, mut blocked, mut passes) = (false, false, 0);
+        while let Some(outcome) = run_pass(state, batch, id) {
+            cold = outcome.cold;
+            blocked |= outcome.blocked;
+            passes += 1;
+            if !outcome.needs_another_pass {
                 break;
             }
-            if rounds == ROUNDS_MAX || batch.bytes() >= core.settings.entry_bytes || !batch.has_room() {
-                core.to_dispatch.insert(id);
+            if passes == PASSES_MAX || batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
+                state.schedule_mut().dispatch(id);
                 break;
             }
         }
-        if rounds > 0 {
-            if core.consumers.of_queue(id).is_some_and(|group| group.dispatch.waits_for_time()) {
-                core.to_dispatch.wait_for_time(id);
+        if passes > 0 {
+            if state.consumers().of_queue(id).is_some_and(|group| group.ring.has_timers()) {
+                state.schedule_mut().dispatch_after_tick(id);
             }
-            read_ahead(core, batch, id, cold, blocked);
-            self.answer_last_calls(core, batch, id);
+            refill_read_ahead(state, batch, id, cold, blocked);
+            self.complete_timed_out_receives(state, batch, id);
         }
     }
 
-    /// Answers Receive calls that have waited long enough, once nothing that is being read could still be theirs, or enough was
-    /// read that was not.
-    fn answer_last_calls(&mut self, core: &mut State, batch: &mut Batch, id: QueueId) {
-        let Some(group) = core.consumers.of_queue_mut(id) else { return };
-        let (loading, reads) = (group.ahead.is_loading(), group.ahead.reads());
-        let due = |&mut (_, begun): &mut (LeaseOwnerId, u64)| !loading || reads > begun + LAST_READS;
-        let due: Vec<_> = group.last_calls.extract_if(.., due).collect();
-        if group.last_calls.is_empty() {
-            self.last_calls.remove(&id);
+    /// Sends an empty response to timed-out Receive calls, unless a pending read may still yield their
+    /// messages.
+    fn complete_timed_out_receives(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
+        let Some(group) = state.consumers_mut().of_queue_mut(id) else { return };
+        let (loading, reads) = (group.read_ahead.is_loading(), group.read_ahead.reads());
+        let due = |&mut (_, reads_at_timeout): &mut (LeaseOwnerId, u64)| {
+            !loading || reads > reads_at_timeout + TIMEOUT_READS_MAX
+        };
+        let due: Vec<_> = group.timed_out_receives.extract_if(.., due).collect();
+        if group.timed_out_receives.is_empty() {
+            self.timed_out_receives.remove(&id);
         } else {
-            self.last_calls.insert(id);
+            self.timed_out_receives.insert(id);
         }
         for (lease_owner, _) in due {
-            hand_over(core, batch, lease_owner, Vec::new());
+            let (replica, consumers) = state.replica_and_consumers();
+            consumers.deliver(&replica.engine, batch, lease_owner, Vec::new());
         }
     }
 
-    /// A Receive call has waited long enough.
-    pub(crate) fn last_call(&mut self, core: &mut State, lease_owner: LeaseOwnerId) {
-        let Some(queue) = core.consumers.consumer(lease_owner).map(|consumer| consumer.queue) else { return };
-        if let Some(group) = core.consumers.of_queue_mut(queue) {
-            group.last_calls.push((lease_owner, group.ahead.reads()));
-            core.to_dispatch.insert(queue);
-            self.last_calls.insert(queue);
+    /// Records that a Receive call's wait has ended. It is completed when its queue is next dispatched.
+    pub(crate) fn on_receive_timeout(&mut self, state: &mut State, lease_owner: LeaseOwnerId) {
+        let Some(queue) = state.consumers().consumer(lease_owner).map(|consumer| consumer.queue) else {
+            return;
+        };
+        if let Some(group) = state.consumers_mut().of_queue_mut(queue) {
+            group.timed_out_receives.push((lease_owner, group.read_ahead.reads()));
+            state.schedule_mut().dispatch(queue);
+            self.timed_out_receives.insert(queue);
         }
     }
 }
 
-/// Whether queues wait to be dispatched, and may be.
-pub(crate) fn has_to_dispatch(core: &State) -> bool {
-    let more = !core.to_dispatch.is_empty() || may_wake(core);
-    more && !matches!(core.replica.store.pressure(), Pressure::Leases)
+/// Whether any queue is scheduled and the store accepts new leases.
+pub(crate) fn has_work(state: &State) -> bool {
+    state.schedule().has_dispatch_work() && !matches!(state.store().pressure(), Pressure::Leases)
 }
 
-/// Deals as far as one grant goes; nothing if there is nobody to deal to.
-fn deal_round(core: &mut State, batch: &mut Batch, id: QueueId) -> Option<Round> {
-    let (epoch, now) = (core.replica.engine.record().epoch, batch.now);
-    let QueueRoom { known, blocked } = room_for(core, id);
-    let limits = PassLimits { tracked: usize::try_from(known).unwrap_or(usize::MAX), blocked };
-    let queue = core.replica.engine.queue(id)?;
-    let group = core.consumers.of_queue_mut(id)?;
-    group.dispatch.pass_time(now);
+/// Plans and applies one pass. Returns `None` if the queue does not exist or has no consumers.
+fn run_pass(state: &mut State, batch: &mut Batch, id: QueueId) -> Option<PassOutcome> {
+    let (epoch, now) = (state.engine().record().epoch, batch.now);
+    let capacity = state.capacity(id);
+    let (replica, consumers) = state.replica_and_consumers();
+    let queue = replica.engine.queue(id)?;
+    let group = consumers.of_queue_mut(id)?;
+    group.ring.fire_timers(now);
     if queue.settings().single_active_consumer {
-        group.dispatch.keep_active(core.replica.engine.any_session_owner(id), epoch);
+        group.ring.keep_active(replica.engine.any_session_owner(id), epoch);
     }
-    let mut deal = plan_pass(&core.replica.store, queue, (epoch, now), limits, group);
-    let (no_room_to_track, no_room_to_block) = (deal.no_room_to_track, deal.no_room_to_block);
-    if deal.candidates.len() >= PICKS_MAX {
-        core.to_dispatch.insert(id);
+    let input = PassInput { store: &replica.store, queue, epoch, now, capacity };
+    let mut pass = plan_pass(input, group);
+    let (hit_tracked_limit, hit_blocked_limit) = (pass.hit_tracked_limit, pass.hit_blocked_limit);
+    if pass.candidates.len() >= PASS_MESSAGES_MAX {
+        state.schedule_mut().dispatch(id);
     }
-    let blocked = deal.candidates.iter().any(|pick| pick.terms_index.is_none());
-    let round = Round { cold: deal.cold, again: deal.again, blocked };
-    if !deal.over.is_empty() {
-        expire(core, batch, id, std::mem::take(&mut deal.over));
+    let blocked = pass.candidates.iter().any(|candidate| candidate.terms_index.is_none());
+    let outcome = PassOutcome { cold: pass.cold, needs_another_pass: pass.needs_another_pass, blocked };
+    if !pass.expired.is_empty() {
+        expire(state, batch, id, std::mem::take(&mut pass.expired));
     }
-    if !deal.candidates.is_empty() {
-        grant(core, batch, id, deal);
-        core.took_turns(id);
+    if !pass.candidates.is_empty() {
+        lease(state, batch, id, pass);
+        state.reschedule_if_exclusive(id);
     }
-    if no_room_to_track {
-        stop_tracking(core, id, now);
+    if hit_tracked_limit {
+        state.throttle_tracked(id, now);
     }
-    if no_room_to_block {
-        stop_blocking(core, id, now);
+    if hit_blocked_limit {
+        state.throttle_blocked(id, now);
     }
-    Some(round)
+    Some(outcome)
 }
 
-fn grant(core: &mut State, batch: &mut Batch, id: QueueId, deal: DispatchPass) {
-    let DispatchPass { takers, candidates, messages, .. } = deal;
-    let Some(queue) = core.replica.engine.queue(id) else { return };
-    let (standard, leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
+/// Applies a pass as one `Command::Lease`, and sends each consumer the leases that the engine granted.
+fn lease(state: &mut State, batch: &mut Batch, id: QueueId, pass: DispatchPass) {
+    let DispatchPass { owners, candidates, messages, .. } = pass;
+    let Some(queue) = state.engine().queue(id) else { return };
+    let (default_duration, has_leases) = (queue.record().settings.lease_duration, !queue.at_most_once());
     let attempts_max = queue.settings().max_attempts;
-    let offers: Vec<LeaseTerms> =
-        takers.iter().filter_map(|&taker| core.consumers.offer(taker, standard)).collect();
-    debug_assert_eq!(offers.len(), takers.len(), "whoever was dealt to is there");
-    let ends: Vec<_> = offers.iter().map(|offer| leases.then(|| batch.now.after(offer.duration))).collect();
-    let outcome =
-        core.act(batch, Command::Lease { queue: id, terms: offers, candidates: candidates.clone() });
+    let terms: Vec<LeaseTerms> =
+        owners.iter().filter_map(|&owner| state.consumers().lease_terms(owner, default_duration)).collect();
+    debug_assert_eq!(terms.len(), owners.len(), "every assigned consumer must be connected");
+    let deadlines: Vec<_> =
+        terms.iter().map(|terms| has_leases.then(|| batch.now.after(terms.duration))).collect();
+    let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
         _ => Vec::new().into_iter().peekable(),
     };
-    let epoch = core.replica.engine.record().epoch;
-    let (mut delivered, mut again) = (0, 0);
-    let mut hands: Vec<Vec<Delivery>> = takers.iter().map(|_| Vec::new()).collect();
-    for (pick, message) in candidates.into_iter().zip(messages) {
-        let Some(place) = pick.terms_index else { continue };
-        let place = usize::try_from(place).unwrap_or(usize::MAX);
-        let (Some(&taker), Some(hand)) = (takers.get(place), hands.get_mut(place)) else { continue };
+    let epoch = state.engine().record().epoch;
+    let (mut delivered, mut redelivered) = (0, 0);
+    let mut by_owner: Vec<Vec<Delivery>> = owners.iter().map(|_| Vec::new()).collect();
+    for (candidate, message) in candidates.into_iter().zip(messages) {
+        let Some(index) = candidate.terms_index else { continue };
+        let index = usize::try_from(index).unwrap_or(usize::MAX);
+        let (Some(&owner), Some(deliveries)) = (owners.get(index), by_owner.get_mut(index)) else { continue };
         let Some(GrantedLease { attempt, sequence, counted }) =
-            granted.next_if(|granted| granted.sequence == pick.sequence)
+            granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
-            if let Some(group) = core.consumers.of_queue_mut(id) {
-                group.dispatch.untaken(taker, pick.size);
+            if let Some(group) = state.consumers_mut().of_queue_mut(id) {
+                group.ring.unassign(owner, candidate.size);
             }
             continue;
         };
         delivered += 1;
-        again += u64::from(attempt > Attempt(1));
+        redelivered += u64::from(attempt > Attempt(1));
         let receipt = Receipt { queue: id, sequence, attempt, epoch };
-        hand.push(Delivery {
+        deliveries.push(Delivery {
             receipt,
             attempt: counted,
             is_last_attempt: attempts_max > 0 && counted >= attempts_max,
-            lease_expires_at: ends.get(place).copied().flatten(),
+            lease_expires_at: deadlines.get(index).copied().flatten(),
             message,
         });
     }
-    gauges::delivered(delivered, again);
-    let activity = core.stats.of(id);
+    gauges::record_deliveries(delivered, redelivered);
+    let activity = state.activity_mut(id);
     activity.delivered += delivered;
-    activity.redelivered += again;
-    for (taker, hand) in takers.into_iter().zip(hands) {
-        if !hand.is_empty() {
-            hand_over(core, batch, taker, hand);
+    activity.redelivered += redelivered;
+    let (replica, consumers) = state.replica_and_consumers();
+    for (owner, deliveries) in owners.into_iter().zip(by_owner) {
+        if !deliveries.is_empty() {
+            consumers.deliver(&replica.engine, batch, owner, deliveries);
         }
     }
 }
 
-fn hand_over(core: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId, deliveries: Vec<Delivery>) {
-    let Some(ConnectedConsumer { line, unsent, unsettled, queue, .. }) =
-        core.consumers.consumer_mut(lease_owner)
-    else {
-        return;
-    };
-    let sent = deliveries.iter().map(|delivery| (delivery.receipt.sequence, delivery.receipt.attempt));
-    unsettled.add(core.replica.engine.queue(*queue), lease_owner, sent);
-    match line {
-        DeliveryChannel::Stream(line) => {
-            let parcels = core.parcels.pack(lease_owner, unsent, deliveries);
-            batch
-                .outgoing
-                .extend(parcels.map(|it| Outgoing::ToStream(line.clone(), StreamEvent::DeliveryBatch(it))));
-        }
-        DeliveryChannel::Receive { .. } => {
-            let parcel = core.parcels.pack_one(lease_owner, unsent, deliveries);
-            if let Some(DeliveryChannel::Receive { reply }) =
-                core.consumers.leave(lease_owner).map(|gone| gone.line)
-            {
-                batch.outgoing.push(Outgoing::answer(reply, Ok(parcel)));
-            }
-        }
-    }
-}
-
-/// Asks for a read of what the queue needs next, unless one is running or enough is there.
-fn read_ahead(core: &mut State, batch: &mut Batch, id: QueueId, cold: bool, blocked: bool) {
-    let Some(queue) = core.replica.engine.queue(id) else { return };
-    let Some(group) = core.consumers.of_queue_mut(id) else { return };
-    if group.ahead.bytes() > 0 {
-        let within = group.ahead.bytes() <= core.settings.read_ahead_bytes;
+/// Drops stale messages from the queue's read-ahead buffer, and requests a read if the buffer is running low.
+fn refill_read_ahead(state: &mut State, batch: &mut Batch, id: QueueId, cold: bool, blocked: bool) {
+    let (window, total_max) = (state.settings().read_ahead_bytes, state.settings().read_ahead_total_bytes);
+    let (replica, consumers) = state.replica_and_consumers();
+    let Some(queue) = replica.engine.queue(id) else { return };
+    let Some(group) = consumers.of_queue_mut(id) else { return };
+    if group.read_ahead.bytes() > 0 {
+        let is_within_window = group.read_ahead.bytes() <= window;
         let first = |sub_queue: SubQueue| match sub_queue.is_delayed() {
             true => Sequence(u64::MAX),
             false => queue.sub_queue(sub_queue.priority()).cursor,
         };
-        group.ahead.forget(first, |sequence| {
+        group.read_ahead.drop_stale(first, |sequence| {
             queue.delivery_state(sequence).is_some_and(DeliveryState::is_ready)
-                || (within && queue.is_blocked(sequence))
+                || (is_within_window && queue.is_blocked(sequence))
         });
     }
-    if group.ahead.is_loading() || (!cold && group.ahead.bytes() == 0) {
+    if group.read_ahead.is_loading() || (!cold && group.read_ahead.bytes() == 0) {
         return;
     }
-    let window = core.settings.read_ahead_bytes;
-    if !cold && group.ahead.bytes() > window / 2 {
+    if !cold && group.read_ahead.bytes() > window / 2 {
         return;
     }
-    let total = core.consumers.read_ahead_bytes();
-    let bytes = if total < core.settings.read_ahead_total_bytes { window } else { 1 };
-    let Some(group) = core.consumers.of_queue_mut(id) else { return };
-    let Some(wanted) = wanted(&core.replica.store, queue, group, bytes, blocked) else { return };
-    group.ahead.started(bytes);
-    batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: BrokerEvent::ReadResult });
+    let bytes = if consumers.read_ahead_bytes() < total_max { window } else { 1 };
+    let Some(group) = consumers.of_queue_mut(id) else { return };
+    // The buffer is dropped with the last consumer, so Receive calls read only as much as they can take.
+    let messages = || if group.streams > 0 || blocked { usize::MAX } else { group.ring.free_messages() };
+    let request = group.read_ahead.next_read(&replica.store, queue, &group.ring, bytes, messages);
+    let Some(request) = request else { return };
+    group.read_ahead.on_read_started(bytes);
+    batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::ReadAhead });
 }
 
-/// Takes what was read. What is ready and in no overlay is on disk; if it is not, something confirmed is lost, and to
-/// go on would hide it.
-pub(crate) fn on_loaded(core: &mut State, loaded: ReadResult) -> Result<(), Stopped> {
-    core.check_found(&loaded)?;
-    let ReadResult { queue: id, sub_queue, first, kind, messages } = loaded;
+/// Adds the result of a read to the queue's read-ahead buffer and schedules the queue.
+pub(crate) fn on_read(state: &mut State, read: ReadResult) -> Result<(), Stopped> {
+    state.verify_read(&read)?;
+    let ReadResult { queue: id, sub_queue, first, kind, messages } = read;
     let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
-    if let Some(group) = core.consumers.of_queue_mut(id) {
-        group.ahead.finished(sub_queue, first, kind, messages);
-        core.to_dispatch.insert(id);
+    if let Some(group) = state.consumers_mut().of_queue_mut(id) {
+        group.read_ahead.on_read_finished(sub_queue, first, kind, messages);
+        state.schedule_mut().dispatch(id);
     }
     Ok(())
 }
 
-/// The most messages that one pass hands out, so that an entry stays small.
-pub(crate) const PICKS_MAX: usize = 2048;
+/// The most messages that one pass handles, which bounds the size of an entry.
+const PASS_MESSAGES_MAX: usize = 2048;
 
-/// The result of one pass over a queue.
+/// The read-only input of one pass over a queue.
+pub struct PassInput<'a, S> {
+    pub store: &'a S,
+    pub queue: &'a Queue,
+    pub epoch: Epoch,
+    pub now: Timestamp,
+    /// How many more messages the pass may start to track or block.
+    pub capacity: Capacity,
+}
+
+/// The plan that one pass over a queue produces.
 #[derive(Default)]
 pub struct DispatchPass {
-    /// The consumers that get messages.
-    pub takers: Vec<LeaseOwnerId>,
-    places: HashMap<LeaseOwnerId, u32>,
-    /// The messages in order, each with the index of its consumer in `takers`.
+    /// The distinct consumers that were assigned messages.
+    pub owners: Vec<LeaseOwnerId>,
+    /// The index of each consumer in `owners`.
+    owner_indexes: HashMap<LeaseOwnerId, u32>,
+    /// The messages to lease or block, in delivery order, each with an index into `owners`.
     pub candidates: Vec<LeaseCandidate>,
-    pub(crate) messages: Vec<StoredMessage>,
-    /// Expired messages that were found before the first pick.
-    pub over: Vec<MessageRef>,
-    /// An expired message was found behind others, which have to go first.
-    pub again: bool,
-    /// How many deleted messages were met behind others.
+    messages: Vec<StoredMessage>,
+    /// Expired or deleted messages found before the first assignment.
+    pub expired: Vec<MessageRef>,
+    /// The pass stopped early, and another is needed once this one is applied.
+    pub needs_another_pass: bool,
+    /// The number of tombstones skipped after the first assignment.
     deleted: usize,
-    /// Something ready was met that is on disk.
-    pub(crate) cold: bool,
-    /// Messages among these that become known one by one, and whether there was no room for one more.
-    pub(crate) fresh: usize,
-    pub(crate) no_room_to_track: bool,
-    /// There was no room for one more blocked message.
-    pub(crate) no_room_to_block: bool,
+    /// The pass met a ready message that must be read from disk.
+    cold: bool,
+    /// How many untracked messages this pass starts to track.
+    newly_tracked: usize,
+    /// The pass hit the limit on tracked messages.
+    hit_tracked_limit: bool,
+    /// The pass hit the limit on blocked messages.
+    hit_blocked_limit: bool,
 }
 
 impl DispatchPass {
-    pub(crate) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.candidates.len()
     }
 
-    /// Whether there is no room for one more message that is known one by one.
-    pub(crate) fn has_no_room(&mut self, most: usize) -> bool {
-        self.no_room_to_track = self.fresh >= most;
-        self.no_room_to_track
+    /// Returns, and records, whether the pass has used up its capacity for newly tracked messages.
+    fn is_at_tracked_limit(&mut self, capacity: Capacity) -> bool {
+        self.hit_tracked_limit = self.newly_tracked as u64 >= capacity.tracked;
+        self.hit_tracked_limit
     }
 
-    /// A message is not handed out, because its time is over. It can go only once those before it have.
-    pub(crate) fn expire(&mut self, pick: MessageRef) -> Flow {
-        if !self.candidates.is_empty() || self.over.len() >= PICKS_MAX {
-            self.again = true;
+    /// Handles an expired message. The engine removes untracked messages only at the head of the queue, so if
+    /// earlier messages were assigned, this one is left to the next pass.
+    fn expire(&mut self, candidate: MessageRef) -> Flow {
+        if !self.candidates.is_empty() || self.expired.len() >= PASS_MESSAGES_MAX {
+            self.needs_another_pass = true;
             return Flow::Stop;
         }
-        self.over.push(pick);
-        Flow::On
+        self.expired.push(candidate);
+        Flow::Continue
     }
 
-    /// A deleted message is not handed out. It goes by itself if it is in front, or else with the next one that is handed out.
-    pub(crate) fn pass(&mut self, pick: MessageRef) -> Flow {
+    /// Handles a tombstone. At the head of the queue it is removed like an expired message; elsewhere the
+    /// engine skips it when it leases the next message.
+    fn skip_tombstone(&mut self, candidate: MessageRef) -> Flow {
         if self.candidates.is_empty() {
-            return self.expire(pick);
+            return self.expire(candidate);
         }
         self.deleted += 1;
-        self.again = self.deleted >= PICKS_MAX;
-        if self.again { Flow::Stop } else { Flow::On }
+        self.needs_another_pass = self.deleted >= PASS_MESSAGES_MAX;
+        if self.needs_another_pass { Flow::Stop } else { Flow::Continue }
     }
 
-    /// To a holder, or to nobody: then it is blocked.
-    pub(crate) fn give(
+    /// Assigns a message to a consumer or, given `None`, marks it as blocked.
+    fn add(
         &mut self,
         lease_owner: Option<LeaseOwnerId>,
         sub_queue: SubQueue,
         key: Option<OrderingKey>,
         message: StoredMessage,
     ) {
-        let offer = lease_owner.map(|lease_owner| {
-            let next = u32::try_from(self.takers.len()).expect("no more takers than picks");
-            let offer = *self.places.entry(lease_owner).or_insert(next);
-            if offer == next {
-                self.takers.push(lease_owner);
+        let terms_index = lease_owner.map(|lease_owner| {
+            let next = u32::try_from(self.owners.len()).expect("a pass has a bounded number of consumers");
+            let terms_index = *self.owner_indexes.entry(lease_owner).or_insert(next);
+            if terms_index == next {
+                self.owners.push(lease_owner);
             }
-            offer
+            terms_index
         });
         let (sequence, size, priority) = (message.sequence, message.content.size(), sub_queue.priority());
-        self.candidates.push(LeaseCandidate { sequence, size, terms_index: offer, priority, key });
+        self.candidates.push(LeaseCandidate { sequence, size, terms_index, priority, key });
         self.messages.push(message);
     }
 }
@@ -392,53 +395,29 @@ impl MessageSource for Store {
     }
 }
 
-/// How many more messages a pass may make the engine keep in memory.
-#[derive(Clone, Copy, Debug)]
-pub struct PassLimits {
-    pub tracked: usize,
-    pub blocked: u64,
-}
-
-/// Decides which messages of `queue` to expire, lease and block next, and charges the consumers' credit.
+/// Decides which messages of a queue to expire, lease and block next, and charges the consumers' credit.
 /// The caller applies the result as an `Expire` command followed by a `Lease` command.
-pub fn plan_pass(
-    store: &impl MessageSource,
-    queue: &Queue,
-    (epoch, now): (Epoch, Timestamp),
-    limits: PassLimits,
-    group: &mut QueueConsumers,
-) -> DispatchPass {
-    if queue.is_by_key() {
-        keyed::deal(store, queue, (epoch, now), (limits.blocked, limits.tracked), group)
-    } else {
-        plan_unkeyed_pass(store, queue, (epoch, now), limits.tracked, group)
+pub fn plan_pass(input: PassInput<'_, impl MessageSource>, group: &mut QueueConsumers) -> DispatchPass {
+    if input.queue.is_by_key() {
+        return keyed::plan_pass(input, group);
     }
-}
-
-/// One pass over a queue, after which at most `most` more messages are known one by one.
-fn plan_unkeyed_pass(
-    store: &impl MessageSource,
-    queue: &Queue,
-    (epoch, now): (Epoch, Timestamp),
-    most: usize,
-    group: &mut QueueConsumers,
-) -> DispatchPass {
-    let mut deal = DispatchPass::default();
-    let lasts = !queue.at_most_once();
-    let QueueConsumers { dispatch, ahead, .. } = group;
-    let mut dealer = Selector::new(queue, epoch);
+    let PassInput { store, queue, epoch, now, capacity } = input;
+    let mut pass = DispatchPass::default();
+    let has_leases = !queue.at_most_once();
+    let QueueConsumers { ring, read_ahead, .. } = group;
+    let mut selector = Selector::new(queue, epoch);
     let (barrier, expires) = (queue.fifo_barrier(), queue.may_expire());
     for priority in queue.ready_priorities() {
-        let go = walk_ready((store, queue, priority), ahead, |step| {
-            if deal.candidates.len() >= PICKS_MAX || !dealer.hungry(dispatch) {
+        let flow = walk_ready(store, queue, priority, read_ahead, |step| {
+            if pass.candidates.len() >= PASS_MESSAGES_MAX || !selector.has_credit(ring) {
                 return Flow::Stop;
             }
             let (sub_queue, message) = match step {
                 Step::Ready(sub_queue, message) => (sub_queue, message),
-                Step::Alone if dealer.has_idle(dispatch, now) => return Flow::On,
-                Step::Alone => return Flow::Past,
+                Step::Isolated if selector.has_idle_or_reserve(ring, now) => return Flow::Continue,
+                Step::Isolated => return Flow::SkipIsolated,
                 Step::Cold => {
-                    deal.cold = true;
+                    pass.cold = true;
                     return Flow::Stop;
                 }
             };
@@ -447,66 +426,67 @@ fn plan_unkeyed_pass(
             }
             let size = message.content.size();
             if queue.is_deleted(priority, message.sequence) {
-                return deal.pass(MessageRef { sequence: message.sequence, size, priority });
+                return pass.skip_tombstone(MessageRef { sequence: message.sequence, size, priority });
             }
-            let fresh = lasts && queue.is_untracked(sub_queue, message.sequence);
-            if fresh && deal.has_no_room(most) {
+            let newly_tracked = has_leases && queue.is_untracked(sub_queue, message.sequence);
+            if newly_tracked && pass.is_at_tracked_limit(capacity) {
                 return Flow::Stop;
             }
-            if expires && is_over(queue, &message, now) {
-                deal.fresh += usize::from(fresh);
-                return deal.expire(MessageRef { sequence: message.sequence, size, priority });
+            if expires && is_expired(queue, &message, now) {
+                pass.newly_tracked += usize::from(newly_tracked);
+                return pass.expire(MessageRef { sequence: message.sequence, size, priority });
             }
             let lease_owner = if queue.needs_isolation(message.sequence) {
-                dealer.deal_alone(dispatch, size)
+                selector.assign_isolated(ring, size)
             } else {
-                dealer.deal(dispatch, size)
+                selector.assign(ring, size)
             };
             let Some(lease_owner) = lease_owner else { return Flow::Stop };
-            deal.fresh += usize::from(fresh);
-            deal.give(Some(lease_owner), sub_queue, None, message);
-            Flow::On
+            pass.newly_tracked += usize::from(newly_tracked);
+            pass.add(Some(lease_owner), sub_queue, None, message);
+            Flow::Continue
         });
-        if go == Flow::Stop {
+        if flow == Flow::Stop {
             break;
         }
     }
-    deal
+    pass
 }
 
-/// One step of a walk over a queue.
-pub(crate) enum Step {
-    /// A message that is ready.
+/// What a walk over a queue's ready messages finds next.
+enum Step {
     Ready(SubQueue, StoredMessage),
-    /// A message that was not read yet.
+    /// A message that has not been read from disk yet.
     Cold,
-    /// The next message goes alone.
-    Alone,
+    /// The next message needs an idle consumer (see [`ring`]). `Flow::Continue` proceeds to that message.
+    Isolated,
 }
 
-/// Tells a walk how to continue after a step.
+/// The visitor's instruction to the walk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
-    On,
+enum Flow {
+    Continue,
     Stop,
-    /// The message that goes alone waits, and the walk continues with the others.
-    Past,
+    /// Skip the isolated messages and continue with the untracked ones.
+    SkipIsolated,
 }
 
-/// Walks through what is ready of one priority, in the order of delivery, until it is told to stop, or told so by what it met.
-pub(crate) fn walk_ready(
-    (store, queue, priority): (&impl MessageSource, &Queue, Priority),
-    ahead: &mut ReadAhead,
+/// Visits the ready messages of one priority in delivery order: requeued messages first, then untracked ones.
+fn walk_ready(
+    store: &impl MessageSource,
+    queue: &Queue,
+    priority: Priority,
+    read_ahead: &mut ReadAhead,
     mut step: impl FnMut(Step) -> Flow,
 ) -> Flow {
     let id = queue.record().id;
     for sequence in queue.requeued_of(priority) {
         if queue.needs_isolation(sequence) {
-            match step(Step::Alone) {
-                Flow::On => {}
+            match step(Step::Isolated) {
+                Flow::Continue => {}
                 Flow::Stop => return Flow::Stop,
-                // They are the last of what came back.
-                Flow::Past => break,
+                // Isolated messages sort last among the requeued ones.
+                Flow::SkipIsolated => break,
             }
         }
         let sub_queue = queue
@@ -514,47 +494,49 @@ pub(crate) fn walk_ready(
             .map_or(SubQueue::of(priority), |delivery_state| delivery_state.sub_queue);
         let found = match store.lookup(SubQueueId::new(id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
-            Lookup::Cold => ahead.get(sub_queue, sequence).cloned(),
-            Lookup::Gone => unreachable!("a ready message is in the store"),
+            Lookup::Cold => read_ahead.get(sub_queue, sequence).cloned(),
+            Lookup::Gone => unreachable!("a ready message must be in the store"),
         };
         let Some(message) = found else { return step(Step::Cold) };
         if step(Step::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
-        ahead.take(sub_queue, sequence);
+        read_ahead.take(sub_queue, sequence);
     }
-    walk_untracked((store, queue, priority), ahead, step)
+    walk_untracked(store, queue, priority, read_ahead, step)
 }
 
-/// Walks through what is untracked of one priority.
-pub(crate) fn walk_untracked(
-    (store, queue, priority): (&impl MessageSource, &Queue, Priority),
-    ahead: &mut ReadAhead,
+/// Visits the untracked messages of one priority: first those on disk, then the newer ones in the memtable.
+fn walk_untracked(
+    store: &impl MessageSource,
+    queue: &Queue,
+    priority: Priority,
+    read_ahead: &mut ReadAhead,
     mut step: impl FnMut(Step) -> Flow,
 ) -> Flow {
     let record = queue.sub_queue(priority);
-    let (sub_queue, mut left, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
+    let (sub_queue, mut remaining, mut from) = (SubQueue::of(priority), record.messages, record.cursor);
     let id = SubQueueId::new(queue.record().id, sub_queue);
     let cold_end = store.cold_end(id);
-    while left > 0 && from < cold_end {
-        let Some(message) = ahead.next(sub_queue, from).cloned() else { return step(Step::Cold) };
+    while remaining > 0 && from < cold_end {
+        let Some(message) = read_ahead.next(sub_queue, from).cloned() else { return step(Step::Cold) };
         let sequence = message.sequence;
         if step(Step::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
-        ahead.take(sub_queue, sequence);
+        read_ahead.take(sub_queue, sequence);
         from = sequence.next();
-        left -= 1;
+        remaining -= 1;
     }
-    if left == 0 {
-        return Flow::On;
+    if remaining == 0 {
+        return Flow::Continue;
     }
     for message in store.hot_from(id, from) {
         if step(Step::Ready(sub_queue, message)) == Flow::Stop {
             return Flow::Stop;
         }
-        left -= 1;
+        remaining -= 1;
     }
-    assert!(left == 0, "{left} messages of {id:?} are neither in memory nor in a state file");
-    Flow::On
+    assert!(remaining == 0, "{remaining} messages of {id:?} are neither in memory nor in a state file");
+    Flow::Continue
 }

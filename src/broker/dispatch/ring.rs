@@ -1,19 +1,15 @@
-//! Picks the consumer for the next message of one queue: round-robin among those with credit.
+//! Chooses the consumer for each message of a queue: round-robin among the consumers that have credit.
 //!
-//! Only the leader decides this: it becomes state through the grant that follows. A consumer without credit is not in the ring.
-//! So ten thousand waiting consumers cost nothing, and one message wakes one of them. A message for one specific consumer skips the ring.
+//! Consumers without credit leave the ring, so they cost nothing. This state is local to the leader; only
+//! the resulting leases are replicated. Three rules restrict the choice:
 //!
-//! Credit limits the messages that a consumer holds, and also those that its transport has not taken. A lease may end before that.
-//!
-//! A consumer may hold several messages of one order. A consumer that works on several at once would mix them up.
-//! So it gets the next only after it has settled the one before.
-//!
-//! A consumer that let a lease run out may be dead. It gets nothing until its transport would have noticed.
-//! Then it gets one message at a time until it settles one. So a dead or hanging consumer uses up few attempts.
-//! A late ack shows that the consumer is alive, and delivery resumes at once.
-//!
-//! Some messages go alone: to a consumer that holds nothing, and that gets nothing more until it has settled them.
-//! If all consumers are busy, one of them gets nothing new for a while. Otherwise such a message could wait for ever.
+//! - **Ordering.** A consumer that processes messages concurrently gets one message per ordering group at a
+//!   time, because it would otherwise reorder them.
+//! - **Probation.** A consumer whose lease timed out may be dead. It is suspended for [`SUSPENSION`] and then
+//!   gets one message at a time until it settles one, so that it wastes few attempts. A late ack ends
+//!   probation.
+//! - **Isolation.** A message that may have crashed a consumer is delivered only to an idle consumer, which
+//!   gets nothing else until it settles it. If none is idle, one is reserved so that it runs out of work.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,361 +19,369 @@ use bbq_types::{Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp};
 
 use super::delivery::Unsent;
 
-/// Consumers that are looked at to find one that holds nothing.
-const LOOKS: usize = 64;
+/// How many consumers in the ring are examined when searching for an idle one.
+const IDLE_SCAN_MAX: usize = 64;
 
-/// The consumers that may take a message.
+/// The consumers that are eligible for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Candidates {
-    /// Everyone in turn.
+    /// Any consumer, in round-robin order.
     All,
-    /// The one that has been there longest, over all streams of its session.
-    Oldest,
-    /// This one, which has what comes before it.
-    Holder(LeaseOwnerId),
+    /// Only the single active consumer.
+    Active,
+    /// Only this consumer, which holds the preceding messages of the ordering group.
+    Only(LeaseOwnerId),
 }
 
-/// The consumers of one queue.
+/// The credit and the round-robin order of one queue's consumers.
 #[derive(Debug, Default)]
 pub struct ConsumerRing {
-    takers: HashMap<LeaseOwnerId, ConsumerSlot>,
-    /// The same in the order in which they came.
-    arrivals: BTreeMap<u64, LeaseOwnerId>,
-    arrived: u64,
-    /// Takers that may have credit, next first. May name some that have left.
-    ring: VecDeque<LeaseOwnerId>,
-    /// Takers that had no room for the bytes of a message, and how many bytes they have left for smaller ones.
-    tight: BTreeSet<(u64, LeaseOwnerId)>,
-    kept_free: Reserved,
-    silence: Probation,
-    /// The single active consumer, which may have come back later than others.
+    slots: HashMap<LeaseOwnerId, ConsumerSlot>,
+    /// The consumers in the order in which they joined.
+    by_join_order: BTreeMap<u64, LeaseOwnerId>,
+    joins: u64,
+    /// Consumers that may have credit, next first. Those that have left are removed lazily.
+    rotation: VecDeque<LeaseOwnerId>,
+    /// Consumers that lacked byte credit for a message, keyed by the bytes that they have left.
+    byte_limited: BTreeSet<(u64, LeaseOwnerId)>,
+    reserved: Reserved,
+    probation: Probation,
+    /// The single active consumer, if a resumed session holds that role. Otherwise the oldest consumer has
+    /// it.
     active: Option<LeaseOwnerId>,
-    /// It still has messages, and is not back yet.
+    /// The active session still holds leases but has not reconnected, so no other consumer may take over.
     awaits_active: bool,
 }
 
 impl ConsumerRing {
-    /// A consumer comes. It holds something already if it has come back. With a limit of no messages it gets nothing.
+    /// Adds a consumer. `held` is the credit used by its resumed leases. A `limit` of zero messages means
+    /// that it gets no new ones.
     pub fn join(&mut self, lease_owner: LeaseOwnerId, limit: Credit, held: Credit, unsent: Arc<Unsent>) {
-        let arrival = self.arrived;
-        self.arrived += 1;
-        self.arrivals.insert(arrival, lease_owner);
-        let (signs, place) = (Liveness::Works, SlotPosition::Out);
-        let (alone, works_at_once) = (false, false);
-        self.takers.insert(
+        let join_index = self.joins;
+        self.joins += 1;
+        self.by_join_order.insert(join_index, lease_owner);
+        let (liveness, position) = (Liveness::Healthy, SlotPosition::Parked);
+        let (has_isolated, is_concurrent) = (false, false);
+        self.slots.insert(
             lease_owner,
-            ConsumerSlot { limit, held, unsent, signs, alone, works_at_once, place, arrival },
+            ConsumerSlot { limit, held, unsent, liveness, has_isolated, is_concurrent, position, join_index },
         );
-        self.again(lease_owner);
+        self.readmit(lease_owner);
     }
 
-    /// A consumer works on several messages at once.
-    pub fn works_at_once(&mut self, lease_owner: LeaseOwnerId) {
-        if let Some(taker) = self.takers.get_mut(&lease_owner) {
-            taker.works_at_once = true;
+    /// Records that a consumer processes messages concurrently.
+    pub fn set_concurrent(&mut self, lease_owner: LeaseOwnerId) {
+        if let Some(slot) = self.slots.get_mut(&lease_owner) {
+            slot.is_concurrent = true;
         }
     }
 
-    /// A consumer goes.
     pub fn leave(&mut self, lease_owner: LeaseOwnerId) {
-        if let Some(gone) = self.takers.remove(&lease_owner) {
-            self.arrivals.remove(&gone.arrival);
-            self.tight.remove(&(gone.free_bytes(), lease_owner));
+        if let Some(slot) = self.slots.remove(&lease_owner) {
+            self.by_join_order.remove(&slot.join_index);
+            self.byte_limited.remove(&(slot.free_bytes(), lease_owner));
         }
-        if self.kept_free.lease_owner() == Some(lease_owner) {
-            self.kept_free.end();
+        if self.reserved.lease_owner() == Some(lease_owner) {
+            self.reserved.cancel();
         }
-        if self.ring.len() > 64 && self.ring.len() > 2 * self.takers.len() {
-            self.ring.retain(|lease_owner| self.takers.contains_key(lease_owner));
+        if self.rotation.len() > 64 && self.rotation.len() > 2 * self.slots.len() {
+            self.rotation.retain(|lease_owner| self.slots.contains_key(lease_owner));
         }
     }
 
-    /// A consumer no longer holds a message of `size` bytes.
-    pub fn freed(&mut self, lease_owner: LeaseOwnerId, size: u32) {
-        self.again(lease_owner);
-        let Some(taker) = self.takers.get_mut(&lease_owner) else { return };
-        taker.held.messages = taker.held.messages.saturating_sub(1);
-        taker.held.bytes = taker.held.bytes.saturating_sub(u64::from(size));
-        taker.alone &= taker.held.messages > 0;
+    /// Returns the credit for one message of `size` bytes.
+    pub fn return_credit(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+        self.readmit(lease_owner);
+        let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        slot.held.messages = slot.held.messages.saturating_sub(1);
+        slot.held.bytes = slot.held.bytes.saturating_sub(u64::from(size));
+        slot.has_isolated &= slot.held.messages > 0;
     }
 
-    /// The same, because the lease of message `sequence` ran out.
-    pub fn ran_out(&mut self, lease_owner: LeaseOwnerId, (sequence, size): (Sequence, u32), now: Timestamp) {
-        self.freed(lease_owner, size);
-        let Some(taker) = self.takers.get_mut(&lease_owner) else { return };
-        if taker.signs == Liveness::Works {
-            taker.signs = Liveness::Silent;
-            self.silence.begins(lease_owner, now);
+    /// Returns the credit for a lease that timed out, and puts the consumer on probation.
+    pub fn on_lease_timeout(
+        &mut self,
+        lease_owner: LeaseOwnerId,
+        sequence: Sequence,
+        size: u32,
+        now: Timestamp,
+    ) {
+        self.return_credit(lease_owner, size);
+        let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        if slot.liveness == Liveness::Healthy {
+            slot.liveness = Liveness::Suspended;
+            self.probation.suspend(lease_owner, now);
         }
-        self.silence.loses(lease_owner, sequence);
+        self.probation.record_timeout(lease_owner, sequence);
     }
 
-    /// The same, because the consumer settled it. Returns whether a lease of it had run out before.
-    pub fn settled(&mut self, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        let taker = self.takers.get_mut(&lease_owner);
-        let before = taker.map(|taker| std::mem::replace(&mut taker.signs, Liveness::Works));
-        self.freed(lease_owner, size);
-        before.is_some_and(|signs| signs != Liveness::Works)
+    /// Returns the credit for a settled message and ends any probation. Returns whether there was one.
+    pub fn on_settled(&mut self, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        let slot = self.slots.get_mut(&lease_owner);
+        let before = slot.map(|slot| std::mem::replace(&mut slot.liveness, Liveness::Healthy));
+        self.return_credit(lease_owner, size);
+        before.is_some_and(|liveness| liveness != Liveness::Healthy)
     }
 
-    /// A message was acked. If its lease had run out, its consumer is slow, not dead. Returns that consumer.
-    pub fn acked(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
-        let lease_owner = self.silence.acked(sequence)?;
-        self.takers.get_mut(&lease_owner)?.signs = Liveness::Works;
-        self.again(lease_owner);
+    /// Ends the probation of the consumer whose lease on this acked message had timed out, and returns its
+    /// id.
+    pub fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
+        let lease_owner = self.probation.on_ack(sequence)?;
+        self.slots.get_mut(&lease_owner)?.liveness = Liveness::Healthy;
+        self.readmit(lease_owner);
         Some(lease_owner)
     }
 
-    /// A consumer does not get a message of `size` bytes that it was to take.
-    pub fn untaken(&mut self, lease_owner: LeaseOwnerId, size: u32) {
-        self.freed(lease_owner, size);
-        if let Some(taker) = self.takers.get(&lease_owner) {
-            // It is in the ring again.
-            let _ = taker.unsent.sent(Credit { messages: 1, bytes: u64::from(size) });
+    /// Undoes the assignment of a message that the engine did not lease.
+    pub fn unassign(&mut self, lease_owner: LeaseOwnerId, size: u32) {
+        self.return_credit(lease_owner, size);
+        if let Some(slot) = self.slots.get(&lease_owner) {
+            // No notification is needed: the consumer is already back in the ring.
+            let _ = slot.unsent.sent(Credit { messages: 1, bytes: u64::from(size) });
         }
     }
 
-    /// A consumer may have room that it did not have before.
-    pub fn again(&mut self, lease_owner: LeaseOwnerId) {
-        let Some(taker) = self.takers.get_mut(&lease_owner).filter(|taker| taker.limit.messages > 0) else {
+    /// Puts a consumer back into the ring because it may have credit again.
+    pub fn readmit(&mut self, lease_owner: LeaseOwnerId) {
+        let Some(slot) = self.slots.get_mut(&lease_owner).filter(|slot| slot.limit.messages > 0) else {
             return;
         };
-        match taker.place {
-            SlotPosition::Ring => return,
-            SlotPosition::Tight => _ = self.tight.remove(&(taker.free_bytes(), lease_owner)),
-            SlotPosition::Out => {}
+        match slot.position {
+            SlotPosition::Rotation => return,
+            SlotPosition::ByteLimited => _ = self.byte_limited.remove(&(slot.free_bytes(), lease_owner)),
+            SlotPosition::Parked => {}
         }
-        taker.place = SlotPosition::Ring;
-        self.ring.push_back(lease_owner);
+        slot.position = SlotPosition::Rotation;
+        self.rotation.push_back(lease_owner);
     }
 
-    /// Picks the consumer for the next message, of `size` bytes. The message counts as held from now on.
-    /// Consumers with too little credit leave the ring until credit comes back or a smaller message comes.
-    pub fn take(&mut self, size: u32) -> Option<LeaseOwnerId> {
-        // One for each message: so a large one puts no more out of the ring than came into it.
-        if let Some(&(free, lease_owner)) = self.tight.last()
+    /// Assigns a message of `size` bytes to the next consumer with enough credit, and charges that credit.
+    /// Consumers that lack credit leave the ring until it returns or a smaller message fits.
+    pub fn assign(&mut self, size: u32) -> Option<LeaseOwnerId> {
+        // Readmit at most one byte-limited consumer per message, which keeps the amortized cost constant.
+        if let Some(&(free, lease_owner)) = self.byte_limited.last()
             && free >= u64::from(size)
         {
-            self.again(lease_owner);
+            self.readmit(lease_owner);
         }
-        while let Some(lease_owner) = self.ring.pop_front() {
-            let Some(taker) = self.takers.get_mut(&lease_owner) else { continue };
-            if self.kept_free.lease_owner() == Some(lease_owner) {
-                taker.place = SlotPosition::Out;
+        while let Some(lease_owner) = self.rotation.pop_front() {
+            let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
+            if self.reserved.lease_owner() == Some(lease_owner) {
+                slot.position = SlotPosition::Parked;
                 continue;
             }
-            if taker.fits(size) {
-                taker.take(size);
-                taker.place = if taker.has_messages_left() { SlotPosition::Ring } else { SlotPosition::Out };
-                if taker.place == SlotPosition::Ring {
-                    self.ring.push_back(lease_owner);
+            if slot.fits(size) {
+                slot.charge(size);
+                slot.position =
+                    if slot.has_messages_left() { SlotPosition::Rotation } else { SlotPosition::Parked };
+                if slot.position == SlotPosition::Rotation {
+                    self.rotation.push_back(lease_owner);
                 }
                 return Some(lease_owner);
             }
-            taker.place = SlotPosition::Out;
-            if taker.has_messages_left() && !taker.has_bytes_left(size) {
-                taker.place = SlotPosition::Tight;
-                self.tight.insert((taker.free_bytes(), lease_owner));
+            slot.position = SlotPosition::Parked;
+            if slot.has_messages_left() && !slot.has_bytes_left(size) {
+                slot.position = SlotPosition::ByteLimited;
+                self.byte_limited.insert((slot.free_bytes(), lease_owner));
             }
         }
         None
     }
 
-    /// Picks a consumer from `among` for the next message, of `size` bytes. The message counts as held from now on.
-    pub fn take_among(&mut self, among: Candidates, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = match among {
-            Candidates::All => return self.take(size),
-            Candidates::Oldest => self.oldest()?,
-            Candidates::Holder(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_have_more(lease_owner))?
+    /// Like [`assign`](Self::assign), but restricted to `candidates`.
+    pub fn assign_among(&mut self, candidates: Candidates, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = match candidates {
+            Candidates::All => return self.assign(size),
+            Candidates::Active => self.active_consumer()?,
+            Candidates::Only(lease_owner) => {
+                Some(lease_owner).filter(|&lease_owner| self.may_hold_several(lease_owner))?
             }
         };
-        if self.kept_free.lease_owner() == Some(lease_owner) || !self.takers.get(&lease_owner)?.fits(size) {
+        if self.reserved.lease_owner() == Some(lease_owner) || !self.slots.get(&lease_owner)?.fits(size) {
             return None;
         }
-        // Its free bytes change, and so does its position in `tight`.
-        self.again(lease_owner);
-        self.takers.get_mut(&lease_owner)?.take(size);
+        // Take the consumer out of `byte_limited` first, because its key there is about to change.
+        self.readmit(lease_owner);
+        self.slots.get_mut(&lease_owner)?.charge(size);
         Some(lease_owner)
     }
 
-    /// Whether one of `among` can take a message that goes alone. If not, one is kept free for it from now on.
-    pub fn has_idle(&mut self, among: Candidates, now: Timestamp) -> bool {
-        if self.idle(among).is_some() {
+    /// Whether one of `candidates` is idle and can take an isolated message. If not, tries to reserve one.
+    pub fn has_idle_or_reserve(&mut self, candidates: Candidates, now: Timestamp) -> bool {
+        if self.find_idle(candidates).is_some() {
             return true;
         }
-        if self.kept_free.may_begin(now) {
-            let first = match among {
+        if self.reserved.may_reserve(now) {
+            let first = match candidates {
                 Candidates::All => {
-                    self.ring.iter().copied().find(|lease_owner| self.takers.contains_key(lease_owner))
+                    self.rotation.iter().copied().find(|lease_owner| self.slots.contains_key(lease_owner))
                 }
-                Candidates::Oldest => self.oldest(),
-                Candidates::Holder(lease_owner) => Some(lease_owner),
+                Candidates::Active => self.active_consumer(),
+                Candidates::Only(lease_owner) => Some(lease_owner),
             };
             if let Some(lease_owner) = first {
-                self.kept_free.begin(lease_owner, now);
+                self.reserved.reserve(lease_owner, now);
             }
         }
         false
     }
 
-    /// Consumers that got nothing for long enough get messages again.
-    pub fn pass_time(&mut self, now: Timestamp) {
-        while let Some(lease_owner) = self.silence.next_over(now) {
-            if let Some(taker) = self.takers.get_mut(&lease_owner)
-                && taker.signs == Liveness::Silent
+    /// Ends the suspensions and the reservation that have expired by `now`.
+    pub fn fire_timers(&mut self, now: Timestamp) {
+        while let Some(lease_owner) = self.probation.pop_ended(now) {
+            if let Some(slot) = self.slots.get_mut(&lease_owner)
+                && slot.liveness == Liveness::Suspended
             {
-                taker.signs = Liveness::Hangs;
-                self.again(lease_owner);
+                slot.liveness = Liveness::Probing;
+                self.readmit(lease_owner);
             }
         }
-        if let Some(lease_owner) = self.kept_free.gives_up(now) {
-            self.again(lease_owner);
+        if let Some(lease_owner) = self.reserved.take_expired(now) {
+            self.readmit(lease_owner);
         }
     }
 
-    /// Whether a consumer holds nothing.
     #[must_use]
-    pub fn is_one_idle(&self) -> bool {
-        self.idle(Candidates::All).is_some()
+    pub fn has_idle_consumer(&self) -> bool {
+        self.find_idle(Candidates::All).is_some()
     }
 
-    /// Whether a consumer gets nothing for some time.
+    /// Whether a suspension or a reservation is waiting to expire.
     #[must_use]
-    pub fn waits_for_time(&self) -> bool {
-        self.kept_free.lease_owner().is_some() || !self.silence.is_over()
+    pub fn has_timers(&self) -> bool {
+        self.reserved.lease_owner().is_some() || !self.probation.is_empty()
     }
 
-    /// Picks a consumer from `among` for a message that goes alone.
-    pub fn take_alone(&mut self, among: Candidates, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.idle(among)?;
-        if let Some(kept_free) = self.kept_free.end() {
-            self.again(kept_free);
+    /// Assigns an isolated message to an idle consumer in `candidates`.
+    pub fn assign_isolated(&mut self, candidates: Candidates, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = self.find_idle(candidates)?;
+        if let Some(reserved) = self.reserved.cancel() {
+            self.readmit(reserved);
         }
-        self.again(lease_owner);
-        let taker = self.takers.get_mut(&lease_owner)?;
-        taker.take(size);
-        taker.alone = true;
+        self.readmit(lease_owner);
+        let slot = self.slots.get_mut(&lease_owner)?;
+        slot.charge(size);
+        slot.has_isolated = true;
         Some(lease_owner)
     }
 
-    /// A consumer that holds nothing, and to which nothing is on its way.
-    fn idle(&self, among: Candidates) -> Option<LeaseOwnerId> {
+    /// Finds a consumer that has no leases and no unsent deliveries.
+    fn find_idle(&self, candidates: Candidates) -> Option<LeaseOwnerId> {
         let is_idle =
-            |lease_owner: &LeaseOwnerId| self.takers.get(lease_owner).is_some_and(ConsumerSlot::is_idle);
-        match among {
+            |lease_owner: &LeaseOwnerId| self.slots.get(lease_owner).is_some_and(ConsumerSlot::is_idle);
+        match candidates {
             Candidates::All => {
-                let kept_free = self.kept_free.lease_owner().filter(is_idle);
-                kept_free.or_else(|| self.ring.iter().take(LOOKS).copied().find(is_idle))
+                let reserved = self.reserved.lease_owner().filter(is_idle);
+                reserved.or_else(|| self.rotation.iter().take(IDLE_SCAN_MAX).copied().find(is_idle))
             }
-            Candidates::Oldest => self.oldest().filter(is_idle),
-            Candidates::Holder(lease_owner) => Some(lease_owner).filter(is_idle),
+            Candidates::Active => self.active_consumer().filter(is_idle),
+            Candidates::Only(lease_owner) => Some(lease_owner).filter(is_idle),
         }
     }
 
-    /// Whether any of `among` may take a message.
+    /// Whether any of `candidates` may have credit for another message.
     #[must_use]
-    pub fn hungry(&self, among: Candidates) -> bool {
-        let lease_owner = match among {
-            Candidates::All => return !self.ring.is_empty() || !self.tight.is_empty(),
-            Candidates::Oldest => self.oldest(),
-            Candidates::Holder(lease_owner) => {
-                Some(lease_owner).filter(|&lease_owner| self.may_have_more(lease_owner))
+    pub fn has_credit(&self, candidates: Candidates) -> bool {
+        let lease_owner = match candidates {
+            Candidates::All => return !self.rotation.is_empty() || !self.byte_limited.is_empty(),
+            Candidates::Active => self.active_consumer(),
+            Candidates::Only(lease_owner) => {
+                Some(lease_owner).filter(|&lease_owner| self.may_hold_several(lease_owner))
             }
         };
-        let taker = lease_owner.and_then(|lease_owner| self.takers.get(&lease_owner));
-        taker.is_some_and(|taker| taker.has_messages_left() && taker.unsent.fits(taker.limit, 0))
+        let slot = lease_owner.and_then(|lease_owner| self.slots.get(&lease_owner));
+        slot.is_some_and(|slot| slot.has_messages_left() && slot.unsent.fits(slot.limit, 0))
     }
 
-    /// Whether a consumer may hold several messages of one order.
-    fn may_have_more(&self, lease_owner: LeaseOwnerId) -> bool {
-        self.takers.get(&lease_owner).is_some_and(|taker| !taker.works_at_once)
+    /// Whether the consumer may hold several messages of one ordering group.
+    fn may_hold_several(&self, lease_owner: LeaseOwnerId) -> bool {
+        self.slots.get(&lease_owner).is_some_and(|slot| !slot.is_concurrent)
     }
 
-    /// A session that still has messages stays the single active consumer, whoever reconnects first.
-    pub fn keep_active(&mut self, at_work: Option<(Epoch, LeaseOwnerId)>, now: Epoch) {
-        let here =
-            at_work.filter(|(epoch, lease_owner)| *epoch == now && self.takers.contains_key(lease_owner));
-        self.awaits_active = here != at_work;
-        self.active = here.map(|(_, lease_owner)| lease_owner).or(self.active);
+    /// Keeps the session that holds leases (`session_owner`) as the single active consumer, even if others
+    /// connect first.
+    pub fn keep_active(&mut self, session_owner: Option<(Epoch, LeaseOwnerId)>, current: Epoch) {
+        let connected = session_owner
+            .filter(|(epoch, lease_owner)| *epoch == current && self.slots.contains_key(lease_owner));
+        self.awaits_active = connected != session_owner;
+        self.active = connected.map(|(_, lease_owner)| lease_owner).or(self.active);
     }
 
-    fn oldest(&self) -> Option<LeaseOwnerId> {
-        let active = self.active.filter(|lease_owner| self.takers.contains_key(lease_owner));
-        active.or_else(|| self.arrivals.values().next().copied()).filter(|_| !self.awaits_active)
+    /// The single active consumer; `None` while the active session is disconnected.
+    fn active_consumer(&self) -> Option<LeaseOwnerId> {
+        let active = self.active.filter(|lease_owner| self.slots.contains_key(lease_owner));
+        active.or_else(|| self.by_join_order.values().next().copied()).filter(|_| !self.awaits_active)
     }
 
-    /// How many messages its consumers could take now, all together. O(n) in the consumers.
+    /// The unused message credit of all consumers together. Takes time linear in their number.
     #[must_use]
     pub fn free_messages(&self) -> usize {
-        let free = |taker: &ConsumerSlot| {
-            usize::try_from(taker.limit.messages.saturating_sub(taker.held.messages)).unwrap_or(0)
+        let free = |slot: &ConsumerSlot| {
+            usize::try_from(slot.limit.messages.saturating_sub(slot.held.messages)).unwrap_or(0)
         };
-        self.takers.values().map(free).sum()
+        self.slots.values().map(free).sum()
     }
 
-    /// How many consumers there are.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.takers.len()
+        self.slots.len()
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.takers.is_empty()
+        self.slots.is_empty()
     }
 
-    /// All consumers.
     pub fn holders(&self) -> impl Iterator<Item = LeaseOwnerId> {
-        self.takers.keys().copied()
+        self.slots.keys().copied()
     }
 }
 
+/// The credit and health of one consumer. `limit` bounds both its leases and its unsent deliveries.
 #[derive(Debug)]
 struct ConsumerSlot {
     limit: Credit,
     held: Credit,
     unsent: Arc<Unsent>,
-    signs: Liveness,
-    /// It has a message that goes alone.
-    alone: bool,
-    /// It works on several messages at once.
-    works_at_once: bool,
-    place: SlotPosition,
-    arrival: u64,
+    liveness: Liveness,
+    /// The consumer holds an isolated message.
+    has_isolated: bool,
+    /// The consumer processes messages concurrently.
+    is_concurrent: bool,
+    position: SlotPosition,
+    join_index: u64,
 }
 
-/// Whether a taker shows signs of life.
+/// A consumer's probation state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Liveness {
-    Works,
-    /// A lease of it ran out just now.
-    Silent,
-    /// It is connected, and has settled nothing since.
-    Hangs,
+    Healthy,
+    /// A lease timed out recently; the consumer gets no messages.
+    Suspended,
+    /// The suspension is over, but the consumer has settled nothing since; it gets one message at a time.
+    Probing,
 }
 
-/// Where a taker waits for its next message.
+/// Which collection of [`ConsumerRing`] a consumer is waiting in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SlotPosition {
-    Ring,
-    Tight,
-    /// Nowhere, until it settles something or its transport takes something.
-    Out,
+    Rotation,
+    ByteLimited,
+    /// None, until it settles a message or its transport takes a batch.
+    Parked,
 }
 
 impl ConsumerSlot {
     fn has_messages_left(&self) -> bool {
-        let limit = match self.signs {
-            Liveness::Works => self.limit.messages,
-            Liveness::Silent => 0,
-            Liveness::Hangs => self.limit.messages.min(1),
+        let limit = match self.liveness {
+            Liveness::Healthy => self.limit.messages,
+            Liveness::Suspended => 0,
+            Liveness::Probing => self.limit.messages.min(1),
         };
-        !self.alone && self.held.messages < limit
+        !self.has_isolated && self.held.messages < limit
     }
 
-    /// Whether it can take a message that goes alone.
+    /// Whether the consumer can take an isolated message.
     fn is_idle(&self) -> bool {
         self.has_messages_left() && self.held.messages == 0 && self.unsent.is_empty()
     }
@@ -394,67 +398,69 @@ impl ConsumerSlot {
         self.has_messages_left() && self.has_bytes_left(size) && self.unsent.fits(self.limit, size)
     }
 
-    fn take(&mut self, size: u32) {
+    fn charge(&mut self, size: u32) {
         self.held.messages += 1;
         self.held.bytes += u64::from(size);
         self.unsent.add(size);
     }
 }
 
-/// How long such a consumer gets nothing. By then both transports have given up a peer that is dead.
-const SILENT: Duration = Duration::seconds(11);
-/// Messages of silent consumers that are remembered, because an ack may still come.
-const LOST_MAX: usize = 4096;
+/// How long a consumer is suspended. Both transports detect a dead peer within this time.
+const SUSPENSION: Duration = Duration::seconds(11);
+/// The most timed-out leases that are remembered in case a late ack arrives.
+const TIMED_OUT_MAX: usize = 4096;
 
+/// The consumers that are suspended because one of their leases timed out.
 #[derive(Debug, Default)]
 struct Probation {
-    /// Until when each gets nothing.
+    /// When each suspension ends.
     until: BTreeSet<(Timestamp, LeaseOwnerId)>,
-    /// The messages whose leases ran out on them.
-    lost: BTreeMap<Sequence, LeaseOwnerId>,
+    /// The messages whose leases timed out, with their former owners.
+    timed_out: BTreeMap<Sequence, LeaseOwnerId>,
 }
 
 impl Probation {
-    fn begins(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.until.insert((now.after(SILENT), lease_owner));
+    fn suspend(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
+        self.until.insert((now.after(SUSPENSION), lease_owner));
     }
 
-    fn loses(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
-        if self.lost.len() < LOST_MAX {
-            self.lost.insert(sequence, lease_owner);
+    fn record_timeout(&mut self, lease_owner: LeaseOwnerId, sequence: Sequence) {
+        if self.timed_out.len() < TIMED_OUT_MAX {
+            self.timed_out.insert(sequence, lease_owner);
         }
     }
 
-    /// Returns the consumer whose lease ran out on this message, which was acked after all.
-    fn acked(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
-        self.lost.remove(&sequence)
+    /// Returns the consumer whose lease on this message had timed out, if any.
+    fn on_ack(&mut self, sequence: Sequence) -> Option<LeaseOwnerId> {
+        self.timed_out.remove(&sequence)
     }
 
-    /// The next one that was silent for long enough. Once nobody is silent, late acks tell nothing new.
-    fn next_over(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+    /// Removes the next suspension that has ended. Once none remain, late acks are no longer tracked.
+    fn pop_ended(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
         if self.until.is_empty() {
-            self.lost.clear();
+            self.timed_out.clear();
         }
-        let over = self.until.first().is_some_and(|&(until, _)| until <= now);
-        let (_, lease_owner) = over.then(|| self.until.pop_first())??;
+        let has_ended = self.until.first().is_some_and(|&(until, _)| until <= now);
+        let (_, lease_owner) = has_ended.then(|| self.until.pop_first())??;
         Some(lease_owner)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.until.is_empty()
     }
 }
 
-/// How long it is kept free.
-const KEPT_FREE: Duration = Duration::seconds(30);
-/// How long none is kept free after that, if it was in vain.
-const PAUSE: Duration = Duration::seconds(270);
+/// How long a consumer stays reserved for an isolated message.
+const RESERVATION: Duration = Duration::seconds(30);
+/// The pause before the next reservation after one has expired unused.
+const RESERVATION_COOLDOWN: Duration = Duration::seconds(270);
 
+/// The consumer that gets no new messages, so that it becomes idle and can take an isolated one.
 #[derive(Debug, Default)]
 struct Reserved {
-    /// Who, and until when.
+    /// The reserved consumer, and when its reservation expires.
     lease_owner: Option<(LeaseOwnerId, Timestamp)>,
-    /// None is kept free before this time.
+    /// The earliest time for the next reservation.
     not_before: Timestamp,
 }
 
@@ -463,87 +469,93 @@ impl Reserved {
         self.lease_owner.map(|(lease_owner, _)| lease_owner)
     }
 
-    /// Whether one may be kept free now.
-    fn may_begin(&self, now: Timestamp) -> bool {
+    fn may_reserve(&self, now: Timestamp) -> bool {
         self.lease_owner.is_none() && now >= self.not_before
     }
 
-    fn begin(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
-        self.lease_owner = Some((lease_owner, now.after(KEPT_FREE)));
+    fn reserve(&mut self, lease_owner: LeaseOwnerId, now: Timestamp) {
+        self.lease_owner = Some((lease_owner, now.after(RESERVATION)));
     }
 
-    /// The message that waited goes to somebody.
-    fn end(&mut self) -> Option<LeaseOwnerId> {
+    /// Cancels the reservation and returns the consumer.
+    fn cancel(&mut self) -> Option<LeaseOwnerId> {
         self.lease_owner.take().map(|(lease_owner, _)| lease_owner)
     }
 
-    /// Stops keeping a consumer free once its time is up, and returns that consumer.
-    fn gives_up(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+    /// Cancels the reservation if it has expired, and returns the consumer.
+    fn take_expired(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
         let (lease_owner, _) = self.lease_owner.take_if(|(_, until)| *until <= now)?;
-        self.not_before = now.after(PAUSE);
+        self.not_before = now.after(RESERVATION_COOLDOWN);
         Some(lease_owner)
     }
 }
 
-/// Deals the messages of one pass over a queue, one after the other.
+/// Applies a queue's ordering and delivery settings to its [`ConsumerRing`] for the duration of one pass.
 #[derive(Clone, Copy, Debug)]
 pub struct Selector {
-    among: Option<Candidates>,
-    /// The consumer that got a message gets the next one, too.
-    in_order: bool,
-    /// Dealt messages are gone at once, so no consumer holds them. Credit then limits only unsent messages.
-    gone: bool,
+    /// `None` if no consumer is eligible.
+    candidates: Option<Candidates>,
+    /// The consumer that gets one message must also get the following ones.
+    is_fifo: bool,
+    /// There are no leases, so credit limits only unsent deliveries.
+    at_most_once: bool,
 }
 
 impl Selector {
-    /// For a pass over `queue` in `epoch`.
     #[must_use]
     pub fn new(queue: &Queue, epoch: Epoch) -> Self {
-        let among = match queue.eligibility() {
-            Eligibility::Anyone if queue.settings().single_active_consumer => Some(Candidates::Oldest),
+        let candidates = match queue.eligibility() {
+            Eligibility::Anyone if queue.settings().single_active_consumer => Some(Candidates::Active),
             Eligibility::Anyone => Some(Candidates::All),
-            Eligibility::Only(of, lease_owner) if of == epoch => Some(Candidates::Holder(lease_owner)),
+            Eligibility::Only(lease_epoch, lease_owner) if lease_epoch == epoch => {
+                Some(Candidates::Only(lease_owner))
+            }
             Eligibility::Only(..) | Eligibility::Nobody => None,
         };
-        let gone = queue.at_most_once();
-        Self { among, in_order: queue.is_fifo() && !gone, gone }
+        let at_most_once = queue.at_most_once();
+        Self { candidates, is_fifo: queue.is_fifo() && !at_most_once, at_most_once }
     }
 
-    /// Whether there is anyone to deal to.
+    /// Whether an eligible consumer may have credit for another message.
     #[must_use]
-    pub fn hungry(&self, dispatch: &ConsumerRing) -> bool {
-        self.among.is_some_and(|among| dispatch.hungry(among))
+    pub fn has_credit(&self, ring: &ConsumerRing) -> bool {
+        self.candidates.is_some_and(|candidates| ring.has_credit(candidates))
     }
 
-    /// Whether this holder gets a message of `size` bytes that nobody else may get; then it counts as held from now on.
+    /// Assigns a message of `size` bytes to one specific consumer. Returns `false` if it cannot take it.
     #[must_use]
-    pub fn deal_to(self, dispatch: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
-        self.among.is_some() && self.take(dispatch, Candidates::Holder(lease_owner), size).is_some()
+    pub fn assign_to(self, ring: &mut ConsumerRing, lease_owner: LeaseOwnerId, size: u32) -> bool {
+        self.candidates.is_some() && self.assign_among(ring, Candidates::Only(lease_owner), size).is_some()
     }
 
-    /// Whether there is anyone who can take a message that goes alone.
-    pub fn has_idle(&self, dispatch: &mut ConsumerRing, now: Timestamp) -> bool {
-        self.among.is_some_and(|among| dispatch.has_idle(among, now))
+    /// See [`ConsumerRing::has_idle_or_reserve`].
+    pub fn has_idle_or_reserve(&self, ring: &mut ConsumerRing, now: Timestamp) -> bool {
+        self.candidates.is_some_and(|candidates| ring.has_idle_or_reserve(candidates, now))
     }
 
-    /// Picks the consumer for a message of `size` bytes that goes alone.
-    pub fn deal_alone(&self, dispatch: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        dispatch.take_alone(self.among?, size)
+    /// Assigns an isolated message of `size` bytes to an idle consumer.
+    pub fn assign_isolated(&self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
+        ring.assign_isolated(self.candidates?, size)
     }
 
-    /// Picks the consumer for the next message, of `size` bytes. The message counts as held from now on.
-    pub fn deal(&mut self, dispatch: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = self.take(dispatch, self.among?, size)?;
-        if self.in_order {
-            self.among = Some(Candidates::Holder(lease_owner));
+    /// Assigns the next message, of `size` bytes, to an eligible consumer.
+    pub fn assign(&mut self, ring: &mut ConsumerRing, size: u32) -> Option<LeaseOwnerId> {
+        let lease_owner = self.assign_among(ring, self.candidates?, size)?;
+        if self.is_fifo {
+            self.candidates = Some(Candidates::Only(lease_owner));
         }
         Some(lease_owner)
     }
 
-    fn take(self, dispatch: &mut ConsumerRing, among: Candidates, size: u32) -> Option<LeaseOwnerId> {
-        let lease_owner = dispatch.take_among(among, size)?;
-        if self.gone {
-            dispatch.freed(lease_owner, size);
+    fn assign_among(
+        self,
+        ring: &mut ConsumerRing,
+        candidates: Candidates,
+        size: u32,
+    ) -> Option<LeaseOwnerId> {
+        let lease_owner = ring.assign_among(candidates, size)?;
+        if self.at_most_once {
+            ring.return_credit(lease_owner, size);
         }
         Some(lease_owner)
     }
@@ -557,224 +569,229 @@ mod tests {
         Credit { messages, bytes }
     }
 
-    fn join(dispatch: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<Unsent> {
+    fn join(ring: &mut ConsumerRing, id: u64, credit: Credit) -> Arc<Unsent> {
         let unsent = Arc::new(Unsent::default());
-        dispatch.join(LeaseOwnerId(id), credit, Credit::default(), Arc::clone(&unsent));
+        ring.join(LeaseOwnerId(id), credit, Credit::default(), Arc::clone(&unsent));
         unsent
     }
 
-    fn takes(dispatch: &mut ConsumerRing, size: u32) -> Option<u64> {
-        dispatch.take(size).map(|lease_owner| lease_owner.0)
+    fn assign(ring: &mut ConsumerRing, size: u32) -> Option<u64> {
+        ring.assign(size).map(|lease_owner| lease_owner.0)
     }
 
     #[test]
-    fn messages_go_round_robin() {
-        let mut dispatch = ConsumerRing::default();
+    fn messages_are_assigned_round_robin() {
+        let mut ring = ConsumerRing::default();
         for id in 1..=3 {
-            join(&mut dispatch, id, credit(2, 100));
+            join(&mut ring, id, credit(2, 100));
         }
-        let order: Vec<_> =
-            std::iter::from_fn(|| dispatch.take(1)).map(|lease_owner| lease_owner.0).collect();
+        let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).map(|lease_owner| lease_owner.0).collect();
         assert_eq!(order, [1, 2, 3, 1, 2, 3]);
-        assert!(!dispatch.hungry(Candidates::All));
-        dispatch.untaken(LeaseOwnerId(2), 1);
-        assert_eq!(dispatch.take(1), Some(LeaseOwnerId(2)));
+        assert!(!ring.has_credit(Candidates::All));
+        ring.unassign(LeaseOwnerId(2), 1);
+        assert_eq!(ring.assign(1), Some(LeaseOwnerId(2)));
     }
 
     #[test]
-    fn one_message_always_fits_and_a_full_consumer_blocks_nobody() {
-        let mut dispatch = ConsumerRing::default();
-        join(&mut dispatch, 1, credit(10, 5));
-        join(&mut dispatch, 2, credit(10, 100));
-        assert_eq!(dispatch.take(50), Some(LeaseOwnerId(1)));
-        assert_eq!(dispatch.take(50), Some(LeaseOwnerId(2)));
-        assert_eq!(dispatch.take(50), Some(LeaseOwnerId(2)));
-        assert_eq!(dispatch.take(50), None);
-        dispatch.untaken(LeaseOwnerId(1), 50);
-        assert_eq!(dispatch.take(50), Some(LeaseOwnerId(1)));
+    fn the_first_message_always_fits_and_a_full_consumer_is_skipped() {
+        let mut ring = ConsumerRing::default();
+        join(&mut ring, 1, credit(10, 5));
+        join(&mut ring, 2, credit(10, 100));
+        assert_eq!(ring.assign(50), Some(LeaseOwnerId(1)));
+        assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
+        assert_eq!(ring.assign(50), Some(LeaseOwnerId(2)));
+        assert_eq!(ring.assign(50), None);
+        ring.unassign(LeaseOwnerId(1), 50);
+        assert_eq!(ring.assign(50), Some(LeaseOwnerId(1)));
     }
 
     #[test]
-    fn one_that_let_a_lease_run_out_gets_nothing_and_then_one_at_a_time_until_it_settles_one() {
-        let mut dispatch = ConsumerRing::default();
-        let unsent = join(&mut dispatch, 1, credit(3, 100));
-        while dispatch.take(1).is_some() {}
+    fn a_lease_timeout_suspends_the_consumer_and_then_limits_it_to_one_message() {
+        let mut ring = ConsumerRing::default();
+        let unsent = join(&mut ring, 1, credit(3, 100));
+        while ring.assign(1).is_some() {}
         let _ = unsent.sent(credit(3, 3));
-        (0..3).for_each(|at| dispatch.ran_out(LeaseOwnerId(1), (Sequence(at), 1), Timestamp(0)));
-        dispatch.pass_time(Timestamp(SILENT.0 - 1));
-        assert_eq!(dispatch.take(1), None, "it may be dead");
-        assert!(dispatch.waits_for_time() && !dispatch.has_idle(Candidates::All, Timestamp(0)));
-        dispatch.pass_time(Timestamp(SILENT.0));
-        assert_eq!((dispatch.take(1), dispatch.take(1)), (Some(LeaseOwnerId(1)), None));
+        (0..3).for_each(|at| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(at), 1, Timestamp(0)));
+        ring.fire_timers(Timestamp(SUSPENSION.0 - 1));
+        assert_eq!(ring.assign(1), None, "the consumer is suspended");
+        assert!(ring.has_timers() && !ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
+        ring.fire_timers(Timestamp(SUSPENSION.0));
+        assert_eq!((ring.assign(1), ring.assign(1)), (Some(LeaseOwnerId(1)), None));
         let _ = unsent.sent(credit(1, 1));
-        dispatch.settled(LeaseOwnerId(1), 1);
-        let order: Vec<_> = std::iter::from_fn(|| dispatch.take(1)).collect();
+        ring.on_settled(LeaseOwnerId(1), 1);
+        let order: Vec<_> = std::iter::from_fn(|| ring.assign(1)).collect();
         assert_eq!(order.len(), 3);
     }
 
     #[test]
-    fn a_consumer_that_closes_gets_nothing_however_much_it_settles() {
-        let mut dispatch = ConsumerRing::default();
-        dispatch.join(LeaseOwnerId(1), credit(0, 0), credit(2, 2), Arc::default());
-        dispatch.settled(LeaseOwnerId(1), 1);
-        dispatch.ran_out(LeaseOwnerId(1), (Sequence(9), 1), Timestamp(0));
-        dispatch.pass_time(Timestamp(SILENT.0));
-        for among in [Candidates::All, Candidates::Oldest, Candidates::Holder(LeaseOwnerId(1))] {
-            assert!(!dispatch.hungry(among) && !dispatch.has_idle(among, Timestamp(0)));
-            assert_eq!(dispatch.take_among(among, 1), None);
-            assert_eq!(dispatch.take_alone(among, 1), None);
+    fn a_consumer_with_zero_credit_gets_nothing_even_after_settling() {
+        let mut ring = ConsumerRing::default();
+        ring.join(LeaseOwnerId(1), credit(0, 0), credit(2, 2), Arc::default());
+        ring.on_settled(LeaseOwnerId(1), 1);
+        ring.on_lease_timeout(LeaseOwnerId(1), Sequence(9), 1, Timestamp(0));
+        ring.fire_timers(Timestamp(SUSPENSION.0));
+        for candidates in [Candidates::All, Candidates::Active, Candidates::Only(LeaseOwnerId(1))] {
+            assert!(!ring.has_credit(candidates) && !ring.has_idle_or_reserve(candidates, Timestamp(0)));
+            assert_eq!(ring.assign_among(candidates, 1), None);
+            assert_eq!(ring.assign_isolated(candidates, 1), None);
         }
-        assert_eq!(dispatch.free_messages(), 0);
+        assert_eq!(ring.free_messages(), 0);
     }
 
     #[test]
-    fn one_that_left_gets_nothing() {
-        let mut dispatch = ConsumerRing::default();
-        join(&mut dispatch, 1, credit(1, 1));
-        dispatch.leave(LeaseOwnerId(1));
-        assert_eq!(dispatch.take(1), None);
-        assert!(dispatch.is_empty());
+    fn a_removed_consumer_gets_nothing() {
+        let mut ring = ConsumerRing::default();
+        join(&mut ring, 1, credit(1, 1));
+        ring.leave(LeaseOwnerId(1));
+        assert_eq!(ring.assign(1), None);
+        assert!(ring.is_empty());
     }
 
     #[test]
-    fn the_oldest_takes_all_and_the_next_takes_over() {
-        let mut dispatch = ConsumerRing::default();
+    fn the_oldest_consumer_is_active_until_it_leaves() {
+        let mut ring = ConsumerRing::default();
         for id in [7, 3, 5] {
-            join(&mut dispatch, id, credit(2, 100));
+            join(&mut ring, id, credit(2, 100));
         }
-        let take = |dispatch: &mut ConsumerRing| {
-            dispatch.take_among(Candidates::Oldest, 1).map(|lease_owner| lease_owner.0)
+        let take = |ring: &mut ConsumerRing| {
+            ring.assign_among(Candidates::Active, 1).map(|lease_owner| lease_owner.0)
         };
-        assert_eq!([take(&mut dispatch), take(&mut dispatch), take(&mut dispatch)], [Some(7), Some(7), None]);
-        assert!(!dispatch.hungry(Candidates::Oldest) && dispatch.hungry(Candidates::Holder(LeaseOwnerId(5))));
-        dispatch.untaken(LeaseOwnerId(7), 1);
-        assert_eq!(take(&mut dispatch), Some(7));
-        dispatch.leave(LeaseOwnerId(7));
-        assert_eq!(take(&mut dispatch), Some(3));
-        assert_eq!(dispatch.take_among(Candidates::Holder(LeaseOwnerId(7)), 1), None);
+        assert_eq!([take(&mut ring), take(&mut ring), take(&mut ring)], [Some(7), Some(7), None]);
+        assert!(!ring.has_credit(Candidates::Active) && ring.has_credit(Candidates::Only(LeaseOwnerId(5))));
+        ring.unassign(LeaseOwnerId(7), 1);
+        assert_eq!(take(&mut ring), Some(7));
+        ring.leave(LeaseOwnerId(7));
+        assert_eq!(take(&mut ring), Some(3));
+        assert_eq!(ring.assign_among(Candidates::Only(LeaseOwnerId(7)), 1), None);
     }
 
     #[test]
-    fn coming_and_going_leaves_nothing_behind() {
-        let mut dispatch = ConsumerRing::default();
+    fn consumer_churn_does_not_grow_the_ring() {
+        let mut ring = ConsumerRing::default();
         for id in 0..10_000 {
-            join(&mut dispatch, id, credit(1, 1));
-            dispatch.leave(LeaseOwnerId(id));
+            join(&mut ring, id, credit(1, 1));
+            ring.leave(LeaseOwnerId(id));
         }
-        assert!(dispatch.ring.len() <= 65, "{}", dispatch.ring.len());
-        assert!(dispatch.arrivals.is_empty());
+        assert!(ring.rotation.len() <= 65, "{}", ring.rotation.len());
+        assert!(ring.by_join_order.is_empty());
     }
 
-    /// The large message goes to another; the small ones behind it come to whoever has room for them, in turn.
     #[test]
-    fn who_had_no_room_for_a_large_message_gets_a_smaller_one() {
-        let mut dispatch = ConsumerRing::default();
-        join(&mut dispatch, 1, credit(10, 10));
-        assert_eq!(takes(&mut dispatch, 6), Some(1));
-        assert_eq!(takes(&mut dispatch, 5), None);
-        assert!(dispatch.hungry(Candidates::All));
-        assert_eq!(takes(&mut dispatch, 1), Some(1));
-        join(&mut dispatch, 2, credit(10, 100));
-        assert_eq!(takes(&mut dispatch, 50), Some(2));
-        let turns: Vec<_> = std::iter::from_fn(|| takes(&mut dispatch, 1)).take(5).collect();
-        assert_eq!(turns, [2, 1, 2, 1, 2]);
+    fn a_consumer_skipped_for_a_large_message_gets_a_smaller_one() {
+        let mut ring = ConsumerRing::default();
+        join(&mut ring, 1, credit(10, 10));
+        assert_eq!(assign(&mut ring, 6), Some(1));
+        assert_eq!(assign(&mut ring, 5), None);
+        assert!(ring.has_credit(Candidates::All));
+        assert_eq!(assign(&mut ring, 1), Some(1));
+        join(&mut ring, 2, credit(10, 100));
+        assert_eq!(assign(&mut ring, 50), Some(2));
+        let order: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).take(5).collect();
+        assert_eq!(order, [2, 1, 2, 1, 2]);
     }
 
-    /// Counted in steps, not in time: the ring and the tight ones are all that `take` walks through.
+    /// Checks the ring's length rather than the time: `assign` walks only the ring.
     #[test]
-    fn ten_thousand_with_little_room_do_not_make_each_message_slow() {
-        let mut dispatch = ConsumerRing::default();
+    fn ten_thousand_byte_limited_consumers_do_not_slow_down_assignment() {
+        let mut ring = ConsumerRing::default();
         for id in 0..10_000 {
-            join(&mut dispatch, id, credit(10, 10));
+            join(&mut ring, id, credit(10, 10));
         }
         for _ in 0..10_000 {
-            assert!(dispatch.take(5).is_some());
+            assert!(ring.assign(5).is_some());
         }
-        assert_eq!(dispatch.take(6), None);
-        assert_eq!((dispatch.ring.len(), dispatch.tight.len()), (0, 10_000));
+        assert_eq!(ring.assign(6), None);
+        assert_eq!((ring.rotation.len(), ring.byte_limited.len()), (0, 10_000));
         for _ in 0..100 {
-            assert!(dispatch.take(1).is_some());
-            assert!(dispatch.ring.len() <= 1, "one came back for one message");
-            assert_eq!(dispatch.take(6), None);
+            assert!(ring.assign(1).is_some());
+            assert!(ring.rotation.len() <= 1, "at most one consumer is readmitted per message");
+            assert_eq!(ring.assign(6), None);
         }
     }
 
     #[test]
-    fn who_gets_a_message_alone_holds_nothing_else_until_it_is_settled() {
-        let mut dispatch = ConsumerRing::default();
-        let unsent = join(&mut dispatch, 1, credit(3, 100));
-        join(&mut dispatch, 2, credit(3, 100));
-        assert_eq!([takes(&mut dispatch, 1), takes(&mut dispatch, 1)], [Some(1), Some(2)]);
+    fn a_consumer_with_an_isolated_message_gets_nothing_else_until_it_settles() {
+        let mut ring = ConsumerRing::default();
+        let unsent = join(&mut ring, 1, credit(3, 100));
+        join(&mut ring, 2, credit(3, 100));
+        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1), Some(2)]);
         assert!(
-            !dispatch.has_idle(Candidates::All, Timestamp(0)),
-            "both are busy, and the first is kept free"
+            !ring.has_idle_or_reserve(Candidates::All, Timestamp(0)),
+            "both are busy, so the first is reserved"
         );
-        let others: Vec<_> = std::iter::from_fn(|| takes(&mut dispatch, 1)).collect();
+        let others: Vec<_> = std::iter::from_fn(|| assign(&mut ring, 1)).collect();
         assert_eq!(others, [2, 2]);
         let _ = unsent.sent(credit(1, 1));
-        dispatch.settled(LeaseOwnerId(1), 1);
-        assert_eq!(takes(&mut dispatch, 1), None, "it is kept free");
-        assert!(dispatch.has_idle(Candidates::All, Timestamp(0)));
-        assert_eq!(dispatch.take_alone(Candidates::All, 1), Some(LeaseOwnerId(1)));
-        assert_eq!(takes(&mut dispatch, 1), None, "it has one that goes alone");
+        ring.on_settled(LeaseOwnerId(1), 1);
+        assert_eq!(assign(&mut ring, 1), None, "the consumer is reserved");
+        assert!(ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
+        assert_eq!(ring.assign_isolated(Candidates::All, 1), Some(LeaseOwnerId(1)));
+        assert_eq!(assign(&mut ring, 1), None, "the consumer holds an isolated message");
         let _ = unsent.sent(credit(1, 1));
-        dispatch.settled(LeaseOwnerId(1), 1);
-        assert_eq!(takes(&mut dispatch, 1), Some(1));
+        ring.on_settled(LeaseOwnerId(1), 1);
+        assert_eq!(assign(&mut ring, 1), Some(1));
     }
 
     #[test]
-    fn one_that_does_not_become_free_in_time_gets_messages_again() {
-        let mut dispatch = ConsumerRing::default();
-        join(&mut dispatch, 1, credit(3, 100));
-        assert_eq!(takes(&mut dispatch, 1), Some(1));
-        assert!(!dispatch.has_idle(Candidates::All, Timestamp(0)));
-        dispatch.pass_time(Timestamp(KEPT_FREE.0 - 1));
-        assert_eq!(takes(&mut dispatch, 1), None);
-        dispatch.pass_time(Timestamp(KEPT_FREE.0));
-        assert!(!dispatch.has_idle(Candidates::All, Timestamp(KEPT_FREE.0)), "and is left alone for a while");
-        assert_eq!(takes(&mut dispatch, 1), Some(1));
+    fn a_reservation_expires_if_the_consumer_stays_busy() {
+        let mut ring = ConsumerRing::default();
+        join(&mut ring, 1, credit(3, 100));
+        assert_eq!(assign(&mut ring, 1), Some(1));
+        assert!(!ring.has_idle_or_reserve(Candidates::All, Timestamp(0)));
+        ring.fire_timers(Timestamp(RESERVATION.0 - 1));
+        assert_eq!(assign(&mut ring, 1), None);
+        ring.fire_timers(Timestamp(RESERVATION.0));
+        assert!(
+            !ring.has_idle_or_reserve(Candidates::All, Timestamp(RESERVATION.0)),
+            "no new reservation during the cooldown"
+        );
+        assert_eq!(assign(&mut ring, 1), Some(1));
     }
 
     #[test]
-    fn one_that_acks_too_late_is_not_dead() {
-        let mut dispatch = ConsumerRing::default();
-        let unsent = join(&mut dispatch, 1, credit(3, 100));
-        while dispatch.take(1).is_some() {}
+    fn a_late_ack_ends_probation() {
+        let mut ring = ConsumerRing::default();
+        let unsent = join(&mut ring, 1, credit(3, 100));
+        while ring.assign(1).is_some() {}
         let _ = unsent.sent(credit(3, 3));
-        (0..3).for_each(|at| dispatch.ran_out(LeaseOwnerId(1), (Sequence(at), 1), Timestamp(0)));
-        assert_eq!(dispatch.acked(Sequence(7)), None);
-        assert_eq!(dispatch.take(1), None);
-        assert_eq!(dispatch.acked(Sequence(1)), Some(LeaseOwnerId(1)));
-        assert_eq!(dispatch.take(1), Some(LeaseOwnerId(1)));
+        (0..3).for_each(|at| ring.on_lease_timeout(LeaseOwnerId(1), Sequence(at), 1, Timestamp(0)));
+        assert_eq!(ring.on_ack(Sequence(7)), None);
+        assert_eq!(ring.assign(1), None);
+        assert_eq!(ring.on_ack(Sequence(1)), Some(LeaseOwnerId(1)));
+        assert_eq!(ring.assign(1), Some(LeaseOwnerId(1)));
     }
 
     #[test]
-    fn one_that_works_on_several_at_once_gets_one_of_each_order() {
-        let mut dispatch = ConsumerRing::default();
-        for (id, at_once) in [(1, false), (2, true)] {
-            join(&mut dispatch, id, credit(3, 100));
-            if at_once {
-                dispatch.works_at_once(LeaseOwnerId(id));
+    fn a_concurrent_consumer_gets_one_message_per_ordering_group() {
+        let mut ring = ConsumerRing::default();
+        for (id, concurrent) in [(1, false), (2, true)] {
+            join(&mut ring, id, credit(3, 100));
+            if concurrent {
+                ring.set_concurrent(LeaseOwnerId(id));
             }
-            let lease_owner = Candidates::Holder(LeaseOwnerId(id));
-            assert_eq!(dispatch.hungry(lease_owner), !at_once);
-            assert_eq!(dispatch.take_among(lease_owner, 1).is_some(), !at_once);
+            let lease_owner = Candidates::Only(LeaseOwnerId(id));
+            assert_eq!(ring.has_credit(lease_owner), !concurrent);
+            assert_eq!(ring.assign_among(lease_owner, 1).is_some(), !concurrent);
         }
-        assert_eq!([takes(&mut dispatch, 1), takes(&mut dispatch, 1)], [Some(1), Some(2)], "others go on");
+        assert_eq!(
+            [assign(&mut ring, 1), assign(&mut ring, 1)],
+            [Some(1), Some(2)],
+            "unordered messages are unaffected"
+        );
     }
 
     #[test]
-    fn what_the_transport_has_not_taken_counts_as_well_as_what_is_held() {
-        let mut dispatch = ConsumerRing::default();
-        let unsent = join(&mut dispatch, 1, credit(2, 100));
-        assert_eq!([takes(&mut dispatch, 1), takes(&mut dispatch, 1)], [Some(1); 2]);
-        dispatch.freed(LeaseOwnerId(1), 1);
-        dispatch.freed(LeaseOwnerId(1), 1);
-        assert_eq!(takes(&mut dispatch, 1), None, "both wait in memory");
-        assert!(!dispatch.hungry(Candidates::Oldest));
-        assert!(unsent.sent(credit(1, 1)), "the broker waits for that");
-        assert!(!unsent.sent(credit(1, 1)), "it was told");
-        dispatch.again(LeaseOwnerId(1));
-        assert_eq!(takes(&mut dispatch, 1), Some(1));
+    fn unsent_deliveries_use_credit_even_after_their_leases_end() {
+        let mut ring = ConsumerRing::default();
+        let unsent = join(&mut ring, 1, credit(2, 100));
+        assert_eq!([assign(&mut ring, 1), assign(&mut ring, 1)], [Some(1); 2]);
+        ring.return_credit(LeaseOwnerId(1), 1);
+        ring.return_credit(LeaseOwnerId(1), 1);
+        assert_eq!(assign(&mut ring, 1), None, "both deliveries are still unsent");
+        assert!(!ring.has_credit(Candidates::Active));
+        assert!(unsent.sent(credit(1, 1)), "the broker must be notified");
+        assert!(!unsent.sent(credit(1, 1)), "the broker is notified only once");
+        ring.readmit(LeaseOwnerId(1));
+        assert_eq!(assign(&mut ring, 1), Some(1));
     }
 }

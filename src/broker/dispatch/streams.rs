@@ -1,6 +1,8 @@
-//! Consumers come and go: Subscribe streams, and Receive calls that wait.
+//! The life cycle of consumers: connecting, resuming a session, disconnecting, and draining at shutdown.
 //!
-//! A consumer that is gone gives back what it held: the first part at once, the rest with the next entries.
+//! If the client cancels or its connection breaks, its messages are requeued immediately. If the *server*
+//! closes the stream of a consumer with a session, its leases are kept for `broker.session_grace_ms`.
+//! Large requeues are split into chunks over several log entries.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -14,47 +16,46 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::consumers::{ConnectedConsumer, DeliveryChannel, Unsettled, Withdrawn};
 use super::delivery::{DeliveryBatch, OpenedStream, UnsentShares};
-use crate::broker::batch::{Batch, Outgoing, PART};
+use crate::broker::batch::{Batch, CHUNK_MESSAGES, Outgoing, respond};
 use crate::broker::error::BrokerError;
-use crate::broker::leases::Sorted;
+use crate::broker::leases::ParsedReceipts;
 use crate::broker::state::State;
 use crate::broker::types::{ConsumerOptions, FailedReceipt, Reply};
 use crate::limits::CallerName;
 
-/// The most streams that are looked at in one step: most of them have sent everything.
-const LOOKS_MAX: usize = 8192;
+/// The most streams checked for overdue unsent batches in one step. Most checks find nothing to withdraw.
+const WITHDRAW_CHECKS_MAX: usize = 8192;
 
-/// Consumers that come and go.
+/// Connects and disconnects consumers, and releases the leases of those that are gone.
 pub(crate) struct Streams {
-    /// The unsent bytes of each caller.
     unsent: UnsentShares,
-    absent: DetachedSessions,
-    /// The unsettled deliveries of streams that have ended. They stay here until their messages have gone back.
-    departed: HashMap<LeaseOwnerId, Unsettled>,
-    /// Holders that are gone and still have messages.
-    leaving: VecDeque<GoneHolder>,
-    /// Nobody may come any more.
+    detached: DetachedSessions,
+    /// The unsettled deliveries of disconnected streams, kept until their leases are released.
+    unsettled: HashMap<LeaseOwnerId, Unsettled>,
+    /// Disconnected consumers whose leases are not all released yet.
+    releases: VecDeque<PendingRelease>,
+    /// New consumers are refused.
     draining: bool,
-    /// Callers that wait until all consumers have left.
-    drained: Vec<oneshot::Sender<()>>,
+    /// Notified once draining is complete.
+    drain_waiters: Vec<oneshot::Sender<()>>,
 }
 
-/// A holder that is gone.
-struct GoneHolder {
+/// A disconnected consumer that still has leases.
+struct PendingRelease {
     queue: QueueId,
     lease_owner: LeaseOwnerId,
-    charged: CountedAttempts,
+    counted: CountedAttempts,
 }
 
 impl Streams {
     pub(crate) fn new(unsent_bytes_max: u64) -> Self {
         Self {
             unsent: UnsentShares::new(unsent_bytes_max),
-            absent: DetachedSessions::default(),
-            departed: HashMap::new(),
-            leaving: VecDeque::new(),
+            detached: DetachedSessions::default(),
+            unsettled: HashMap::new(),
+            releases: VecDeque::new(),
             draining: false,
-            drained: Vec::new(),
+            drain_waiters: Vec::new(),
         }
     }
 
@@ -62,303 +63,326 @@ impl Streams {
         self.draining
     }
 
-    /// Whether everybody who has left has given back everything, and nobody waits for that.
+    /// Whether no releases and no drain notifications are pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.leaving.is_empty() && self.drained.is_empty()
+        self.releases.is_empty() && self.drain_waiters.is_empty()
     }
 
+    /// Opens a Subscribe stream, resuming its session if it has one.
     pub(crate) fn open(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
         name: &QueueName,
         caller: &CallerName,
         lease_owner: LeaseOwnerId,
-        terms: ConsumerOptions,
+        options: &ConsumerOptions,
     ) -> Result<OpenedStream, BrokerError> {
-        if self.draining {
-            return Err(BrokerError::Draining);
-        }
-        let mut kept = resume(core, batch, core.id(name)?, lease_owner, &terms);
-        let refused = std::mem::take(&mut kept.refused);
-        let (line, feed) = mpsc::unbounded_channel();
-        self.join(core, name, (caller, lease_owner), terms, DeliveryChannel::Stream(line), kept)
-            .map_err(|(error, _)| error)?;
-        Ok(OpenedStream { feed, refused })
+        let queue = self.admit(state, name)?;
+        let mut resumed = resume(state, batch, queue, lease_owner, options);
+        let failures = std::mem::take(&mut resumed.failures);
+        let (channel, receiver) = mpsc::unbounded_channel();
+        let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Stream(channel));
+        register(state, lease_owner, options.credit, consumer, resumed);
+        Ok(OpenedStream { receiver, failures })
     }
 
-    /// A Receive call waits for messages. If it can't, that is its answer.
-    pub(crate) fn wait(
+    /// Registers a Receive call. Returns an error response if it cannot be registered.
+    pub(crate) fn start_receive(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         name: &QueueName,
         caller: &CallerName,
         lease_owner: LeaseOwnerId,
-        terms: ConsumerOptions,
+        options: &ConsumerOptions,
         reply: Reply<DeliveryBatch>,
     ) -> Option<Outgoing> {
-        match self.join(
-            core,
-            name,
-            (caller, lease_owner),
-            terms,
-            DeliveryChannel::Receive { reply },
-            ResumedLeases::default(),
-        ) {
-            Err((error, DeliveryChannel::Receive { reply })) => Some(Outgoing::answer(reply, Err(error))),
-            Err((_, DeliveryChannel::Stream(_))) | Ok(()) => None,
-        }
-    }
-
-    fn join(
-        &mut self,
-        core: &mut State,
-        name: &QueueName,
-        (caller, lease_owner): (&CallerName, LeaseOwnerId),
-        terms: ConsumerOptions,
-        line: DeliveryChannel,
-        kept: ResumedLeases,
-    ) -> Result<(), (BrokerError, DeliveryChannel)> {
-        if self.draining {
-            return Err((BrokerError::Draining, line));
-        }
-        let queue = match core.id(name) {
+        let queue = match self.admit(state, name) {
             Ok(queue) => queue,
-            Err(error) => return Err((error, line)),
+            Err(error) => return Some(respond(reply, Err(error))),
         };
-        let ConsumerOptions { credit, lease_duration, consumer: who, concurrency, receipts: _ } = terms;
-        let (unsent, caller) = (self.unsent.join(caller), Arc::clone(caller));
-        let mut unsettled = Unsettled::new(concurrency);
-        unsettled.add(core.replica.engine.queue(queue), lease_owner, kept.messages);
-        let consumer = ConnectedConsumer { queue, caller, lease_duration, who, unsent, unsettled, line };
-        core.consumers.join(lease_owner, credit, kept.held, consumer);
-        core.to_dispatch.insert(queue);
-        Ok(())
+        let consumer = self.new_consumer(queue, caller, options, DeliveryChannel::Receive { reply });
+        register(state, lease_owner, options.credit, consumer, ResumedLeases::default());
+        None
     }
 
-    /// A stream or call is gone.
-    pub(crate) fn left(&mut self, core: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
-        if self.absent.contains(lease_owner) {
-            // It did not leave: the server ended its stream.
+    /// Resolves the queue for a new consumer, unless the broker is draining.
+    fn admit(&self, state: &State, name: &QueueName) -> Result<QueueId, BrokerError> {
+        if self.draining { Err(BrokerError::Draining) } else { state.queue_id(name) }
+    }
+
+    fn new_consumer(
+        &mut self,
+        queue: QueueId,
+        caller: &CallerName,
+        options: &ConsumerOptions,
+        channel: DeliveryChannel,
+    ) -> ConnectedConsumer {
+        ConnectedConsumer {
+            queue,
+            caller: Arc::clone(caller),
+            lease_duration: options.lease_duration,
+            identity: Arc::clone(&options.consumer),
+            unsent: self.unsent.join(caller),
+            unsettled: Unsettled::new(options.concurrency),
+            channel,
+        }
+    }
+
+    /// Handles a consumer that cancelled its call or lost its connection.
+    pub(crate) fn on_disconnect(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
+        if self.detached.contains(lease_owner) {
+            // The server closed this stream, and its grace period is still running.
             return;
         }
-        if let Some(gone) = core.consumers.leave(lease_owner) {
-            core.took_turns(gone.queue);
-            self.departed.insert(lease_owner, gone.unsettled);
+        if let Some(consumer) = state.consumers_mut().leave(lease_owner) {
+            state.reschedule_if_exclusive(consumer.queue);
+            self.unsettled.insert(lease_owner, consumer.unsettled);
         }
-        if core.parcels.leave(lease_owner) {
-            self.take_back_unsent(core, batch);
+        if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
+            self.withdraw_unsent(state, batch);
         } else {
-            self.release(core, batch, lease_owner, true);
+            self.release(state, batch, lease_owner, true);
         }
     }
 
-    /// The server ended a stream.
-    pub(crate) fn ended(&mut self, core: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
-        let Some(gone) = core.consumers.leave(lease_owner) else { return };
-        core.took_turns(gone.queue);
-        core.parcels.end(lease_owner);
-        self.release_unless_back(core, batch, lease_owner, may_return(core, &gone.who));
+    /// Handles a stream that the server closed.
+    pub(crate) fn on_detach(&mut self, state: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId) {
+        let Some(consumer) = state.consumers_mut().leave(lease_owner) else { return };
+        state.reschedule_if_exclusive(consumer.queue);
+        state.consumers_mut().unsent_batches.withdraw_all(lease_owner);
+        self.release_or_detach(state, batch, lease_owner, has_grace_period(state, &consumer.identity));
     }
 
-    /// Gives back what the consumer of a stream had that the server ended, at once or if it does not come back.
-    fn release_unless_back(
+    /// For a stream that the server closed: starts the grace period if `has_grace_period`, or else releases
+    /// its leases.
+    fn release_or_detach(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
         lease_owner: LeaseOwnerId,
-        may_return: bool,
+        has_grace_period: bool,
     ) {
-        if may_return {
-            self.absent.wait_for(lease_owner, batch.now.after(Duration(core.settings.session_grace_ms)));
+        if has_grace_period {
+            self.detached.insert(lease_owner, batch.now.after(Duration(state.settings().session_grace_ms)));
         } else {
-            self.release(core, batch, lease_owner, false);
+            self.release(state, batch, lease_owner, false);
         }
     }
 
-    /// Ends all streams and refuses what comes. `done` hears when everything has gone back.
-    pub(crate) fn drain(&mut self, core: &mut State, batch: &mut Batch, done: oneshot::Sender<()>) {
+    /// Closes all consumers and refuses new ones. `done` is notified once their messages have been requeued.
+    pub(crate) fn drain(&mut self, state: &mut State, batch: &mut Batch, done: oneshot::Sender<()>) {
         self.draining = true;
-        for lease_owner in core.consumers.ids() {
-            let who = core.consumers.consumer(lease_owner).map(|consumer| &consumer.who);
-            let back = who.is_some_and(|who| may_return(core, who));
-            core.end_consumer(batch, lease_owner, BrokerError::Draining);
-            self.release_unless_back(core, batch, lease_owner, back);
+        for lease_owner in state.consumers().ids() {
+            let identity = state.consumers().consumer(lease_owner).map(|consumer| &consumer.identity);
+            let has_grace = identity.is_some_and(|identity| has_grace_period(state, identity));
+            state.consumers_mut().close(batch, lease_owner, BrokerError::Draining);
+            self.release_or_detach(state, batch, lease_owner, has_grace);
         }
-        self.drained.push(done);
+        self.drain_waiters.push(done);
     }
 
-    /// Gives back what a holder that is gone holds. Attempts of streams count, unless the server ended them; those of
-    /// Receive never do, because only calls whose answer was not handed over give anything back.
-    fn release(&mut self, core: &mut State, batch: &mut Batch, lease_owner: LeaseOwnerId, counted: bool) {
-        let unsettled = self.departed.remove(&lease_owner).unwrap_or_default();
-        let Some((queue, kind)) = core.replica.engine.find_lease_owner(lease_owner) else { return };
-        let charged = match kind {
-            LeaseOwner::Stream(_) if counted => unsettled.charged(&core.replica.engine, queue, lease_owner),
+    /// Releases a disconnected consumer's leases. `count_attempts` says whether a stream's started attempts
+    /// count. Those of a Receive call never do, because it is released only if its response was not sent.
+    fn release(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        lease_owner: LeaseOwnerId,
+        count_attempts: bool,
+    ) {
+        let unsettled = self.unsettled.remove(&lease_owner).unwrap_or_default();
+        let Some((queue, kind)) = state.engine().find_lease_owner(lease_owner) else { return };
+        let counted = match kind {
+            LeaseOwner::Stream(_) if count_attempts => {
+                unsettled.started_attempts(state.engine(), queue, lease_owner)
+            }
             LeaseOwner::Stream(_) | LeaseOwner::Receive(_) => CountedAttempts::None,
         };
-        self.give_back(core, batch, queue, lease_owner, charged);
+        self.schedule_release(state, batch, queue, lease_owner, counted);
     }
 
-    /// Gives back what a holder has that is gone: the first part at once, the rest with the next entries.
-    fn give_back(
+    /// Releases the first chunk now if the batch has budget left, and queues the rest.
+    fn schedule_release(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
         queue: QueueId,
         lease_owner: LeaseOwnerId,
-        charged: CountedAttempts,
+        counted: CountedAttempts,
     ) {
-        if batch.has_room() {
-            self.give_back_part(core, batch, GoneHolder { queue, lease_owner, charged });
+        if batch.has_budget() {
+            self.release_chunk(state, batch, PendingRelease { queue, lease_owner, counted });
         } else {
-            self.leaving.push_back(GoneHolder { queue, lease_owner, charged });
+            self.releases.push_back(PendingRelease { queue, lease_owner, counted });
         }
     }
 
-    fn give_back_part(&mut self, core: &mut State, batch: &mut Batch, leaving: GoneHolder) {
-        let GoneHolder { queue, lease_owner, charged } = &leaving;
-        let (queue, lease_owner, charged) = (*queue, *lease_owner, charged.clone());
-        core.act(batch, Command::Release { queue, lease_owner, counted: charged, limit: PART });
-        if core.replica.engine.find_lease_owner(lease_owner).is_some() {
-            self.leaving.push_back(leaving);
+    fn release_chunk(&mut self, state: &mut State, batch: &mut Batch, release: PendingRelease) {
+        let PendingRelease { queue, lease_owner, counted } = &release;
+        let (queue, lease_owner, counted) = (*queue, *lease_owner, counted.clone());
+        state.apply(batch, Command::Release { queue, lease_owner, counted, limit: CHUNK_MESSAGES });
+        if state.engine().find_lease_owner(lease_owner).is_some() {
+            self.releases.push_back(release);
         }
     }
 
-    /// Gives back the next part of what somebody had who is gone. Whether there was any.
-    pub(crate) fn go_on(&mut self, core: &mut State, batch: &mut Batch) -> bool {
-        let Some(leaving) = self.leaving.pop_front() else { return false };
-        self.give_back_part(core, batch, leaving);
+    /// Releases one pending chunk. Returns `false` if there was none.
+    pub(crate) fn run_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+        let Some(release) = self.releases.pop_front() else { return false };
+        self.release_chunk(state, batch, release);
         true
     }
 
-    /// Tells those who wait until everybody has left.
-    pub(crate) fn all_left(&mut self, batch: &mut Batch) {
-        batch.outgoing.extend(self.drained.drain(..).map(Outgoing::Drained));
+    /// Notifies the callers of `drain` once this batch is committed.
+    pub(crate) fn notify_drained(&mut self, batch: &mut Batch) {
+        for done in self.drain_waiters.drain(..) {
+            batch.send(Outgoing::Drained(done));
+        }
     }
 
-    /// Takes back what was not sent in time or before its stream ended, and lets go what else such streams held; whether that
-    /// was all.
-    pub(crate) fn take_back_unsent(&mut self, core: &mut State, batch: &mut Batch) -> bool {
-        for _ in 0..LOOKS_MAX {
-            if !batch.has_room() {
+    /// Requeues unsent deliveries whose lease expired or whose stream disconnected, without counting the
+    /// attempt, and then releases a disconnected stream's other leases. Returns whether nothing overdue
+    /// remains.
+    pub(crate) fn withdraw_unsent(&mut self, state: &mut State, batch: &mut Batch) -> bool {
+        for _ in 0..WITHDRAW_CHECKS_MAX {
+            if !batch.has_budget() {
                 break;
             }
-            let engine = &core.replica.engine;
-            let is_ordered = |queue| engine.queue(queue).is_some_and(Queue::is_ordered);
-            let Some(withdrawn) = core.parcels.withdraw(batch.now, PART, is_ordered) else {
+            let (replica, consumers) = state.replica_and_consumers();
+            let is_ordered = |queue| replica.engine.queue(queue).is_some_and(Queue::is_ordered);
+
+            let Some(withdrawn) = consumers.unsent_batches.withdraw(batch.now, CHUNK_MESSAGES, is_ordered)
+            else {
                 return true;
             };
-            let Withdrawn { queue, lease_refs, left } = withdrawn;
+            let Withdrawn { queue, lease_refs, disconnected } = withdrawn;
             if !lease_refs.is_empty() {
                 let (retry, reason) = (Retry::Unstarted, "".into());
-                core.act(batch, Command::Nack { queue, lease_refs, retry, reason });
+                state.apply(batch, Command::Nack { queue, lease_refs, retry, reason });
             }
-            if let Some(lease_owner) = left {
-                self.release(core, batch, lease_owner, true);
+            if let Some(lease_owner) = disconnected {
+                self.release(state, batch, lease_owner, true);
             }
         }
-        core.parcels.next().is_none_or(|at| at > batch.now)
+        state.consumers().unsent_batches.next_deadline().is_none_or(|at| at > batch.now)
     }
 
-    /// When the next consumer is waited for no longer.
-    pub(crate) fn next_absent(&self, core: &State) -> Option<Timestamp> {
-        let engine = &core.replica.engine;
+    /// When the next grace period ends or the next unsent batch is overdue.
+    pub(crate) fn next_deadline(&self, state: &State) -> Option<Timestamp> {
+        let engine = state.engine();
         let old = engine.has_old_sessions().then(|| engine.record().sessions_until);
-        self.absent.next().into_iter().chain(old).min()
+        [self.detached.next(), old, state.consumers().unsent_batches.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// Gives back the messages of those that did not come back in time.
-    pub(crate) fn give_up_absent(&mut self, core: &mut State, batch: &mut Batch) {
-        while batch.has_room()
-            && let Some(lease_owner) = self.absent.next_late(batch.now)
+    /// Releases the leases of sessions whose grace period has ended.
+    pub(crate) fn expire_detached(&mut self, state: &mut State, batch: &mut Batch) {
+        while batch.has_budget()
+            && let Some(lease_owner) = self.detached.pop_expired(batch.now)
         {
-            self.release(core, batch, lease_owner, false);
+            self.release(state, batch, lease_owner, false);
         }
-        let over = core.replica.engine.record().sessions_until <= batch.now;
-        if over && batch.has_room() && core.replica.engine.has_old_sessions() {
-            core.act(batch, Command::ReleaseOldStreams { limit: PART, sessions: true });
+        let is_grace_over = state.engine().record().sessions_until <= batch.now;
+        if is_grace_over && batch.has_budget() && state.engine().has_old_sessions() {
+            state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: true });
         }
     }
 }
 
-/// Streams that the server ended, and until when their messages wait.
+/// Registers a consumer with the leases that it resumed, and schedules its queue.
+fn register(
+    state: &mut State,
+    id: LeaseOwnerId,
+    credit: Credit,
+    mut consumer: ConnectedConsumer,
+    resumed: ResumedLeases,
+) {
+    let queue = consumer.queue;
+    consumer.unsettled.add(state.engine().queue(queue), id, resumed.messages);
+    state.consumers_mut().join(id, credit, resumed.held, consumer);
+    state.schedule_mut().dispatch(queue);
+}
+
+/// Streams that the server closed and whose leases are kept during the grace period.
 #[derive(Debug, Default)]
-pub(crate) struct DetachedSessions {
+struct DetachedSessions {
     until: BTreeSet<(Timestamp, LeaseOwnerId)>,
-    holders: HashSet<LeaseOwnerId>,
+    lease_owners: HashSet<LeaseOwnerId>,
 }
 
 impl DetachedSessions {
-    /// Whether the messages of a stream that has ended wait for its consumer.
-    pub(crate) fn contains(&self, lease_owner: LeaseOwnerId) -> bool {
-        self.holders.contains(&lease_owner)
+    fn contains(&self, lease_owner: LeaseOwnerId) -> bool {
+        self.lease_owners.contains(&lease_owner)
     }
 
-    /// The server ended a stream whose consumer may come back until then.
-    pub(crate) fn wait_for(&mut self, lease_owner: LeaseOwnerId, until: Timestamp) {
-        if self.holders.insert(lease_owner) {
+    /// Starts a grace period that ends at `until`.
+    fn insert(&mut self, lease_owner: LeaseOwnerId, until: Timestamp) {
+        if self.lease_owners.insert(lease_owner) {
             self.until.insert((until, lease_owner));
         }
     }
 
-    /// When the next consumer is waited for no longer.
-    pub(crate) fn next(&self) -> Option<Timestamp> {
+    /// When the next grace period ends.
+    fn next(&self) -> Option<Timestamp> {
         self.until.first().map(|&(at, _)| at)
     }
 
-    /// A consumer that did not come back in time.
-    pub(crate) fn next_late(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
+    /// Removes a stream whose grace period has ended.
+    fn pop_expired(&mut self, now: Timestamp) -> Option<LeaseOwnerId> {
         let (at, lease_owner) = *self.until.first().filter(|&&(at, _)| at <= now)?;
         self.until.remove(&(at, lease_owner));
-        self.holders.remove(&lease_owner);
+        self.lease_owners.remove(&lease_owner);
         Some(lease_owner)
     }
 }
 
-/// The leases of a consumer that resumed its session.
+/// The leases that a new stream took over from its session.
 #[derive(Debug, Default)]
-pub(crate) struct ResumedLeases {
-    pub(crate) held: Credit,
-    pub(crate) messages: Vec<(Sequence, Attempt)>,
-    pub(crate) refused: Vec<FailedReceipt>,
+struct ResumedLeases {
+    held: Credit,
+    messages: Vec<(Sequence, Attempt)>,
+    failures: Vec<FailedReceipt>,
 }
 
-/// A stream begins. If it is that of a session, it takes over the messages that its consumer still has.
-pub(crate) fn resume(
-    core: &mut State,
+/// Transfers to a new stream the session's leases for which the consumer still has receipts, and closes the
+/// session's previous stream if it is still connected.
+fn resume(
+    state: &mut State,
     batch: &mut Batch,
     queue: QueueId,
     lease_owner: LeaseOwnerId,
-    terms: &ConsumerOptions,
+    options: &ConsumerOptions,
 ) -> ResumedLeases {
-    let Some(session) = terms.consumer.session else { return ResumedLeases::default() };
-    if let Some(old) = core.consumers.of_session(queue, session) {
-        core.end_consumer(batch, old, BrokerError::SessionTaken);
+    let Some(session) = options.consumer.session else { return ResumedLeases::default() };
+    if let Some(old) = state.consumers().of_session(queue, session) {
+        state.consumers_mut().close(batch, old, BrokerError::SessionTaken);
     }
-    let sorted = Sorted::new(queue, &terms.receipts);
-    let Some(settings) = core.replica.engine.queue(queue).map(Queue::settings) else {
+    let parsed = ParsedReceipts::new(queue, &options.receipts);
+    let Some(settings) = state.engine().queue(queue).map(Queue::settings) else {
         return ResumedLeases::default();
     };
-    if sorted.lease_refs.is_empty() && !core.replica.engine.has_session(queue, session) {
-        return ResumedLeases { refused: sorted.refused(Vec::new()), ..ResumedLeases::default() };
+    if parsed.lease_refs.is_empty() && !state.engine().has_session(queue, session) {
+        return ResumedLeases { failures: parsed.into_failures(Vec::new()), ..ResumedLeases::default() };
     }
-    let duration = terms.lease_duration.unwrap_or(settings.lease_duration);
-    let offer = LeaseTerms {
+    let duration = options.lease_duration.unwrap_or(settings.lease_duration);
+    let terms = LeaseTerms {
         lease_owner: LeaseOwner::Stream(lease_owner),
         duration,
-        consumer: terms.consumer.clone(),
+        consumer: options.consumer.clone(),
     };
-    let command = Command::Resume { queue, terms: offer, lease_refs: sorted.lease_refs.clone() };
-    let Outcome::Resumed(Resumed { held, kept, failures }) = core.act(batch, command) else {
+    let command = Command::Resume { queue, terms, lease_refs: parsed.lease_refs.clone() };
+    let Outcome::Resumed(Resumed { held, kept, failures: rejected }) = state.apply(batch, command) else {
         return ResumedLeases::default();
     };
-    let kept = kept.into_iter().filter_map(|at| sorted.lease_refs.get(at));
+    let kept = kept.into_iter().filter_map(|at| parsed.lease_refs.get(at));
     let messages = kept.map(|lease_ref| (lease_ref.sequence, lease_ref.attempt)).collect();
-    ResumedLeases { held, messages, refused: sorted.refused(failures) }
+    ResumedLeases { held, messages, failures: parsed.into_failures(rejected) }
 }
 
-/// Whether messages wait for a consumer whose stream the server ends.
-pub(crate) fn may_return(core: &State, who: &Consumer) -> bool {
-    who.session.is_some() && core.settings.session_grace_ms > 0
+/// Whether a consumer gets a grace period when the server closes its stream.
+fn has_grace_period(state: &State, identity: &Consumer) -> bool {
+    identity.session.is_some() && state.settings().session_grace_ms > 0
 }

@@ -1,7 +1,9 @@
-//! Dead letters: what was given up goes to its queue's dead-letter queue, in the same entry if its body is in memory, else
-//! right after it was read.
+//! Moves dead messages to their queue's dead-letter queue, adding `bbq-dead-dead_letter_move-*` attributes.
 //!
-//! One read at a time for all queues. A dead-letter queue that is not there is waited for; nothing is lost.
+//! A message that is in memory normally moves in the entry in which it died; one on disk is read first.
+//!
+//! Invariants: at most one read is in flight across all queues. If the dead-letter queue does not exist,
+//! dead messages stay in their queue until it does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,137 +25,149 @@ use crate::broker::state::State;
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const PREFIX: &str = "bbq-dead-letter-";
-/// The queue that gave a message up.
+/// The attribute that names the queue in which the message died.
 pub(crate) const SOURCE: &str = "bbq-dead-letter-queue";
 /// The most messages that one read fetches.
 const READ_MAX: usize = 256;
-/// The most messages of one queue that move at once.
+/// The most messages that one command moves.
 const MOVED_MAX: usize = 1024;
 
-/// Dead letters on their way that have to be read first, or wait for their queue.
+/// Tracks the queues whose dead messages wait for a disk read or for a missing dead-letter queue.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetters {
-    /// Queues whose first dead are on disk only and have to be read.
-    unread: RoundRobin,
-    /// Whether a read is under way.
+    /// Queues with dead messages that must be read from disk.
+    awaiting_read: RoundRobin,
+    /// Whether a read is in flight.
     reading: bool,
-    /// Queues whose dead-letter queue is missing, with the name that was told.
+    /// Queues whose dead-letter queue is missing, with the name that was last logged for it.
     missing: BTreeMap<QueueId, Option<QueueName>>,
 }
 
 impl DeadLetters {
-    /// Moves what can be moved now, as much as the entry has room for.
-    pub(crate) fn move_dead_letters(&mut self, core: &mut State, batch: &mut Batch) {
-        // A move stores a message anew before its old place is free.
-        if core.has_disk().is_err() {
+    /// Moves dead messages until the batch's budget is used up.
+    pub(crate) fn move_dead_letters(&mut self, state: &mut State, batch: &mut Batch) {
+        // A move writes a new copy before the old one is reclaimed, so it needs disk space.
+        if state.check_disk_space().is_err() {
             return;
         }
-        for _ in 0..core.dead.len() {
-            if !batch.has_room() || batch.bytes() >= core.settings.entry_bytes {
+        for _ in 0..state.schedule().dead_letter_len() {
+            if !batch.has_budget() || batch.bytes() >= state.settings().entry_bytes {
                 return;
             }
-            let Some(id) = core.dead.next() else { break };
-            self.move_dead_letters_of(core, batch, id);
+            let Some(id) = state.schedule_mut().next_dead_letter() else { break };
+            self.move_dead_letters_of(state, batch, id);
         }
-        self.read_next_dead(core, batch);
+        self.start_next_read(state, batch);
     }
 
-    /// Moves the dead of a queue that are in memory, and notes it if there are more.
-    fn move_dead_letters_of(&mut self, core: &mut State, batch: &mut Batch, id: QueueId) {
-        let Some(queue) = core.replica.engine.queue(id).filter(|queue| queue.dead().next().is_some()) else {
+    /// Moves a queue's in-memory dead messages, and reschedules the queue if any remain.
+    fn move_dead_letters_of(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
+        let Some(queue) = state.engine().queue(id).filter(|queue| queue.dead().next().is_some()) else {
             return;
         };
-        let Some(target) = target(core, queue) else { return self.warn_of_missing(core, id) };
-        let (mut letters, mut cold, mut bytes) = (Vec::new(), 0, batch.bytes());
+        let Some(target) = target(state, queue) else { return self.warn_missing_target(state, id) };
+        let (mut moves, mut cold, mut bytes) = (Vec::new(), 0, batch.bytes());
         let mut more = false;
         for sequence in queue.dead() {
-            if bytes >= core.settings.entry_bytes || letters.len() >= MOVED_MAX {
+            if bytes >= state.settings().entry_bytes || moves.len() >= MOVED_MAX {
                 more = true;
                 break;
             }
             let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
-            match core.replica.store.lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
+            match state.store().lookup(SubQueueId::new(id, delivery_state.sub_queue), sequence) {
                 Lookup::Hot(message) => {
                     bytes += usize::try_from(delivery_state.size).unwrap_or(0);
-                    letters.push(letter(queue, &message, target));
+                    moves.push(dead_letter_move(queue, &message, target));
                 }
                 Lookup::Cold if cold == READ_MAX => break,
                 Lookup::Cold => cold += 1,
-                Lookup::Gone => unreachable!("a dead message is in the store"),
+                Lookup::Gone => unreachable!("a dead message must be in the store"),
             }
         }
-        if !letters.is_empty() {
-            self.post(core, batch, id, letters);
+        if !moves.is_empty() {
+            self.apply_moves(state, batch, id, moves);
         }
         if more {
-            core.dead.insert(id);
+            state.schedule_mut().dead_letter(id);
         }
         if cold > 0 {
-            self.unread.insert(id);
+            self.awaiting_read.insert(id);
         }
     }
 
-    /// Reads the first dead of the next queue that has any on disk, unless a read is under way or the store has much to write.
-    fn read_next_dead(&mut self, core: &State, batch: &mut Batch) {
-        while !self.reading && matches!(core.replica.store.pressure(), Pressure::None) {
-            let Some(id) = self.unread.next() else { return };
-            let wanted = core.replica.engine.queue(id).map(|queue| cold_dead(core, queue));
-            if let Some((sub_queue, sequences)) = wanted.filter(|(_, sequences)| !sequences.is_empty()) {
+    /// Requests the next read of dead messages, unless one is in flight or the store is under pressure.
+    fn start_next_read(&mut self, state: &State, batch: &mut Batch) {
+        while !self.reading && matches!(state.store().pressure(), Pressure::None) {
+            let Some(id) = self.awaiting_read.next() else { return };
+            let request = state.engine().queue(id).map(|queue| cold_dead(state, queue));
+            if let Some((sub_queue, sequences)) = request.filter(|(_, sequences)| !sequences.is_empty()) {
                 self.reading = true;
-                let wanted = ReadRequest::Returned { sub_queue, sequences };
-                batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: BrokerEvent::DeadRead });
+                let request = ReadRequest::Tracked { sub_queue, sequences };
+                batch.start_read(DiskRead::Messages {
+                    queue: id,
+                    request,
+                    event: BrokerEvent::DeadLettersRead,
+                });
             }
         }
     }
 
-    fn post(&mut self, core: &mut State, batch: &mut Batch, queue: QueueId, messages: Vec<MoveEntry>) {
+    fn apply_moves(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        queue: QueueId,
+        messages: Vec<MoveEntry>,
+    ) {
         self.missing.remove(&queue);
-        let outcome = core.act(batch, Command::Move { queue, kind: MoveKind::Dead, messages });
+        let outcome = state.apply(batch, Command::Move { queue, kind: MoveKind::Dead, messages });
         if let Outcome::Moved { messages } = outcome {
             metrics::counter!("bbq_messages_dead_lettered_total").increment(messages);
-            core.stats.of(queue).dead_lettered += messages;
+            state.activity_mut(queue).dead_lettered += messages;
         }
-        if core.replica.engine.queue(queue).is_some_and(Queue::may_expire) {
-            // More of it may expire.
-            core.to_dispatch.insert(queue);
+        if state.engine().queue(queue).is_some_and(Queue::may_expire) {
+            // Expiry pauses while too many messages are dead, so check the queue again.
+            state.schedule_mut().dispatch(queue);
         }
     }
 
-    /// Takes what was read. What is dead and in no overlay is on disk; if it is not, something confirmed is lost, and to go
-    /// on would hide it.
-    pub(crate) fn on_dead_read(
+    /// Moves the dead messages that were read from disk.
+    ///
+    /// Fails if a dead message is missing there: confirmed data has been lost, and continuing would hide
+    /// that.
+    pub(crate) fn on_read(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
-        loaded: ReadResult,
+        read: ReadResult,
     ) -> Result<(), Stopped> {
         self.reading = false;
-        let ReadResult { queue: id, sub_queue, first, messages, .. } = loaded;
+        let ReadResult { queue: id, sub_queue, first, messages, .. } = read;
         let messages = messages.map_err(|error| Stopped::Store(error.into()))?;
-        let Some(queue) = core.replica.engine.queue(id) else { return Ok(()) };
+        let Some(queue) = state.engine().queue(id) else { return Ok(()) };
         let is_dead = |sequence| queue.delivery_state(sequence).is_some_and(DeliveryState::is_dead);
         let found = messages.first().is_some_and(|message| message.sequence == first);
         if !found
             && is_dead(first)
-            && matches!(core.replica.store.lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
+            && matches!(state.store().lookup(SubQueueId::new(id, sub_queue), first), Lookup::Cold)
         {
             return Err(Stopped::Store(
                 format!("message {first} of queue {} is in no state file", id.0).into(),
             ));
         }
-        if let Some(target) = target(core, queue) {
+        if let Some(target) = target(state, queue) {
             let dead = messages.iter().filter(|message| is_dead(message.sequence));
-            let letters: Vec<_> = dead.map(|message| letter(queue, message, target)).collect();
-            if !letters.is_empty() {
-                self.post(core, batch, id, letters);
+            let moves: Vec<_> = dead.map(|message| dead_letter_move(queue, message, target)).collect();
+            if !moves.is_empty() {
+                self.apply_moves(state, batch, id, moves);
             }
         }
-        core.dead.insert(id);
+        state.schedule_mut().dead_letter(id);
         Ok(())
     }
 
-    fn warn_of_missing(&mut self, core: &mut State, id: QueueId) {
-        let Some(queue) = core.replica.engine.queue(id) else { return };
+    fn warn_missing_target(&mut self, state: &State, id: QueueId) {
+        let Some(queue) = state.engine().queue(id) else { return };
         let target = &queue.settings().dead_letter_queue;
         if self.missing.insert(id, target.clone()).as_ref() == Some(target) {
             return;
@@ -162,33 +176,27 @@ impl DeadLetters {
         match target {
             Some(target) => tracing::warn!(
                 queue = %name, dead_letter_queue = %target, dead,
-                "messages wait for a dead-letter queue that is not there; create it"
+                "the dead-letter queue does not exist; create it so that dead messages can move"
             ),
             None => tracing::warn!(
                 queue = %name, dead,
-                "messages wait for a dead-letter queue, and none is set any more; set one, or purge the queue"
+                "dead messages have no dead-letter queue to move to; set one, or purge the queue"
             ),
         }
     }
 }
 
-/// Finds the queues with messages that died before the last stop and were not moved.
-pub(crate) fn note_all_dead(core: &mut State) {
-    let dead = core.replica.engine.queues().filter(|queue| queue.dead().next().is_some());
-    core.dead.extend(dead.map(|queue| queue.record().id));
-}
-
-/// The first dead of a queue that are on disk only, of one lane.
-fn cold_dead(core: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
+/// The first dead messages of a queue that are only on disk, all from one sub-queue.
+fn cold_dead(state: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
     let (mut sub_queue, mut cold, mut bytes) = (None, Vec::new(), 0);
     for sequence in queue.dead() {
         let Some(delivery_state) = queue.delivery_state(sequence) else { continue };
         let id = SubQueueId::new(queue.record().id, delivery_state.sub_queue);
-        if !matches!(core.replica.store.lookup(id, sequence), Lookup::Cold) {
+        if !matches!(state.store().lookup(id, sequence), Lookup::Cold) {
             continue;
         }
         bytes += usize::try_from(delivery_state.size).unwrap_or(0);
-        let fits = cold.is_empty() || (bytes <= core.settings.read_ahead_bytes && cold.len() < READ_MAX);
+        let fits = cold.is_empty() || (bytes <= state.settings().read_ahead_bytes && cold.len() < READ_MAX);
         if !fits || sub_queue.is_some_and(|sub_queue| sub_queue != delivery_state.sub_queue) {
             break;
         }
@@ -198,14 +206,14 @@ fn cold_dead(core: &State, queue: &Queue) -> (SubQueue, Vec<Sequence>) {
     (sub_queue.unwrap_or_default(), cold)
 }
 
-/// Where the dead of a queue go, if that is there.
-fn target(core: &State, queue: &Queue) -> Option<QueueId> {
+/// The id of the queue's dead-letter queue, if one is set and exists.
+fn target(state: &State, queue: &Queue) -> Option<QueueId> {
     let name = queue.settings().dead_letter_queue.as_ref()?;
-    core.replica.engine.queue_by_name(name).map(|target| target.record().id)
+    state.engine().queue_by_name(name).map(|target| target.record().id)
 }
 
-/// A dead message as it arrives in the dead-letter queue.
-fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
+/// Builds the move of a dead message to `target`, with attributes that record why it died.
+fn dead_letter_move(queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry {
     let StoredMessage { sequence, content, .. } = message;
     let delivery_state = queue.delivery_state(*sequence);
     let attempts = delivery_state
@@ -214,75 +222,76 @@ fn letter(queue: &Queue, message: &StoredMessage, target: QueueId) -> MoveEntry 
         Some(DeliveryStatus::Dead { reason }) => reason.to_string(),
         Some(_) | None => String::new(),
     };
-    let notes = [
+    let attributes = [
         ("queue", queue.record().name.to_string()),
         ("reason", reason),
         ("attempts", attempts.to_string()),
         ("sequence", sequence.to_string()),
     ];
-    let notes = notes.map(|(key, value)| (format!("{PREFIX}{key}"), value));
-    let to = MoveTarget { queue: target, content: anew(content, notes.into()) };
+    let attributes = attributes.map(|(key, value)| (format!("{PREFIX}{key}"), value));
+    let to = MoveTarget { queue: target, content: content_for_move(content, attributes.into()) };
     let priority =
         delivery_state.map(|delivery_state| delivery_state.sub_queue.priority()).unwrap_or_default();
     MoveEntry { sequence: *sequence, size: content.size(), priority, key: None, target: Some(to) }
 }
 
-/// A message as it arrives in another queue, with these notes about its death. Of its envelope only the key still means something there.
-pub(crate) fn anew(content: &Content, notes: Attributes) -> Content {
+/// Prepares a message for another queue: replaces its dead-letter attributes with `attributes`, and clears
+/// all of its envelope except the ordering key.
+pub(crate) fn content_for_move(content: &Content, attributes: Attributes) -> Content {
     let key = content.envelope().and_then(|envelope| envelope.key);
-    let message = replace_attributes(&content.message(), PREFIX, notes);
+    let message = replace_attributes(&content.message(), PREFIX, attributes);
     Content::new(&Envelope { key, ..Envelope::default() }, &message)
 }
 
-/// The queue that gave a dead letter up, if it is one.
+/// The queue in which a dead letter died; `None` for other messages.
 pub(crate) fn dead_letter_source(content: &Content) -> Option<QueueName> {
     attribute_value(&content.message(), SOURCE)?.parse().ok()
 }
 
-/// Numbers of fields of `bbq.v1.Message`.
+/// Field numbers of `bbq.v1.Message`.
 const ATTRIBUTES: u32 = 2;
 const DELAY: u32 = 5;
 const TIME_TO_LIVE: u32 = 6;
 
-/// A message with nothing but attributes.
+/// A `bbq.v1.Message` with only its attributes.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Attributed {
+struct AttributesOnly {
     #[prost(btree_map = "string, string", tag = "2")]
     attributes: Attributes,
 }
 
-/// The message without the attributes whose keys begin with `prefix`, and with these instead; and without its delay and its time to live,
-/// which have had their effect where it arrives anew.
+/// Replaces the attributes whose keys start with `prefix` by `attributes`, and removes the delay and the TTL,
+/// which must not apply a second time. All other fields are copied without being decoded.
 pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attributes) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 128);
     for (number, range) in fields(message) {
         let field = &message[range];
-        let goes = match number {
+        let is_removed = match number {
             DELAY | TIME_TO_LIVE => true,
             ATTRIBUTES => attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
             _ => false,
         };
-        if !goes {
+        if !is_removed {
             out.extend_from_slice(field);
         }
     }
-    out.extend_from_slice(&Attributed { attributes }.encode_to_vec());
+    out.extend_from_slice(&AttributesOnly { attributes }.encode_to_vec());
     out
 }
 
-/// The value of an attribute.
+/// Looks up an attribute in an encoded message. As in any protobuf map, the last duplicate wins.
 pub(crate) fn attribute_value(message: &[u8], key: &str) -> Option<String> {
     let attributes = fields(message).filter(|(number, _)| *number == ATTRIBUTES);
     let mut named = attributes.filter_map(|(_, range)| attribute(&message[range]));
     named.by_ref().filter(|(other, _)| other == key).last().map(|(_, value)| value)
 }
 
-/// The one attribute in a field.
+/// Decodes one map entry.
 fn attribute(field: &[u8]) -> Option<(String, String)> {
-    Attributed::decode(field).ok()?.attributes.pop_first()
+    AttributesOnly::decode(field).ok()?.attributes.pop_first()
 }
 
-/// The fields of a message: their numbers, and where they are. What can't be understood is one field to the end, with the number 0.
+/// Yields each field's number and byte range. A malformed remainder is yielded as one field with number 0.
 fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
     let mut rest = message;
     std::iter::from_fn(move || {
@@ -298,7 +307,7 @@ fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Range<usize>)> {
     })
 }
 
-/// Steps over a field; its number.
+/// Skips one field and returns its number.
 fn skip(rest: &mut &[u8]) -> Result<u32, prost::DecodeError> {
     let (number, wire_type) = decode_key(rest)?;
     skip_field(wire_type, number, rest, DecodeContext::default())?;
@@ -337,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_are_added_replaced_and_taken_away() {
+    fn attributes_are_added_replaced_and_removed() {
         let long = "ä".repeat(512);
         let with =
             replace_attributes(&plain(&[("kind", "a")]).encode_to_vec(), "bbq-", pairs(&[("bbq-x", &long)]));
@@ -357,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_had_their_effect_are_taken_away() {
+    fn the_delay_and_ttl_are_removed() {
         let time = Some(prost_types::Duration { seconds: 300, nanos: 1 });
         let timed = Plain { delay: time, time_to_live: time, ..plain(&[("kind", "a")]) };
         let without = replace_attributes(&timed.encode_to_vec(), "bbq-", Attributes::new());
@@ -365,13 +374,13 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_two_counts_and_what_is_no_message_stays() {
+    fn the_last_duplicate_wins_and_malformed_input_is_preserved() {
         let twice =
             [&[0x12, 6, 0x0a, 1, b'k', 0x12, 1, b'1'][..], &[0x12, 6, 0x12, 1, b'2', 0x0a, 1, b'k']].concat();
         assert_eq!(attribute_value(&twice, "k").as_deref(), Some("2"));
-        for odd in [&[0x12, 0x7f][..], &[0x0b, 0x0c], &[0xff; 12], &[0x09, 1]] {
-            assert_eq!(replace_attributes(odd, "bbq-", Attributes::new()), odd);
-            assert_eq!(attribute_value(odd, "k"), None);
+        for malformed in [&[0x12, 0x7f][..], &[0x0b, 0x0c], &[0xff; 12], &[0x09, 1]] {
+            assert_eq!(replace_attributes(malformed, "bbq-", Attributes::new()), malformed);
+            assert_eq!(attribute_value(malformed, "k"), None);
         }
         assert!(replace_attributes(&[], "", Attributes::new()).is_empty());
     }

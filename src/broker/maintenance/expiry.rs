@@ -1,11 +1,10 @@
-//! Expiry: expired messages leave their queue. So do deleted ones.
+//! Removes messages whose time to live (TTL) has ended, and tombstones that have reached the head of a queue.
 //!
-//! Every message is checked before delivery, so none is delivered after it has expired. The fronts of each priority are also watched:
-//! the first message that was never leased, and the first returned message. A message in front is removed when it expires.
-//! Any other is removed when it reaches the front.
+//! Only the *heads* of each priority have a timer: its first requeued and its first untracked message. Any
+//! other message is removed when it becomes a head. The dispatcher checks every message as well, so an
+//! expired one is never leased.
 //!
-//! A front message may be on disk only. Then it is read, one read at a time for all queues.
-//! The result is kept while the message stays in front. A queue where nothing expires is not watched.
+//! A head that is only on disk is read once and then cached. At most one such read is in flight.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -23,221 +22,222 @@ use crate::broker::state::State;
 
 /// The most messages of one queue that expire in one step.
 const EXPIRED_MAX: usize = 4096;
-/// The most queues that are looked at in one step because something in them has come to its time.
+/// The most queues whose expiry timers fire in one step.
 const QUEUES_MAX: usize = 1024;
-/// The most dead messages of one queue that wait to be moved before no more of it expire by themselves: each of them is known one by
-/// one, and their target may be missing.
+/// Background expiry pauses while a queue has this many dead messages. They are tracked in memory, and their
+/// dead-letter queue may be missing.
 const DEAD_MAX: u64 = 4096;
-/// The most messages that one read fetches once the first of them has expired, and of those that came back.
+/// The most untracked messages that one read fetches, once the head is known to have expired.
 const READ_MAX: usize = 4096;
-const RETURNED_MAX: usize = 256;
+/// The most requeued messages that one read fetches.
+const REQUEUED_MAX: usize = 256;
 
-/// The queues where something may expire.
+/// The expiry timers of all queues in which messages can expire.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    /// When the time of the first of a queue's fronts is over.
+    /// For each queue, when its earliest head expires.
     due: BTreeSet<(Timestamp, QueueId)>,
     watched: HashMap<QueueId, QueueExpiry>,
-    /// Queues that have to be looked at again once a read is done, because a front is on disk only.
-    unread: BTreeSet<QueueId>,
+    /// Queues to check again when the read in flight completes, because they need a read of their own.
+    awaiting_read: BTreeSet<QueueId>,
     reading: bool,
 }
 
 #[derive(Debug, Default)]
 struct QueueExpiry {
     due: Option<Timestamp>,
-    fronts: BTreeMap<(Priority, ReadKind), FirstMessage>,
+    heads: BTreeMap<(Priority, ReadKind), Head>,
 }
 
-/// A message in front, or the first of a lane from some message on.
+/// A head: `sequence` is the first message at or after `from`.
 #[derive(Clone, Copy, Debug)]
-struct FirstMessage {
+struct Head {
     from: Sequence,
     sequence: Sequence,
-    life: Life,
+    info: TtlInfo,
 }
 
-/// The facts about a message that decide when it expires.
+/// What is needed to expire a message without reading it again.
 #[derive(Clone, Copy, Debug)]
-struct Life {
+struct TtlInfo {
     size: u32,
     published_at: Timestamp,
-    /// A time to live of its own.
-    own: Option<Duration>,
+    /// The message's own TTL, if it has one.
+    own_ttl: Option<Duration>,
 }
 
+/// The result of checking a queue's heads.
 #[derive(Debug, Default)]
 struct ExpiryCheck {
-    /// How many may expire now.
-    most: usize,
-    over: Vec<MessageRef>,
+    /// The most messages that may expire in this check.
+    limit: usize,
+    expired: Vec<MessageRef>,
     next: Option<Timestamp>,
-    fronts: BTreeMap<(Priority, ReadKind), FirstMessage>,
-    /// The read that is needed before the check can go on.
-    wanted: Option<ReadRequest>,
+    heads: BTreeMap<(Priority, ReadKind), Head>,
+    /// The read that is needed before the check can continue.
+    request: Option<ReadRequest>,
 }
 
 impl Expiry {
-    /// When something is to be done, if nothing else happens.
-    pub(crate) fn next(&self) -> Option<Timestamp> {
+    /// When the earliest timer fires.
+    fn first_timer(&self) -> Option<Timestamp> {
         self.due.first().map(|&(at, _)| at)
     }
 
-    /// A queue is gone, or nothing in it expires any more.
-    pub(crate) fn forget(&mut self, queue: QueueId) {
+    /// Stops watching a queue.
+    fn unwatch(&mut self, queue: QueueId) {
         if let Some(QueueExpiry { due: Some(at), .. }) = self.watched.remove(&queue) {
             self.due.remove(&(at, queue));
         }
-        self.unread.remove(&queue);
+        self.awaiting_read.remove(&queue);
     }
 
     fn set(&mut self, queue: QueueId, watch: QueueExpiry) {
-        self.forget(queue);
+        self.unwatch(queue);
         self.due.extend(watch.due.map(|at| (at, queue)));
         self.watched.insert(queue, watch);
     }
 
-    /// When a message expires, unless the store has too much to write for that.
-    pub(crate) fn next_expiry(&self, core: &State) -> Option<Timestamp> {
-        self.next().filter(|_| !matches!(core.replica.store.pressure(), Pressure::Leases))
+    /// When the next message expires. `None` while the memtable is too full for the resulting writes.
+    pub(crate) fn next_expiry(&self, state: &State) -> Option<Timestamp> {
+        self.first_timer().filter(|_| !matches!(state.store().pressure(), Pressure::Leases))
     }
 
-    /// Takes what has come to its time.
-    pub(crate) fn expire_due(&mut self, core: &mut State, batch: &mut Batch) {
-        if self.next_expiry(core).is_none_or(|at| at > batch.now) {
+    /// Checks the queues whose timers have fired.
+    pub(crate) fn expire_due(&mut self, state: &mut State, batch: &mut Batch) {
+        if self.next_expiry(state).is_none_or(|at| at > batch.now) {
             return;
         }
         let due = self.due.iter().take_while(|(at, _)| *at <= batch.now).take(QUEUES_MAX);
         let due: Vec<_> = due.copied().collect();
         for (_, id) in due {
             // The next entry handles the rest.
-            if batch.bytes() >= core.settings.entry_bytes || !batch.has_room() {
+            if batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
                 break;
             }
-            self.watch(core, batch, id, None);
+            self.check(state, batch, id, None);
         }
     }
 
-    /// Looks at the fronts of a queue: takes those whose time is over, and notes when the next one's is. `read` is what was
-    /// just read of it.
-    pub(crate) fn watch(
+    /// Expires a queue's overdue heads and sets its timer. `read` is a completed read for this queue, if any.
+    pub(crate) fn check(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
         id: QueueId,
         read: Option<&ReadResult>,
     ) {
-        let Some(queue) = core.replica.engine.queue(id).filter(|queue| queue.may_expire()) else {
-            return self.forget(id);
+        let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) else {
+            return self.unwatch(id);
         };
-        let most = how_many_may_expire(queue);
-        if most == 0 {
-            // Once some of its dead are moved, it is looked at again.
+        let limit = expiry_limit(queue);
+        if limit == 0 {
+            // The queue is scheduled again once some of its dead messages have moved.
             return self.set(id, QueueExpiry::default());
         }
-        let ExpiryCheck { over, next, fronts, wanted, .. } = self.look(core, queue, batch.now, most, read);
-        self.set(id, QueueExpiry { due: next, fronts });
-        if !over.is_empty() {
-            expire(core, batch, id, over);
+        let ExpiryCheck { expired, next, heads, request, .. } =
+            self.check_heads(state, queue, batch.now, limit, read);
+        self.set(id, QueueExpiry { due: next, heads });
+        if !expired.is_empty() {
+            expire(state, batch, id, expired);
         }
-        match wanted {
-            Some(_) if self.reading => _ = self.unread.insert(id),
-            Some(wanted) => {
+        match request {
+            Some(_) if self.reading => _ = self.awaiting_read.insert(id),
+            Some(request) => {
                 self.reading = true;
-                batch.reads.push(DiskRead::Messages { queue: id, wanted, notice: BrokerEvent::FrontRead });
+                batch.start_read(DiskRead::Messages { queue: id, request, event: BrokerEvent::HeadRead });
             }
             None => {}
         }
     }
 
-    /// Takes what was read of a front. What is ready and in no overlay is on disk; if it is not, something confirmed is lost,
-    /// and to go on would hide it.
-    pub(crate) fn on_front_read(
+    /// Continues the check that requested this read, and then the checks that waited for it.
+    pub(crate) fn on_head_read(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
-        loaded: &ReadResult,
+        read: &ReadResult,
     ) -> Result<(), Stopped> {
         self.reading = false;
-        core.check_found(loaded)?;
-        self.watch(core, batch, loaded.queue, Some(loaded));
+        state.verify_read(read)?;
+        self.check(state, batch, read.queue, Some(read));
         while !self.reading
-            && let Some(id) = self.unread.pop_first()
+            && let Some(id) = self.awaiting_read.pop_first()
         {
-            self.watch(core, batch, id, None);
+            self.check(state, batch, id, None);
         }
         Ok(())
     }
 
-    fn look(
+    fn check_heads(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         now: Timestamp,
-        most: usize,
+        limit: usize,
         read: Option<&ReadResult>,
     ) -> ExpiryCheck {
-        let mut look = ExpiryCheck { most, ..ExpiryCheck::default() };
+        let mut check = ExpiryCheck { limit, ..ExpiryCheck::default() };
         for priority in queue.ready_priorities() {
-            self.look_at_returned(core, queue, priority, now, read, &mut look);
-            self.look_at_untracked(core, queue, priority, now, read, &mut look);
+            self.check_requeued(state, queue, priority, now, read, &mut check);
+            self.check_untracked(state, queue, priority, now, read, &mut check);
         }
-        look
+        check
     }
 
-    fn look_at_returned(
+    fn check_requeued(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         priority: Priority,
         now: Timestamp,
         read: Option<&ReadResult>,
-        look: &mut ExpiryCheck,
+        check: &mut ExpiryCheck,
     ) {
-        let of = (priority, ReadKind::Returned);
+        let key = (priority, ReadKind::Tracked);
         for sequence in queue.tracked_ready_of(priority) {
             let sub_queue = queue
                 .delivery_state(sequence)
                 .map_or(SubQueue::default(), |delivery_state| delivery_state.sub_queue);
-            let Some(life) = self.life(core, queue, sub_queue, sequence, read) else {
-                return look.wants(|| self.wanted_returned(core, queue, sub_queue, sequence));
+            let Some(info) = self.requeued_ttl_info(state, queue, sub_queue, sequence, read) else {
+                return check.need_read(|| self.requeued_read(state, queue, sub_queue, sequence));
             };
-            if !look.passes(queue, now, of, FirstMessage { from: sequence, sequence, life }) {
+            if !check.try_expire(queue, now, key, Head { from: sequence, sequence, info }) {
                 return;
             }
         }
     }
 
-    /// The [`Life`] of a returned message, if it is known.
-    fn life(
+    /// The [`TtlInfo`] of a requeued message, or `None` if it must be read from disk.
+    fn requeued_ttl_info(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         sub_queue: SubQueue,
         sequence: Sequence,
         read: Option<&ReadResult>,
-    ) -> Option<Life> {
+    ) -> Option<TtlInfo> {
         let id = queue.record().id;
-        if let Lookup::Hot(message) = core.replica.store.lookup(SubQueueId::new(id, sub_queue), sequence) {
-            return Some(Life::of(queue, &message));
+        if let Lookup::Hot(message) = state.store().lookup(SubQueueId::new(id, sub_queue), sequence) {
+            return Some(TtlInfo::of(queue, &message));
         }
-        let fronts = self.watched.get(&id).map(|watch| &watch.fronts);
-        let front = fronts.and_then(|fronts| fronts.get(&(sub_queue.priority(), ReadKind::Returned)));
-        if let Some(front) = front.filter(|front| front.sequence == sequence) {
-            return Some(front.life);
+        let heads = self.watched.get(&id).map(|watch| &watch.heads);
+        let head = heads.and_then(|heads| heads.get(&(sub_queue.priority(), ReadKind::Tracked)));
+        if let Some(head) = head.filter(|head| head.sequence == sequence) {
+            return Some(head.info);
         }
-        let ahead = core.consumers.of_queue(id).and_then(|group| group.ahead.get(sub_queue, sequence));
+        let read_ahead = state.consumers().read_ahead(id).and_then(|buffer| buffer.get(sub_queue, sequence));
         let read = read.filter(|read| read.sub_queue == sub_queue).and_then(|read| {
             let messages = read.messages.as_ref().ok()?;
             messages.iter().find(|message| message.sequence == sequence)
         });
-        ahead.or(read).map(|message| Life::of(queue, message))
+        read_ahead.or(read).map(|message| TtlInfo::of(queue, message))
     }
 
-    /// A message that came back, and those behind it that are on disk, too.
-    fn wanted_returned(
+    /// A read of the requeued message `first` and of the on-disk messages that follow it.
+    fn requeued_read(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         sub_queue: SubQueue,
         first: Sequence,
@@ -248,41 +248,42 @@ impl Expiry {
                 .delivery_state(*sequence)
                 .map_or(SubQueue::default(), |delivery_state| delivery_state.sub_queue)
                 == sub_queue
-                && matches!(core.replica.store.lookup(id, *sequence), Lookup::Cold)
+                && matches!(state.store().lookup(id, *sequence), Lookup::Cold)
         };
-        let behind = queue.tracked_ready_of(sub_queue.priority()).skip_while(|&sequence| sequence != first);
+        let following =
+            queue.tracked_ready_of(sub_queue.priority()).skip_while(|&sequence| sequence != first);
         let mut bytes = 0;
         let fits = |sequence: &Sequence| {
             bytes += queue
                 .delivery_state(*sequence)
                 .map_or(0, |delivery_state| usize::try_from(delivery_state.size).unwrap_or(0));
-            *sequence == first || bytes <= core.settings.read_ahead_bytes
+            *sequence == first || bytes <= state.settings().read_ahead_bytes
         };
-        let sequences = behind.take_while(is_cold).take(RETURNED_MAX).take_while(fits).collect();
-        ReadRequest::Returned { sub_queue, sequences }
+        let sequences = following.take_while(is_cold).take(REQUEUED_MAX).take_while(fits).collect();
+        ReadRequest::Tracked { sub_queue, sequences }
     }
 
-    fn look_at_untracked(
+    fn check_untracked(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         priority: Priority,
         now: Timestamp,
         read: Option<&ReadResult>,
-        look: &mut ExpiryCheck,
+        check: &mut ExpiryCheck,
     ) {
-        let (record, of) = (queue.sub_queue(priority), (priority, ReadKind::Untracked));
+        let (record, key) = (queue.sub_queue(priority), (priority, ReadKind::Untracked));
         let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
-        let cold_end = core.replica.store.cold_end(sub_queue);
-        let (mut from, mut left) = (record.cursor, record.messages);
-        while left > 0 && from < cold_end {
-            let Some(front) = self.first_from(core, queue, sub_queue, from, read) else {
-                // One tells whether more have to be read.
-                let bulk = read.is_some() && !look.over.is_empty();
+        let cold_end = state.store().cold_end(sub_queue);
+        let (mut from, mut remaining) = (record.cursor, record.messages);
+        while remaining > 0 && from < cold_end {
+            let Some(head) = self.untracked_head(state, queue, sub_queue, from, read) else {
+                // Read only the head at first; read in bulk once it turns out to have expired.
+                let bulk = read.is_some() && !check.expired.is_empty();
                 let (messages, bytes) =
-                    if bulk { (READ_MAX, core.settings.read_ahead_bytes) } else { (1, 1) };
+                    if bulk { (READ_MAX, state.settings().read_ahead_bytes) } else { (1, 1) };
                 let until = cold_end;
-                return look.wants(|| ReadRequest::Untracked {
+                return check.need_read(|| ReadRequest::Untracked {
                     sub_queue: sub_queue.sub_queue,
                     from,
                     until,
@@ -290,40 +291,40 @@ impl Expiry {
                     bytes,
                 });
             };
-            if !look.passes(queue, now, of, front) {
+            if !check.try_expire(queue, now, key, head) {
                 return;
             }
-            from = front.sequence.next();
-            left -= 1;
+            from = head.sequence.next();
+            remaining -= 1;
         }
-        if left == 0 {
+        if remaining == 0 {
             return;
         }
-        for message in core.replica.store.hot_from(sub_queue, from) {
-            let (sequence, life) = (message.sequence, Life::of(queue, &message));
-            if !look.passes(queue, now, of, FirstMessage { from: sequence, sequence, life }) {
+        for message in state.store().hot_from(sub_queue, from) {
+            let (sequence, info) = (message.sequence, TtlInfo::of(queue, &message));
+            if !check.try_expire(queue, now, key, Head { from: sequence, sequence, info }) {
                 return;
             }
         }
     }
 
-    /// The first untracked message of a lane from one on that is on disk, if it is known.
-    fn first_from(
+    /// The first on-disk untracked message at or after `from`, or `None` if it must be read.
+    fn untracked_head(
         &self,
-        core: &State,
+        state: &State,
         queue: &Queue,
         sub_queue: SubQueueId,
         from: Sequence,
         read: Option<&ReadResult>,
-    ) -> Option<FirstMessage> {
-        let fronts = self.watched.get(&sub_queue.queue).map(|watch| &watch.fronts);
-        let known =
-            fronts.and_then(|fronts| fronts.get(&(sub_queue.sub_queue.priority(), ReadKind::Untracked)));
-        if let Some(front) = known.filter(|front| front.from <= from && from <= front.sequence) {
-            return Some(FirstMessage { from, ..*front });
+    ) -> Option<Head> {
+        let heads = self.watched.get(&sub_queue.queue).map(|watch| &watch.heads);
+        let cached =
+            heads.and_then(|heads| heads.get(&(sub_queue.sub_queue.priority(), ReadKind::Untracked)));
+        if let Some(head) = cached.filter(|head| head.from <= from && from <= head.sequence) {
+            return Some(Head { from, ..*head });
         }
-        let group = core.consumers.of_queue(sub_queue.queue);
-        let ahead = group.and_then(|group| group.ahead.next(sub_queue.sub_queue, from));
+        let buffer = state.consumers().read_ahead(sub_queue.queue);
+        let read_ahead = buffer.and_then(|buffer| buffer.next(sub_queue.sub_queue, from));
         let read = read.filter(|it| {
             it.kind == ReadKind::Untracked && it.sub_queue == sub_queue.sub_queue && it.first <= from
         });
@@ -331,66 +332,62 @@ impl Expiry {
             let messages = read.messages.as_ref().ok()?;
             messages.get(messages.partition_point(|message| message.sequence < from))
         });
-        let message = ahead.or(read)?;
-        Some(FirstMessage { from, sequence: message.sequence, life: Life::of(queue, message) })
+        let message = read_ahead.or(read)?;
+        Some(Head { from, sequence: message.sequence, info: TtlInfo::of(queue, message) })
     }
 }
 
-impl Life {
+impl TtlInfo {
     fn of(queue: &Queue, message: &StoredMessage) -> Self {
         let StoredMessage { sequence, published_at, content } = message;
-        let may = *sequence < queue.record().message_ttl_end;
-        let own = may.then(|| content.envelope()).flatten().and_then(|envelope| envelope.time_to_live);
-        Self { size: content.size(), published_at: *published_at, own }
+        let may_have_ttl = *sequence < queue.record().message_ttl_end;
+        let own_ttl =
+            may_have_ttl.then(|| content.envelope()).flatten().and_then(|envelope| envelope.time_to_live);
+        Self { size: content.size(), published_at: *published_at, own_ttl }
     }
 }
 
-/// How many messages of a queue may expire by themselves now.
-fn how_many_may_expire(queue: &Queue) -> usize {
+/// How many of a queue's messages may expire in the background right now.
+fn expiry_limit(queue: &Queue) -> usize {
     if queue.settings().dead_letter_queue.is_none() {
         return EXPIRED_MAX;
     }
     usize::try_from(DEAD_MAX.saturating_sub(queue.depth().dead)).unwrap_or(EXPIRED_MAX)
 }
 
-/// Takes messages whose time is over.
-pub(crate) fn expire(core: &mut State, batch: &mut Batch, queue: QueueId, candidates: Vec<MessageRef>) {
-    if let Outcome::Expired { messages } = core.act(batch, Command::Expire { queue, candidates }) {
+/// Removes or dead-letters expired messages.
+pub(crate) fn expire(state: &mut State, batch: &mut Batch, queue: QueueId, candidates: Vec<MessageRef>) {
+    if let Outcome::Expired { messages } = state.apply(batch, Command::Expire { queue, candidates }) {
         metrics::counter!("bbq_messages_expired_total").increment(messages);
     }
 }
 
-/// Whether the time of a message is over.
-pub(crate) fn is_over(queue: &Queue, message: &StoredMessage, now: Timestamp) -> bool {
-    let Life { published_at, own, .. } = Life::of(queue, message);
-    queue.settings().expires_at(published_at, own).is_some_and(|at| at <= now)
+/// Whether a message's TTL has ended.
+pub(crate) fn is_expired(queue: &Queue, message: &StoredMessage, now: Timestamp) -> bool {
+    let TtlInfo { published_at, own_ttl, .. } = TtlInfo::of(queue, message);
+    queue.settings().expires_at(published_at, own_ttl).is_some_and(|at| at <= now)
 }
 
 impl ExpiryCheck {
-    /// Adds a front. Whether its time is over, so that what is behind it comes to the front.
-    fn passes(
-        &mut self,
-        queue: &Queue,
-        now: Timestamp,
-        of: (Priority, ReadKind),
-        front: FirstMessage,
-    ) -> bool {
-        let FirstMessage { sequence, life: Life { size, published_at, own }, .. } = front;
-        let ends = queue.settings().expires_at(published_at, own);
-        let over = ends.is_some_and(|at| at <= now) || queue.is_deleted(of.0, sequence);
-        if over && self.over.len() < self.most {
-            self.over.push(MessageRef { sequence, size, priority: of.0 });
+    /// Expires a head if it is overdue or deleted, and returns whether it did. Otherwise sets the timer for
+    /// it.
+    fn try_expire(&mut self, queue: &Queue, now: Timestamp, key: (Priority, ReadKind), head: Head) -> bool {
+        let Head { sequence, info: TtlInfo { size, published_at, own_ttl }, .. } = head;
+        let expires_at = queue.settings().expires_at(published_at, own_ttl);
+        let is_overdue = expires_at.is_some_and(|at| at <= now) || queue.is_deleted(key.0, sequence);
+        if is_overdue && self.expired.len() < self.limit {
+            self.expired.push(MessageRef { sequence, size, priority: key.0 });
             return true;
         }
-        // One too many for now is due at once.
-        self.next = self.next.into_iter().chain(ends).min();
-        self.fronts.insert(of, front);
+        // If the head is overdue but over the limit, the timer is in the past and fires immediately.
+        self.next = self.next.into_iter().chain(expires_at).min();
+        self.heads.insert(key, head);
         false
     }
 
-    fn wants(&mut self, wanted: impl FnOnce() -> ReadRequest) {
-        if self.wanted.is_none() {
-            self.wanted = Some(wanted());
+    fn need_read(&mut self, request: impl FnOnce() -> ReadRequest) {
+        if self.request.is_none() {
+            self.request = Some(request());
         }
     }
 }

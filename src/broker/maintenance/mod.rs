@@ -1,4 +1,7 @@
-//! Purges. One of more than a part goes on in the next entries, so that others wait for one part only.
+//! Work that spans several log entries or runs in the background: purges and backups here, dead-lettering and
+//! expiry in the submodules.
+//!
+//! Long operations run in bounded chunks, so that other requests wait for one chunk at most.
 
 pub(super) mod dead_letters;
 pub(super) mod expiry;
@@ -11,20 +14,20 @@ use bbq_store::{Backup, BackupRequest, ReadError, Store};
 use bbq_types::{Command, QueueId, QueueName, Sequence, WallTime};
 use tokio::sync::oneshot;
 
-use super::batch::{Batch, Outgoing, PART};
+use super::batch::{Batch, CHUNK_MESSAGES, respond};
 use super::error::BrokerError;
 use super::state::State;
 use super::types::Reply;
 
-/// Purges that are under way.
+/// The purges in progress, served round-robin.
 #[derive(Default)]
 pub(crate) struct Purges(VecDeque<Purge>);
 
-/// A purge of more than one part.
+/// A purge that needs more than one chunk.
 struct Purge {
     queue: QueueId,
     name: QueueName,
-    /// The next message to look at, and the first that came after the purge began.
+    /// The range of sequence numbers still to purge. Messages published after the purge began are kept.
     from: Sequence,
     until: Sequence,
     messages: u64,
@@ -32,37 +35,36 @@ struct Purge {
 }
 
 impl Purges {
-    /// Whether none is under way.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Removes all messages of a queue that nobody holds.
-    pub(crate) fn purge(&mut self, core: &mut State, batch: &mut Batch, name: QueueName, reply: Reply<u64>) {
-        let queue = match core.named(&name) {
+    /// Removes all messages of a queue that are not leased, and responds with their number when done.
+    pub(crate) fn purge(&mut self, state: &mut State, batch: &mut Batch, name: QueueName, reply: Reply<u64>) {
+        let queue = match state.queue_by_name(&name) {
             Ok(queue) => queue,
-            Err(error) => return batch.outgoing.push(Outgoing::answer(reply, Err(error))),
+            Err(error) => return batch.send(respond(reply, Err(error))),
         };
         let (id, until) = (queue.record().id, queue.next_sequence());
         let large = is_large(queue);
         let command =
             if large { Command::PurgeUntracked { queue: id } } else { Command::PurgeQueue { queue: id } };
-        let Outcome::Purged { messages } = core.act(batch, command) else {
-            let gone = Err(BrokerError::NoQueue(name));
-            return batch.outgoing.push(Outgoing::answer(reply, gone));
+        let Outcome::Purged { messages } = state.apply(batch, command) else {
+            let error = Err(BrokerError::NoQueue(name));
+            return batch.send(respond(reply, error));
         };
         if large {
             let purge = Purge { queue: id, name, from: Sequence(0), until, messages, reply };
             return self.0.push_back(purge);
         }
-        batch.outgoing.push(Outgoing::answer(reply, Ok(messages)));
+        batch.send(respond(reply, Ok(messages)));
     }
 
-    /// Does the next part of one, if any is under way. Whether it did.
-    pub(crate) fn go_on(&mut self, core: &mut State, batch: &mut Batch) -> bool {
+    /// Runs one chunk of the next purge. Returns `false` if there is none.
+    pub(crate) fn run_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         let Some(purge) = self.0.pop_front() else { return false };
         let Purge { queue, name, from, until, messages, reply } = purge;
-        let outcome = core.act(batch, Command::PurgeTracked { queue, from, until, limit: PART });
+        let outcome = state.apply(batch, Command::PurgeTracked { queue, from, until, limit: CHUNK_MESSAGES });
         let result = match outcome {
             Outcome::PurgedPart { messages: more, next: Some(from) } => {
                 let purge = Purge { queue, name, from, until, messages: messages + more, reply };
@@ -72,26 +74,27 @@ impl Purges {
             Outcome::PurgedPart { messages: more, next: None } => Ok(messages + more),
             _ => Err(BrokerError::NoQueue(name)),
         };
-        batch.outgoing.push(Outgoing::answer(reply, result));
+        batch.send(respond(reply, result));
         true
     }
 }
 
-/// Whether a purge of the queue takes more than one part.
+/// Whether purging the queue takes more than one chunk.
 fn is_large(queue: &Queue) -> bool {
-    queue.tracked_count() as u64 + queue.blocked_count() > u64::from(PART)
+    queue.tracked_count() as u64 + queue.blocked_count() > u64::from(CHUNK_MESSAGES)
 }
 
-/// The backup that is under way, if one is.
+/// Allows one backup at a time.
 #[derive(Default)]
 pub(crate) struct Backups {
-    /// Alive while it is ordered or being read.
+    /// Has a strong reference for as long as a backup is pending or being read.
     running: Weak<()>,
 }
 
 impl Backups {
-    /// Where the backup will come from. All that was carried out so far, the entry under way among it, is in it.
-    pub(crate) fn order(
+    /// Requests a backup from the next checkpoint. It includes every command applied so far, even in this
+    /// batch.
+    pub(crate) fn start(
         &mut self,
         store: &mut Store,
         made_at: WallTime,
@@ -102,7 +105,7 @@ impl Backups {
         }
         let hold = Arc::new(());
         self.running = Arc::downgrade(&hold);
-        let (reply, begun) = oneshot::channel();
+        let (reply, started) = oneshot::channel();
         store.request_backup(BackupRequest {
             data_pin: hold,
             journal_pin: None,
@@ -110,6 +113,6 @@ impl Backups {
             messages_bytes,
             reply,
         });
-        Ok(begun)
+        Ok(started)
     }
 }

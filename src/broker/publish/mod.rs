@@ -1,6 +1,9 @@
-//! Publishing: whatever adds messages goes in at once, or waits until room is made for it.
+//! Publishing and transactions: admission from the inbox, routing to queues, limit checks, and the response.
 //!
-//! A publish to a queue that others wait for waits behind them.
+//! Invariants:
+//! - A call is applied atomically as one `Command::Publish`, or not at all.
+//! - A repeated call with the same idempotency key gets the original result.
+//! - A call waits if a DROP_OLDEST queue must be trimmed first; later calls to that queue wait behind it.
 
 mod overflow;
 
@@ -15,87 +18,156 @@ use bbq_types::{
     Publication, Published, QueueId, QueueName, Receipt, ReceiptFailure, SmallList, TRANSACTION_ENTRIES_MAX,
 };
 
-use self::overflow::{HowToFit, Sizes, drop_oldest, how_to_fit, make_later};
-use super::batch::{Batch, Outgoing};
+use self::overflow::{DropPlan, SizeCache, drop_oldest, plan_drops, start_deferred};
+use super::batch::{Batch, respond};
 use super::error::{BrokerError, Stopped};
 use super::events::SizesRead;
 use super::inbox::InboxSender;
 use super::leases;
 use super::state::State;
-use super::types::{Address, PartResult, PublishCall, Receipts, Routed, Target, TopicResult};
-use super::usage::has_memory;
+use super::types::{PartResult, PublishCall, Receipts, Routed, Target, TargetRange, TopicResult};
 use crate::limits::{CallerName, MemtableUsage, NamespaceChange};
 
-/// Publishes that wait for room, by the queue that has none.
+/// A publish that stores more message copies than this is large.
+const LARGE_COPIES: u64 = 4096;
+
+/// A large publish that waits for earlier entries to become durable.
+struct LargePublish {
+    caller: CallerName,
+    call: PublishCall,
+    /// The log index that must be durable first.
+    after: u64,
+}
+
+/// Admits publishes from the inbox and applies them. Holds those that have to wait.
 #[derive(Default)]
 pub(crate) struct Publisher {
+    /// An admitted publish that must not start yet. Other publishes wait behind it, to keep their order.
+    large: Option<LargePublish>,
+    /// The bytes that each caller has added to the memtable.
+    memtable_usage: MemtableUsage,
+    /// Publishes that wait for a queue to be trimmed, by queue.
     waiting: HashMap<QueueId, VecDeque<PublishCall>>,
+    /// The number of calls in `waiting`.
     count: usize,
-    sizes: Sizes,
+    sizes: SizeCache,
 }
 
 impl Publisher {
-    /// How many publishes wait.
-    pub(crate) fn waiting(&self) -> usize {
-        self.count
+    /// Whether no admitted publish is waiting.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.count == 0 && self.large.is_none()
     }
 
-    /// Carries out what adds messages, or lets it wait.
-    pub(crate) fn arrive(&mut self, core: &mut State, batch: &mut Batch, call: PublishCall) {
-        let Some(call) = unless_repeated(core, batch, call) else { return };
-        // Behind those that came before it.
-        let waits = match self.behind(core, &call) {
+    /// Whether `caller` may publish now. Once the memtable is half full, a caller that already occupies more
+    /// of it than remains free must wait for a checkpoint.
+    pub(crate) fn admits(&self, state: &State, caller: &CallerName) -> bool {
+        let limit = state.store().options().memtable_publish_bytes_max;
+        let free = limit.saturating_sub(state.store().memtable_bytes());
+        let is_half_full = free < limit / 2;
+        self.large.is_none()
+            && self.count < state.settings().inbox_calls
+            && free > 0
+            && state.store().disk_space() != DiskSpace::Unknown
+            && (!is_half_full || self.memtable_usage.held_by(caller) <= free)
+    }
+
+    /// Takes the next publish from the inbox that may go into `batch`.
+    ///
+    /// A publish to thousands of queues takes tens of milliseconds and cannot be split. It starts only once
+    /// all earlier entries are durable, so that it does not delay their responses.
+    pub(crate) fn admit_next(
+        &mut self,
+        inbox: &InboxSender,
+        state: &State,
+        batch: &Batch,
+    ) -> Option<(CallerName, PublishCall)> {
+        let durable = state.replica().journal.commit_index();
+        if self.large.is_some() {
+            let large = self.large.take_if(|large| large.after <= durable)?;
+            return Some((large.caller, large.call));
+        }
+        let (caller, call) = inbox.next_publish(|caller| self.admits(state, caller))?;
+        let after = state.replica().last().index + u64::from(!batch.is_empty());
+        if after > durable && is_large(state, &call) {
+            self.large = Some(LargePublish { caller, call, after });
+            return None;
+        }
+        Some((caller, call))
+    }
+
+    pub(crate) fn on_checkpoint_started(&mut self) {
+        self.memtable_usage.begin_checkpoint();
+    }
+
+    pub(crate) fn on_checkpoint_done(&mut self) {
+        self.memtable_usage.end_checkpoint();
+    }
+
+    /// Applies an admitted call and adds its response to the batch, or queues the call if it has to wait.
+    pub(crate) fn submit(
+        &mut self,
+        state: &mut State,
+        batch: &mut Batch,
+        caller: &CallerName,
+        call: PublishCall,
+    ) {
+        let memtable_before = state.store().memtable_bytes();
+        let Some(call) = respond_if_repeated(state, batch, call) else { return };
+        // Do not overtake calls that are waiting for the same queue.
+        let waiting = match self.waiting_target(state, &call) {
             Some(queue) => Some((queue, call)),
-            None => attempt(core, &self.sizes, batch, call),
+            None => try_publish(state, &self.sizes, batch, call),
         };
-        if let Some((queue, call)) = waits {
+        if let Some((queue, call)) = waiting {
             self.waiting.entry(queue).or_default().push_back(call);
             self.count += 1;
         }
+        self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
     }
 
-    /// A queue that it goes to, and that others wait for.
-    fn behind(&self, core: &State, call: &PublishCall) -> Option<QueueId> {
+    /// Finds a target queue of `call` that earlier calls are waiting for.
+    fn waiting_target(&self, state: &State, call: &PublishCall) -> Option<QueueId> {
         if self.count == 0 {
             return None;
         }
-        let queues = route(core, call).ok()?;
-        queues.iter().map(|copies| copies.queue).find(|queue| self.waiting.contains_key(queue))
+        let queues = route(state, call).ok()?;
+        queues.iter().map(|fanout| fanout.queue).find(|queue| self.waiting.contains_key(queue))
     }
 
-    /// Takes sizes that were read, and goes on with what waited for them.
-    pub(crate) fn sized(
+    /// Caches message sizes that were read from disk, and retries the calls that needed them.
+    pub(crate) fn on_sizes_read(
         &mut self,
-        core: &mut State,
+        state: &mut State,
         batch: &mut Batch,
         read: SizesRead,
     ) -> Result<(), Stopped> {
         let SizesRead { sub_queue, from, sizes } = read;
         let sizes = sizes.map_err(|error| Stopped::Store(error.into()))?;
-        let queue = core.replica.engine.queue(sub_queue.queue);
+        let queue = state.engine().queue(sub_queue.queue);
         if sizes.is_empty() && queue.is_some_and(|queue| queue.is_untracked(sub_queue.sub_queue, from)) {
             return Err(Stopped::Store(
                 format!("message {from} of queue {} is in no state file", sub_queue.queue.0).into(),
             ));
         }
         if queue.is_some() {
-            self.sizes.learn(sub_queue, from, sizes);
+            self.sizes.insert(sub_queue, from, sizes);
         }
-        self.try_waiting(core, batch, sub_queue.queue);
-        self.sizes.tidy(&core.replica.engine);
+        self.retry_waiting(state, batch, sub_queue.queue);
+        self.sizes.evict_consumed(state.engine());
         Ok(())
     }
 
-    /// Tries what waits for room in a queue, until one has to wait on.
-    pub(crate) fn try_waiting(&mut self, core: &mut State, batch: &mut Batch, id: QueueId) {
+    /// Retries the calls that wait for a queue, in order, until one has to wait again.
+    pub(crate) fn retry_waiting(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) {
         while let Some(call) = self.waiting.get_mut(&id).and_then(VecDeque::pop_front) {
-            // The first one may have waited in front of it.
-            let call = unless_repeated(core, batch, call);
-            match call.and_then(|call| attempt(core, &self.sizes, batch, call)) {
+            // The original of a repeated call may have been waiting ahead of it.
+            let call = respond_if_repeated(state, batch, call);
+            match call.and_then(|call| try_publish(state, &self.sizes, batch, call)) {
                 Some((still, call)) if still == id => {
                     return self.waiting.entry(id).or_default().push_front(call);
                 }
-                // It waits for another queue now.
+                // The call now waits for a different queue.
                 Some((other, call)) => self.waiting.entry(other).or_default().push_back(call),
                 None => self.count -= 1,
             }
@@ -104,148 +176,142 @@ impl Publisher {
     }
 }
 
-/// Answers a call that was carried out before, and one of which that can't be known; gives back any other.
+/// Responds to a call whose idempotency key was already used, and returns any other call unchanged.
 ///
-/// That is looked at before anything else: the queue, or the disk, may be full by now, or the queue gone. The answer follows the entry of the
-/// first one, which was appended before, so it promises as much.
-fn unless_repeated(core: &State, batch: &mut Batch, call: PublishCall) -> Option<PublishCall> {
+/// This precedes all other checks, because the queue may have been filled or deleted since the original call.
+/// The response is queued behind the original's log entry, so it gives the same durability guarantee.
+fn respond_if_repeated(state: &State, batch: &mut Batch, call: PublishCall) -> Option<PublishCall> {
     let Some(id) = &call.id else { return Some(call) };
-    let Some(recalled) = core.replica.engine.prior_result(id, batch.now) else { return Some(call) };
-    let (result, durability) = match recalled {
+    let Some(prior) = state.engine().prior_result(id, batch.now) else { return Some(call) };
+    let (result, durability) = match prior {
         PriorResult::Completed(stored) => {
-            let (copies, published) = stored.unpack();
-            let results = results(core, &copies, published, &call.addresses);
-            (Ok(results), durability(core, &call, &copies))
+            let (fanouts, published) = stored.unpack();
+            let results = results(state, &fanouts, published, &call.targets);
+            (Ok(results), durability(state, &call, &fanouts))
         }
-        refused => (Err(not_again(id, &refused)), Durability::Synced),
+        other => (Err(idempotency_error(id, &other)), Durability::Synced),
     };
-    answer(batch, call, result, durability);
+    send_response(batch, call, result, durability);
     None
 }
 
-/// Carries it out, unless it has to wait for room in a queue: then it gives it back.
-fn attempt(
-    core: &mut State,
-    sizes: &Sizes,
+/// Applies a call and responds. If the call must wait, returns it with the queue that it waits for.
+fn try_publish(
+    state: &mut State,
+    sizes: &SizeCache,
     batch: &mut Batch,
     mut call: PublishCall,
 ) -> Option<(QueueId, PublishCall)> {
-    let (result, durability) = match publish(core, sizes, batch, &mut call) {
-        Ok((copies, published)) => {
-            let results = results(core, &copies, published, &call.addresses);
-            (Ok(results), durability(core, &call, &copies))
+    let (result, durability) = match publish(state, sizes, batch, &mut call) {
+        Ok((fanouts, published)) => {
+            let results = results(state, &fanouts, published, &call.targets);
+            (Ok(results), durability(state, &call, &fanouts))
         }
-        Err(Unready::Refused(error)) => (Err(error), Durability::Synced),
-        Err(Unready::Later(queue)) => return Some((queue, call)),
+        Err(NotApplied::Rejected(error)) => (Err(error), Durability::Synced),
+        Err(NotApplied::Wait(queue)) => return Some((queue, call)),
     };
-    answer(batch, call, result, durability);
+    send_response(batch, call, result, durability);
     None
 }
 
-fn answer(
+fn send_response(
     batch: &mut Batch,
     call: PublishCall,
     result: Result<SmallList<PartResult>, BrokerError>,
     durability: Durability,
 ) {
-    let answer = Outgoing::answer(call.reply, result);
+    let response = respond(call.reply, result);
     match durability {
-        Durability::Synced => batch.outgoing.push(answer),
-        Durability::Buffered => batch.early.push(answer),
+        Durability::Synced => batch.send(response),
+        Durability::Buffered => batch.send_after_write(response),
     }
 }
 
-/// Everything is looked at before anything is done, so that a call that is refused leaves nothing in the journal. It takes the messages
-/// only if it stores them.
+/// Validates a call and applies it. If the call has to wait, its messages are left in `call`.
 fn publish(
-    core: &mut State,
-    sizes: &Sizes,
+    state: &mut State,
+    sizes: &SizeCache,
     batch: &mut Batch,
     call: &mut PublishCall,
-) -> Result<(SmallList<Fanout>, SmallList<Published>), Unready> {
-    let acks = lease_refs(core, call)?;
-    let copies = route(core, call)?;
-    if let Some(stale) = core.replica.engine.find_stale_ack(&acks) {
+) -> Result<(SmallList<Fanout>, SmallList<Published>), NotApplied> {
+    let acks = lease_refs(state, call)?;
+    let fanouts = route(state, call)?;
+    if let Some(stale) = state.engine().find_stale_ack(&acks) {
         return Err(stale_receipt(&call.acks, stale).into());
     }
     let is_transaction = matches!(call.id, Some(IdempotencyKey::Transaction(_)));
-    if copies.is_empty() && acks.is_empty() && !is_transaction {
-        return Ok((copies, SmallList::new()));
+    if fanouts.is_empty() && acks.is_empty() && !is_transaction {
+        return Ok((fanouts, SmallList::new()));
     }
     let messages = std::mem::take(&mut call.messages);
-    let publication = Publication { id: call.id.clone(), acks, messages, fanouts: copies.clone() };
-    if let Err(unready) = make_room(core, sizes, batch, call.room.owner(), &publication) {
+    let publication = Publication { id: call.id.clone(), acks, messages, fanouts: fanouts.clone() };
+    if let Err(not_applied) = check_limits(state, sizes, batch, call.permit.owner(), &publication) {
         call.messages = publication.messages;
-        return Err(unready);
+        return Err(not_applied);
     }
     let settled: Vec<_> =
         publication.acks.iter().map(|(queue, lease_refs)| (*queue, lease_refs.len() as u64)).collect();
-    match core.act_for(batch, call.room.owner(), Command::Publish(publication)) {
+    match state.apply_as(batch, call.permit.owner(), Command::Publish(publication)) {
         Outcome::Published(published) => {
             for (queue, count) in settled {
                 metrics::counter!("bbq_messages_settled_total", "outcome" => "ack").increment(count);
-                core.stats.of(queue).acked += count;
+                state.activity_mut(queue).acked += count;
             }
-            let stored = copies.iter().zip(&published);
-            let stored = stored.map(|(copies, one)| u64::from(copies.count) - one.duplicates.len() as u64);
+            let stored = fanouts.iter().zip(&published);
+            let stored = stored.map(|(fanout, one)| u64::from(fanout.count) - one.duplicates.len() as u64);
             metrics::counter!("bbq_messages_published_total").increment(stored.sum());
-            Ok((copies, published))
+            Ok((fanouts, published))
         }
-        Outcome::PublishFailed(why) => Err(refusal(core, call, why).into()),
-        other => unreachable!("a publication has an outcome of its own: {other:?}"),
+        Outcome::PublishFailed(reason) => Err(rejection(state, call, reason).into()),
+        other => unreachable!("unexpected outcome of a publish: {other:?}"),
     }
 }
 
-/// Routes the messages to their queues. Fails if that costs more than one call may.
-pub(crate) fn route(core: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
+/// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.
+fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
     let mut all = SmallList::new();
-    let mut budget = RouteBudget { copies: core.settings.routed_messages, comparisons: COMPARISONS_MAX };
-    for Address { target, from, count, attributes } in &call.addresses {
+    let mut budget = RouteBudget { copies: state.settings().routed_messages, comparisons: COMPARISONS_MAX };
+    for TargetRange { target, from, count, attributes } in &call.targets {
         match target {
             Target::Queue(name) => {
-                let queue = core.named(name)?;
-                let copies = Fanout { queue: queue.record().id, from: *from, count: *count };
-                suits(queue, copies.slice(&call.messages).unwrap_or_default())?;
+                let queue = state.queue_by_name(name)?;
+                let fanout = Fanout { queue: queue.record().id, from: *from, count: *count };
+                check_envelopes(queue, fanout.slice(&call.messages).unwrap_or_default())?;
                 budget.copies = budget.copies.saturating_sub(u64::from(*count));
-                all.push(copies);
+                all.push(fanout);
             }
             Target::Topic(topic, key) => {
-                let copies = core.replica.engine.route(topic, key, attributes, &mut budget);
-                let copies = copies.map_err(|error| match error {
-                    RouteError::TooManyComparisons => BrokerError::Comparisons(topic.clone()),
+                let fanouts = state.engine().route(topic, key, attributes, &mut budget);
+                let fanouts = fanouts.map_err(|error| match error {
+                    RouteError::TooManyComparisons => BrokerError::TooManyComparisons(topic.clone()),
                     RouteError::NoTopic => BrokerError::NoTopic(topic.clone()),
                     RouteError::TooManyCopies => {
-                        let limit = core.settings.routed_messages;
+                        let limit = state.settings().routed_messages;
                         BrokerError::RoutedMessages { topic: topic.clone(), limit }
                     }
                 })?;
-                all.extend(copies.into_iter().map(|copies| Fanout { from: from + copies.from, ..copies }));
+                all.extend(fanouts.into_iter().map(|fanout| Fanout { from: from + fanout.from, ..fanout }));
             }
         }
     }
     Ok(all)
 }
 
-/// The claims of all receipts, by their queues' ids.
-pub(crate) fn lease_refs(
-    core: &State,
-    call: &PublishCall,
-) -> Result<Vec<(QueueId, Vec<LeaseRef>)>, BrokerError> {
+/// Resolves the call's acks to lease references, grouped by queue.
+fn lease_refs(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<LeaseRef>)>, BrokerError> {
     let lease_refs = |(ack, (name, receipts)): (usize, &(QueueName, Vec<_>))| {
-        let id = core.id(name)?;
-        let lease_ref = |(lease_ref, receipt): (usize, &Result<Receipt, ReceiptFailure>)| {
-            leases::lease_ref(id, receipt).map_err(|why| {
-                stale_receipt(&call.acks, StaleAck { queue_index: ack, ref_index: lease_ref, reason: why })
-            })
+        let id = state.queue_id(name)?;
+        let lease_ref = |(ref_index, receipt): (usize, &Result<Receipt, ReceiptFailure>)| {
+            leases::lease_ref(id, receipt)
+                .map_err(|reason| stale_receipt(&call.acks, StaleAck { queue_index: ack, ref_index, reason }))
         };
         Ok((id, receipts.iter().enumerate().map(lease_ref).collect::<Result<_, _>>()?))
     };
     call.acks.iter().enumerate().map(lease_refs).collect()
 }
 
-/// Refuses what a queue has no use for: priorities where there is an order, ordering keys and deduplication ids where they are
-/// not looked at.
-fn suits(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
+/// Rejects a priority, ordering key or deduplication id that would have no effect in this queue.
+fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
     let name = || queue.record().name.clone();
     for envelope in messages.iter().filter_map(Content::envelope) {
         if queue.is_ordered() && envelope.priority != Priority::default() {
@@ -261,97 +327,104 @@ fn suits(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// Why a call is not carried out now.
-pub(crate) enum Unready {
-    /// There may be room in this queue, later: it is being made, or looked for.
-    Later(QueueId),
-    /// It can't be carried out.
-    Refused(BrokerError),
+/// Why a call was not applied.
+enum NotApplied {
+    /// The call must wait until this queue has been trimmed or its message sizes have been read.
+    Wait(QueueId),
+    Rejected(BrokerError),
 }
 
-impl From<BrokerError> for Unready {
+impl From<BrokerError> for NotApplied {
     fn from(error: BrokerError) -> Self {
-        Self::Refused(error)
+        Self::Rejected(error)
     }
 }
 
-/// Looks whether every queue can take its share, once what is acked has gone from it; only if all can, makes the oldest go
-/// where that is what it takes. Where a queue holds more than it may, they go in any case.
-pub(crate) fn make_room(
-    core: &mut State,
-    sizes: &Sizes,
+/// Checks disk space, fair shares, quotas and queue limits, counting the call's own acks as freed space.
+///
+/// Drops the oldest messages of DROP_OLDEST queues only if the whole call then fits. A queue that is already
+/// over its limit is trimmed regardless.
+fn check_limits(
+    state: &mut State,
+    sizes: &SizeCache,
     batch: &mut Batch,
     caller: &CallerName,
     publication: &Publication,
-) -> Result<(), Unready> {
+) -> Result<(), NotApplied> {
     let bytes = publication.fanout_sizes().filter_map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
-    let limit = core.settings.routed_bytes;
+    let limit = state.settings().routed_bytes;
     if bytes > limit && publication.fanouts.len() > 1 {
         return Err(BrokerError::RoutedBytes { bytes, limit }.into());
     }
-    let drops = |copies: &Fanout| {
-        let queue = core.replica.engine.queue(copies.queue);
+    let drops_oldest = |fanout: &Fanout| {
+        let queue = state.engine().queue(fanout.queue);
         queue.is_some_and(|queue| queue.settings().overflow == Overflow::DropOldest)
     };
-    let is_plain = publication.is_simple() && !publication.fanouts.iter().any(drops);
-    let has_quota = publication.fanouts.iter().any(|copies| core.quotas.covers(copies.queue));
-    if is_plain && !has_quota && core.has_disk().is_ok() {
-        // There is nothing to make room for. The engine looks whether there is some.
-        return Ok(can_be_remembered(publication, 0)?);
+    let is_simple = publication.is_simple() && !publication.fanouts.iter().any(drops_oldest);
+    let has_quota = publication.fanouts.iter().any(|fanout| state.usage().has_quota(fanout.queue));
+    if is_simple && !has_quota && state.check_disk_space().is_ok() {
+        // Fast path: only the queue limits can fail, and the engine checks those itself.
+        return Ok(check_result_size(publication, 0)?);
     }
-    let shares = core.replica.engine.deduplicate_all(publication, batch.now);
-    let shares =
-        shares.unwrap_or_else(|_| unreachable!("queues were just chosen among those that are there"));
-    can_be_remembered(publication, shares.iter().map(|(_, sifted)| sifted.duplicates.len()).sum())?;
-    may_all_wait(core, publication)?;
-    if shares.iter().any(|(_, sifted)| sifted.messages > 0) {
-        core.has_disk()?;
+    let per_queue = state.engine().deduplicate_all(publication, batch.now);
+    let per_queue = per_queue.unwrap_or_else(|_| unreachable!("the call was just routed to existing queues"));
+    check_result_size(
+        publication,
+        per_queue.iter().map(|(_, deduplicated)| deduplicated.duplicates.len()).sum(),
+    )?;
+    check_delays(state, publication)?;
+    if per_queue.iter().any(|(_, deduplicated)| deduplicated.messages > 0) {
+        state.check_disk_space()?;
     }
-    has_memory(core, caller, shares.iter().map(|(queue, sifted)| (*queue, sifted)))?;
-    let freed = core.replica.engine.removed_by_acks(&publication.acks);
+    state.usage().check_publish(
+        state.engine(),
+        caller,
+        per_queue.iter().map(|(queue, deduplicated)| (*queue, deduplicated)),
+    )?;
+    let freed = state.engine().removed_by_acks(&publication.acks);
     let (mut drops, none) = (Vec::new(), Removals::default());
     let mut change = NamespaceChange::default();
-    freed.values().for_each(|gone| change.remove(gone.messages, gone.bytes));
-    for (queue, sifted) in shares {
-        if sifted.messages == 0 {
+    freed.values().for_each(|acked| change.remove(acked.messages, acked.bytes));
+    for (queue, deduplicated) in per_queue {
+        if deduplicated.messages == 0 {
             continue;
         }
-        change.add(queue, sifted.messages, sifted.bytes);
+        change.add(queue, deduplicated.messages, deduplicated.bytes);
         let record = queue.record();
-        let gone = freed.get(&record.id).unwrap_or(&none);
-        let mut how = HowToFit::AsItIs;
+        let acked = freed.get(&record.id).unwrap_or(&none);
+        let mut plan = DropPlan::None;
         if record.settings.overflow == Overflow::DropOldest {
-            how = how_to_fit(core, sizes, queue, gone, sifted.messages, sifted.bytes);
+            plan = plan_drops(state, sizes, queue, acked, deduplicated.messages, deduplicated.bytes);
         }
-        match how {
-            HowToFit::AsItIs => {
-                if let Some(full) = queue.exceeded_limit(gone, sifted.messages, sifted.bytes) {
+        match plan {
+            DropPlan::None => {
+                if let Some(full) = queue.exceeded_limit(acked, deduplicated.messages, deduplicated.bytes) {
                     return Err(BrokerError::Full(record.name.clone(), full).into());
                 }
             }
-            HowToFit::Without(candidates) => {
+            DropPlan::DropNow(candidates) => {
                 change.remove(
                     candidates.len() as u64,
-                    candidates.iter().map(|pick| u64::from(pick.size)).sum(),
+                    candidates.iter().map(|dropped| u64::from(dropped.size)).sum(),
                 );
                 drops.push((record.id, candidates));
             }
-            later @ (HowToFit::LaterWithout(_) | HowToFit::Unknown(..)) => {
+            later @ (DropPlan::TrimAndRetry(_) | DropPlan::ReadSizes(..)) => {
                 let id = record.id;
-                make_later(core, batch, id, later);
-                return Err(Unready::Later(id));
+                start_deferred(state, batch, id, later);
+                return Err(NotApplied::Wait(id));
             }
         }
     }
-    core.quotas.check(&change).map_err(BrokerError::Quota)?;
+    state.usage().check_quota(&change)?;
     for (queue, candidates) in drops {
-        drop_oldest(core, batch, queue, candidates);
+        drop_oldest(state, batch, queue, candidates);
     }
     Ok(())
 }
 
-/// Refuses a transaction with an id whose outcome would be too long to be kept.
-fn can_be_remembered(publication: &Publication, duplicates: usize) -> Result<(), BrokerError> {
+/// Rejects a transaction whose result is too large to be stored under its id.
+fn check_result_size(publication: &Publication, duplicates: usize) -> Result<(), BrokerError> {
     let is_transaction = matches!(publication.id, Some(IdempotencyKey::Transaction(_)));
     let (entries, limit) = (publication.fanouts.len() + duplicates, TRANSACTION_ENTRIES_MAX);
     if is_transaction && entries > limit {
@@ -361,69 +434,69 @@ fn can_be_remembered(publication: &Publication, duplicates: usize) -> Result<(),
     }
 }
 
-/// Refuses a delay where messages keep their order, and one that leaves no time.
-fn may_all_wait(core: &State, publication: &Publication) -> Result<(), BrokerError> {
-    for copies in &publication.fanouts {
-        let own = copies.slice(&publication.messages).unwrap_or_default();
+/// Rejects a delay in an ordered queue, and a delay that outlasts the queue's TTL.
+fn check_delays(state: &State, publication: &Publication) -> Result<(), BrokerError> {
+    for fanout in &publication.fanouts {
+        let own = fanout.slice(&publication.messages).unwrap_or_default();
         let longest = own.iter().filter_map(Content::envelope).map(|envelope| envelope.delay).max();
         let Some(delay) = longest.filter(|delay| *delay > Duration::default()) else { continue };
-        let Some(queue) = core.replica.engine.queue(copies.queue) else { continue };
+        let Some(queue) = state.engine().queue(fanout.queue) else { continue };
         let (name, limit) = (&queue.record().name, queue.settings().time_to_live);
         if !queue.supports_delays() {
             return Err(BrokerError::NoDelays(name.clone()));
         }
         if limit > Duration::default() && delay >= limit {
-            return Err(BrokerError::LateDelay { queue: name.clone(), delay, limit });
+            return Err(BrokerError::DelayTooLong { queue: name.clone(), delay, limit });
         }
     }
     Ok(())
 }
 
-/// The durability that the call's confirm promises: the strictest among its queues.
-pub(crate) fn durability(core: &State, call: &PublishCall, copies: &[Fanout]) -> Durability {
-    let is_buffered = |copies: &Fanout| {
-        let queue = core.replica.engine.queue(copies.queue);
+/// The durability that the response must wait for: the strictest among the call's queues.
+fn durability(state: &State, call: &PublishCall, fanouts: &[Fanout]) -> Durability {
+    let is_buffered = |fanout: &Fanout| {
+        let queue = state.engine().queue(fanout.queue);
         queue.is_some_and(|queue| queue.settings().durability == Durability::Buffered)
     };
-    let buffered = call.acks.is_empty() && copies.iter().all(is_buffered);
+    let buffered = call.acks.is_empty() && fanouts.iter().all(is_buffered);
     if buffered { Durability::Buffered } else { Durability::Synced }
 }
 
-/// The result of each part. The copies of one part are adjacent in `copies`.
-pub(crate) fn results(
-    core: &State,
-    copies: &[Fanout],
+/// Builds the result of each part. The fan-outs of one part are adjacent in `fanouts`.
+fn results(
+    state: &State,
+    fanouts: &[Fanout],
     published: impl IntoIterator<Item = Published>,
-    addresses: &[Address],
+    targets: &[TargetRange],
 ) -> SmallList<PartResult> {
-    let mut stored = copies.iter().zip(published).peekable();
-    let result = |Address { target, from, count, .. }: &Address| {
+    let mut stored = fanouts.iter().zip(published).peekable();
+    let result = |TargetRange { target, from, count, .. }: &TargetRange| {
         let mut own =
-            std::iter::from_fn(|| stored.next_if(|(copies, _)| (*from..from + count).contains(&copies.from)));
+            std::iter::from_fn(|| stored.next_if(|(fanout, _)| (*from..from + count).contains(&fanout.from)));
         match target {
             Target::Queue(_) => {
-                let (_, published) = own.next().expect("a queue that was named got its messages");
+                let (_, published) = own.next().expect("a part addressed to a queue has one result");
                 PartResult::Queue(published)
             }
-            Target::Topic(..) => PartResult::Topic(routed(core, own, *from, *count)),
+            Target::Topic(..) => PartResult::Topic(routed(state, own, *from, *count)),
         }
     };
-    addresses.iter().map(result).collect()
+    targets.iter().map(result).collect()
 }
 
-/// For each of `count` messages the queues that took it, or had it already.
+/// For each of a topic part's `count` messages, lists the queues that stored or deduplicated it.
 fn routed<'a>(
-    core: &State,
+    state: &State,
     stored: impl Iterator<Item = (&'a Fanout, Published)>,
     first: u32,
     count: u32,
 ) -> Vec<TopicResult> {
     let size = |count: u32| usize::try_from(count).unwrap_or(0);
     let mut results = vec![TopicResult { routed: Vec::new(), duplicate: true }; size(count)];
-    for (copies, published) in stored {
-        let Some(queue) = core.replica.engine.queue(copies.queue) else { continue };
-        let own = results.iter_mut().skip(size(copies.from - first));
-        for (result, (sequence, duplicate)) in own.zip(published.sequences(size(copies.count))) {
+    for (fanout, published) in stored {
+        let Some(queue) = state.engine().queue(fanout.queue) else { continue };
+        let own = results.iter_mut().skip(size(fanout.from - first));
+        for (result, (sequence, duplicate)) in own.zip(published.sequences(size(fanout.count))) {
             result.routed.push(Routed { queue: queue.record().name.clone(), sequence });
             result.duplicate &= duplicate;
         }
@@ -432,32 +505,34 @@ fn routed<'a>(
     results
 }
 
-/// Why nothing of it happened.
-pub(crate) fn refusal(core: &State, call: &PublishCall, why: PublishError) -> BrokerError {
-    match why {
-        PublishError::Full(id, full) => match core.replica.engine.queue(id) {
+/// Converts the engine's rejection to the caller's error.
+fn rejection(state: &State, call: &PublishCall, reason: PublishError) -> BrokerError {
+    match reason {
+        PublishError::Full(id, full) => match state.engine().queue(id) {
             Some(queue) => BrokerError::Full(queue.record().name.clone(), full),
-            None => unreachable!("a queue that is full is there"),
+            None => unreachable!("a full queue must exist"),
         },
         PublishError::Stale(stale) => stale_receipt(&call.acks, stale),
-        PublishError::Repeated(recalled) => match &call.id {
-            Some(id) => not_again(id, &recalled),
-            None => unreachable!("only what has an id is remembered"),
+        PublishError::Repeated(prior) => match &call.id {
+            Some(id) => idempotency_error(id, &prior),
+            None => unreachable!("only a call with an idempotency key can be a repeat"),
         },
-        PublishError::NoQueue => unreachable!("queues were just chosen among those that are there"),
+        PublishError::NoQueue => unreachable!("the call was just routed to existing queues"),
     }
 }
 
-/// Why a call is neither carried out nor gets an earlier outcome.
-pub(crate) fn not_again(id: &IdempotencyKey, recalled: &PriorResult) -> BrokerError {
+/// The error for a call whose idempotency key can be neither accepted nor answered with an earlier result.
+fn idempotency_error(id: &IdempotencyKey, prior: &PriorResult) -> BrokerError {
     let call = match id {
-        IdempotencyKey::Transaction(id) => return BrokerError::OtherTransaction(id.name.id.clone()),
+        IdempotencyKey::Transaction(id) => return BrokerError::TransactionIdReused(id.name.id.clone()),
         IdempotencyKey::Producer(call) => call,
     };
-    match recalled {
-        PriorResult::Completed(_) | PriorResult::IdReused => BrokerError::OtherCall(call.request_sequence),
-        PriorResult::SequenceTooOld => BrokerError::CallOver(call.request_sequence),
-        PriorResult::OutcomeUnknown => BrokerError::CallForgotten(call.request_sequence),
+    match prior {
+        PriorResult::Completed(_) | PriorResult::IdReused => {
+            BrokerError::SequenceReused(call.request_sequence)
+        }
+        PriorResult::SequenceTooOld => BrokerError::SequenceTooOld(call.request_sequence),
+        PriorResult::OutcomeUnknown => BrokerError::OutcomeUnknown(call.request_sequence),
         PriorResult::TooManyProducers(producers) => {
             let owner = call.producer.owner.as_ref().into();
             BrokerError::TooManyProducers { owner, producers: *producers }
@@ -465,89 +540,28 @@ pub(crate) fn not_again(id: &IdempotencyKey, recalled: &PriorResult) -> BrokerEr
     }
 }
 
-pub(crate) fn stale_receipt(
+fn stale_receipt(
     acks: &[Receipts],
-    StaleAck { queue_index: ack, ref_index: lease_ref, reason: why }: StaleAck,
+    StaleAck { queue_index: ack, ref_index, reason }: StaleAck,
 ) -> BrokerError {
     match acks.get(ack) {
-        Some((queue, _)) => BrokerError::Stale { queue: queue.clone(), ack, receipt: lease_ref, why },
-        None => unreachable!("a stale receipt is one of those that were sent"),
+        Some((queue, _)) => BrokerError::Stale { queue: queue.clone(), ack, receipt: ref_index, why: reason },
+        None => unreachable!("a stale ack must index the call's acks"),
     }
 }
 
-/// A publish that stores more copies than this is large.
-const SMALL_MAX: u64 = 4096;
-
-/// A large publish that waits.
-struct Large {
-    caller: CallerName,
-    call: PublishCall,
-    /// The entry that has to be durable.
-    after: u64,
-}
-
-/// Makes publishes wait before they enter the inbox.
-#[derive(Default)]
-pub(crate) struct Admission {
-    large: Option<Large>,
-    pub(crate) unsaved: MemtableUsage,
-}
-
-impl Admission {
-    /// Whether no large publish waits.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.large.is_none()
-    }
-
-    /// Whether a call waits that may come in.
-    pub(crate) fn has_calls(&self, entrance: &InboxSender, core: &State, publishing: &Publisher) -> bool {
-        entrance.has_next(|caller| self.large.is_none() && self.admits(core, publishing, caller))
-    }
-
-    /// The next publish that may go into this entry.
-    pub(crate) fn next(
-        &mut self,
-        entrance: &InboxSender,
-        (core, publishing): (&State, &Publisher),
-        batch: &Batch,
-    ) -> Option<(CallerName, PublishCall)> {
-        let durable = core.replica.journal.commit_index();
-        if self.large.is_some() {
-            let large = self.large.take_if(|large| large.after <= durable)?;
-            return Some((large.caller, large.call));
-        }
-        let (caller, call) = entrance.next_publish(|caller| self.admits(core, publishing, caller))?;
-        let after = core.replica.last().index + u64::from(!batch.is_empty());
-        if after > durable && is_large(core, &call) {
-            self.large = Some(Large { caller, call, after });
-            return None;
-        }
-        Some((caller, call))
-    }
-
-    /// Whether what a caller publishes may come in. Once the store has much to write, a caller has to wait that published more of
-    /// it than is left free.
-    fn admits(&self, core: &State, publishing: &Publisher, caller: &CallerName) -> bool {
-        let limit = core.replica.store.options().memtable_publish_bytes_max;
-        let free = limit.saturating_sub(core.replica.store.memtable_bytes());
-        let much = free < limit / 2;
-        publishing.waiting() < core.settings.inbox_calls
-            && free > 0
-            && core.replica.store.disk_space() != DiskSpace::Unknown
-            && (!much || self.unsaved.held_by(caller) <= free)
-    }
-}
-
-fn is_large(core: &State, call: &PublishCall) -> bool {
-    let most = |Address { target, count, .. }: &Address| match target {
+/// Whether a call stores more than `LARGE_COPIES` message copies.
+fn is_large(state: &State, call: &PublishCall) -> bool {
+    let upper_bound = |TargetRange { target, count, .. }: &TargetRange| match target {
         Target::Queue(_) => u64::from(*count),
         Target::Topic(topic, _) => {
-            let bindings = core.replica.engine.topic(topic).map_or(0, |topic| topic.bindings().len());
+            let bindings = state.engine().topic(topic).map_or(0, |topic| topic.bindings().len());
             bindings as u64 * u64::from(*count)
         }
     };
-    // Most publishes need no look at where they go.
-    call.addresses.iter().map(most).sum::<u64>() > SMALL_MAX
-        && route(core, call)
-            .is_ok_and(|copies| copies.iter().map(|copies| u64::from(copies.count)).sum::<u64>() > SMALL_MAX)
+    // The cheap upper bound rules out most calls without routing them.
+    call.targets.iter().map(upper_bound).sum::<u64>() > LARGE_COPIES
+        && route(state, call).is_ok_and(|fanouts| {
+            fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_COPIES
+        })
 }

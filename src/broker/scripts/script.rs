@@ -348,7 +348,7 @@ impl<K: Keep> Script<K> {
         self.keep.entry(&mut self.engine, self.now, &[command], &self.effects);
         for freed in &self.effects.ended_leases {
             if let Some(dispatch) = self.dispatches.get_mut(&freed.receipt.queue) {
-                dispatch.freed(freed.lease_owner, freed.size);
+                dispatch.return_credit(freed.lease_owner, freed.size);
             }
         }
         outcome
@@ -767,9 +767,9 @@ impl<K: Keep> Script<K> {
         for pick in self.candidates(id).take_while(|pick| !self.is_over(id, pick)) {
             let alone = self.engine.queue(id).is_some_and(|queue| queue.needs_isolation(pick.sequence));
             let taker = dealer.as_mut().and_then(|dealer| match alone {
-                true if !dealer.has_idle(&mut dispatch, self.now) => None,
-                true => dealer.deal_alone(&mut dispatch, pick.size),
-                false => dealer.deal(&mut dispatch, pick.size),
+                true if !dealer.has_idle_or_reserve(&mut dispatch, self.now) => None,
+                true => dealer.assign_isolated(&mut dispatch, pick.size),
+                false => dealer.assign(&mut dispatch, pick.size),
             });
             let Some(lease_owner) = taker else {
                 if alone {
@@ -802,7 +802,7 @@ impl<K: Keep> Script<K> {
         let (queue, lease_owner) = (self.names.queue(queue), self.names.lease_owner(name));
         let size = self.names.size(queue, self.names.message(message).1);
         self.sent(lease_owner, size);
-        self.dispatches.get_mut(&queue).expect("someone joined").again(lease_owner);
+        self.dispatches.get_mut(&queue).expect("someone joined").readmit(lease_owner);
         plain("ok")
     }
 

@@ -9,14 +9,14 @@ use super::*;
 const HOUR_MS: u64 = 3_600_000;
 /// Some day in 2026.
 const TODAY_MS: u64 = 1_780_000_000_000;
-/// As much as a test takes at most.
+/// An upper bound on the duration of a test.
 const MINUTES_MS: u64 = 600_000;
 
-/// A wall clock that somebody sets, and that goes on from there.
+/// A wall clock that the test can set, and that keeps running in between.
 #[derive(Clone)]
-struct Set(Arc<AtomicU64>, tokio::time::Instant);
+struct TestClock(Arc<AtomicU64>, tokio::time::Instant);
 
-impl Set {
+impl TestClock {
     fn to(ms: u64) -> Self {
         Self(Arc::new(AtomicU64::new(ms)), tokio::time::Instant::now())
     }
@@ -26,9 +26,9 @@ impl Set {
     }
 
     fn start(&self, path: &Path) -> Rig {
-        let Self(set, begun) = self.clone();
-        let passed = move || u64::try_from(begun.elapsed().as_micros()).unwrap();
-        let wall = Box::new(move || set.load(Ordering::Relaxed) * 1000 + passed());
+        let Self(set, started) = self.clone();
+        let elapsed = move || u64::try_from(started.elapsed().as_micros()).unwrap();
+        let wall = Box::new(move || set.load(Ordering::Relaxed) * 1000 + elapsed());
         let opened = Rig::store(path, &StoreOptions::default());
         let (handle, broker) = start_with_clock(wall, opened, BrokerSettings::default()).unwrap();
         Rig { handle, task: tokio::spawn(broker.run()) }
@@ -40,23 +40,24 @@ impl Rig {
         self.create(QueueSettings { time_to_live: Duration(HOUR_MS), ..QueueSettings::default() }).await
     }
 
-    /// The first message, whose times must be near the wall clock's. It goes back.
+    /// Receives and requeues the first message, checks that its times are close to `now_ms`, and returns its
+    /// body.
     async fn first(&self, queue: &QueueName, now_ms: u64) -> Option<String> {
         let taken = self.receive(queue, 1).await;
         let delivery = taken.first()?;
-        let shown = |at: Timestamp| self.handle.clock().wall(at);
+        let to_wall = |at: Timestamp| self.handle.clock().wall(at);
         let near = |at: WallTime| at.0.abs_diff(now_ms) < MINUTES_MS;
-        let ends = shown(delivery.lease_expires_at.unwrap());
-        assert!(near(shown(delivery.message.published_at)) && near(ends), "{delivery:?}");
+        let ends = to_wall(delivery.lease_expires_at.unwrap());
+        assert!(near(to_wall(delivery.message.published_at)) && near(ends), "{delivery:?}");
         assert_eq!(self.settle(queue, delivery.receipt, nack(Retry::After(Duration(0)))).await, None);
         Some(summary(delivery).0)
     }
 }
 
 #[tokio::test]
-async fn messages_outlive_that_the_clock_is_set_after_the_start() {
+async fn messages_survive_a_clock_step_while_the_server_runs() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Set::to(5000);
+    let clock = TestClock::to(5000);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
     rig.publish(&queue, &["a"]).await;
@@ -65,19 +66,23 @@ async fn messages_outlive_that_the_clock_is_set_after_the_start() {
     rig.stop().await;
 
     let rig = clock.start(dir.path());
-    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"), "a correction is no downtime");
+    assert_eq!(
+        rig.first(&queue, TODAY_MS).await.as_deref(),
+        Some("a clock step is not downtime"),
+        "a correction is no downtime"
+    );
     rig.stop().await;
 
     clock.set(TODAY_MS + 2 * HOUR_MS);
     let rig = clock.start(dir.path());
-    assert_eq!(rig.first(&queue, TODAY_MS).await, None, "two hours without a server are");
+    assert_eq!(rig.first(&queue, TODAY_MS).await, None, "two hours of real downtime expire the message");
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn messages_outlive_that_the_clock_is_set_while_the_server_is_down() {
+async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Set::to(5000);
+    let clock = TestClock::to(5000);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
     rig.publish(&queue, &["a"]).await;
@@ -89,9 +94,9 @@ async fn messages_outlive_that_the_clock_is_set_while_the_server_is_down() {
 }
 
 #[tokio::test]
-async fn a_directory_from_a_clock_far_ahead_shows_right_times_and_lets_messages_expire() {
+async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_expires() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Set::to(TODAY_MS + 100_000 * HOUR_MS);
+    let clock = TestClock::to(TODAY_MS + 100_000 * HOUR_MS);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
     rig.publish(&queue, &["a"]).await;

@@ -1,4 +1,4 @@
-//! Three nodes, each with a store of its own: whoever leads answers, and what was answered outlives it.
+//! Clusters of in-process nodes, each with its own store, connected by channels.
 
 use std::sync::Mutex;
 
@@ -10,17 +10,17 @@ use crate::raft::{
     RaftOptions, SyncState, Transport,
 };
 
-type Lines = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
+type Senders = Arc<Mutex<Vec<Option<mpsc::Sender<RaftMessage>>>>>;
 
-/// A network that loses nothing but what the dead were sent.
-struct Network(Lines);
+/// A network that drops only the messages to nodes that are down.
+struct Network(Senders);
 
 impl Transport for Network {
-    fn send(&self, letter: RaftMessage) {
-        let line = self.0.lock().unwrap()[usize::try_from(letter.to()).unwrap() - 1].clone();
-        let letter = RaftMessage::decode(letter.encode().into()).expect("it is a letter");
-        if let Some(line) = line {
-            _ = line.try_send(letter);
+    fn send(&self, message: RaftMessage) {
+        let sender = self.0.lock().unwrap()[usize::try_from(message.to()).unwrap() - 1].clone();
+        let message = RaftMessage::decode(message.encode().into()).expect("an encoded message decodes");
+        if let Some(sender) = sender {
+            _ = sender.try_send(message);
         }
     }
 }
@@ -31,97 +31,98 @@ struct Member {
 }
 
 struct Cluster {
-    lines: Lines,
+    senders: Senders,
     directory: tempfile::TempDir,
     members: Vec<Option<Member>>,
     disks: Vec<FaultyDisk>,
-    /// The newest entries that those know that start.
-    level: u32,
+    /// The feature version of nodes that are started from now on.
+    feature_version: u32,
 }
 
-fn node(number: u64) -> raft::Node {
-    raft::Node { id: number, address: String::new() }
+fn node(id: u64) -> raft::Node {
+    raft::Node { id, address: String::new() }
 }
 
 impl Cluster {
     fn new(size: u64) -> Self {
-        let lines = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
+        let senders = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
         let directory = tempfile::tempdir().unwrap();
         let disks = (0..=size).map(|_| FaultyDisk::default()).collect();
-        let mut cluster = Self { lines, directory, members: Vec::new(), disks, level: FEATURE_VERSION };
-        for number in 1..=size {
+        let mut cluster =
+            Self { senders, directory, members: Vec::new(), disks, feature_version: FEATURE_VERSION };
+        for id in 1..=size {
             cluster.members.push(None);
-            cluster.start(number, Some(ClusterConfig::new(7, (1..=size).map(node).collect())));
+            cluster.start(id, Some(ClusterConfig::new(7, (1..=size).map(node).collect())));
         }
         cluster
     }
 
-    fn start(&mut self, number: u64, charter: Option<ClusterConfig>) {
-        self.try_start(number, charter).unwrap();
+    fn start(&mut self, id: u64, config: Option<ClusterConfig>) {
+        self.try_start(id, config).unwrap();
     }
 
-    fn try_start(&mut self, number: u64, charter: Option<ClusterConfig>) -> Result<(), NodeError> {
-        let place = usize::try_from(number).unwrap() - 1;
-        let path = self.directory.path().join(number.to_string());
-        let opened = Rig::store_on(&self.disks[place], &path, &StoreOptions::default());
-        let (line, letters) = mpsc::channel(1000);
-        self.lines.lock().unwrap()[place] = Some(line);
-        let mail = Mailbox { transport: Arc::new(Network(Arc::clone(&self.lines))), inbound: letters };
-        let part = charter.map(|charter| RaftOptions {
-            id: number,
-            initial_config: charter,
-            seed: number,
-            feature_version: self.level,
+    fn try_start(&mut self, id: u64, config: Option<ClusterConfig>) -> Result<(), NodeError> {
+        let index = usize::try_from(id).unwrap() - 1;
+        let path = self.directory.path().join(id.to_string());
+        let opened = Rig::store_on(&self.disks[index], &path, &StoreOptions::default());
+        let (sender, inbound) = mpsc::channel(1000);
+        self.senders.lock().unwrap()[index] = Some(sender);
+        let mailbox = Mailbox { transport: Arc::new(Network(Arc::clone(&self.senders))), inbound };
+        let options = config.map(|config| RaftOptions {
+            id,
+            initial_config: config,
+            seed: id,
+            feature_version: self.feature_version,
         });
-        let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), part, mail)?;
-        self.members[place] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
+        let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), options, mailbox)?;
+        self.members[index] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
         Ok(())
     }
 
-    /// Waits for a leader, and returns its number and its handle.
+    /// Waits for a leader, and returns its id and its handle.
     async fn leader(&self) -> (u64, Handle) {
         for _ in 0..3000 {
-            for (place, member) in self.members.iter().enumerate() {
+            for (index, member) in self.members.iter().enumerate() {
                 if let Some(member) = member
                     && let Leadership::Local(handle) = &*member.node.leadership.borrow()
                 {
-                    return (place as u64 + 1, handle.clone());
+                    return (index as u64 + 1, handle.clone());
                 }
             }
             tokio::time::sleep(StdDuration::from_millis(10)).await;
         }
-        panic!("nobody leads")
+        panic!("no leader was elected")
     }
 
-    fn charter(&self, number: u64) -> tokio::sync::watch::Receiver<ClusterConfig> {
-        self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap().node.config.clone()
+    fn config(&self, id: u64) -> tokio::sync::watch::Receiver<ClusterConfig> {
+        self.members[usize::try_from(id).unwrap() - 1].as_ref().unwrap().node.config.clone()
     }
 
-    async fn look(&self, number: u64) -> ClusterStatus {
-        let (reply, look) = oneshot::channel();
-        let member = self.members[usize::try_from(number).unwrap() - 1].as_ref().unwrap();
+    async fn status(&self, id: u64) -> ClusterStatus {
+        let (reply, status) = oneshot::channel();
+        let member = self.members[usize::try_from(id).unwrap() - 1].as_ref().unwrap();
         member.node.commands.send(NodeCommand::Status(reply)).ok().unwrap();
-        look.await.unwrap()
+        status.await.unwrap()
     }
 
-    /// Waits until each node that follows has all entries.
-    async fn until_all_are_level(&self) {
+    /// Waits until every running node has caught up.
+    async fn wait_until_caught_up(&self) {
         for member in self.members.iter().flatten() {
             member
                 .node
                 .sync_state
                 .clone()
-                .wait_for(|standing| *standing == SyncState::CaughtUp)
+                .wait_for(|sync_state| *sync_state == SyncState::CaughtUp)
                 .await
                 .unwrap();
         }
     }
 
-    /// Nobody hears of it any more, and what it did not store is gone.
-    async fn kill(&mut self, number: u64) {
-        let place = usize::try_from(number).unwrap() - 1;
-        self.lines.lock().unwrap()[place] = None;
-        let member = self.members[place].take().unwrap();
+    /// Disconnects a node and aborts its task, without a last checkpoint.
+    async fn kill(&mut self, id: u64) {
+        let index = usize::try_from(id).unwrap() - 1;
+        self.senders.lock().unwrap()[index] = None;
+        let member = self.members[index].take().unwrap();
         member.task.abort();
         _ = member.task.await;
     }
@@ -135,7 +136,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_answered_outlives_the_leader() {
+async fn confirmed_messages_survive_the_loss_of_the_leader() {
     let mut cluster = Cluster::new(3);
     let (first, handle) = cluster.leader().await;
     let queue: QueueName = "jobs".parse().unwrap();
@@ -146,15 +147,15 @@ async fn what_was_answered_outlives_the_leader() {
     };
     publish(&handle, "a").await;
     publish(&handle, "b").await;
-    let mut stream = handle.subscribe(queue.clone(), terms(1)).await.unwrap();
+    let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
     assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1));
     cluster.kill(first).await;
-    assert!(handle.show(queue.clone()).await.is_err(), "it does not lead any more");
+    assert!(handle.show(queue.clone()).await.is_err(), "the old leader must not serve requests");
 
     let (second, handle) = cluster.leader().await;
     assert_ne!(first, second);
     publish(&handle, "c").await;
-    let mut stream = handle.subscribe(queue.clone(), terms(10)).await.unwrap();
+    let mut stream = handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
     let mut all = next(&mut stream, 3).await;
     all.sort();
     assert_eq!(all, [("a".to_owned(), 2), ("b".to_owned(), 1), ("c".to_owned(), 1)]);
@@ -162,79 +163,87 @@ async fn what_was_answered_outlives_the_leader() {
     cluster.start(first, Some(ClusterConfig::default()));
     cluster.kill(second).await;
     let (_, handle) = cluster.leader().await;
-    assert_eq!(handle.show(queue.clone()).await.unwrap().depth.messages(), 3, "it has caught up");
+    assert_eq!(
+        handle.show(queue.clone()).await.unwrap().depth.messages(),
+        3,
+        "the restarted node has caught up"
+    );
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_becomes_a_cluster_while_it_serves() {
+async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     let mut cluster = Cluster::new(0);
-    *cluster.lines.lock().unwrap() = vec![None];
+    *cluster.senders.lock().unwrap() = vec![None];
     cluster.members.push(None);
     cluster.start(1, None);
     let (_, handle) = cluster.leader().await;
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    let mut stream = handle.subscribe(queue.clone(), terms(10)).await.unwrap();
-    let part = RaftOptions {
+    let mut stream = handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
+    let options = RaftOptions {
         id: 1,
         initial_config: ClusterConfig::new(7, vec![node(1)]),
         seed: 1,
         feature_version: FEATURE_VERSION,
     };
-    let (reply, founded) = oneshot::channel();
+    let (reply, bootstrapped) = oneshot::channel();
     cluster.members[0]
         .as_ref()
         .unwrap()
         .node
         .commands
-        .send(NodeCommand::Bootstrap(part, reply))
+        .send(NodeCommand::Bootstrap(options, reply))
         .ok()
         .unwrap();
-    founded.await.unwrap().unwrap();
+    bootstrapped.await.unwrap().unwrap();
     handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
-    assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "streams stand");
-    let charter = cluster.members[0].as_ref().unwrap().node.config.borrow().clone();
-    assert_eq!((charter.cluster_id, charter.voters), (7, vec![1]));
+    assert_eq!(next(&mut stream, 1).await, pairs(&["the stream stays open"], 1), "streams stand");
+    let config = cluster.members[0].as_ref().unwrap().node.config.borrow().clone();
+    assert_eq!((config.cluster_id, config.voters), (7, vec![1]));
     cluster.stop().await;
-    // It is still one after a restart: its charter says so.
+    // The node is still a cluster member after a restart.
     cluster.start(1, Some(ClusterConfig::new(7, vec![node(1)])));
     let (_, handle) = cluster.leader().await;
     assert_eq!(handle.show(queue).await.unwrap().depth.messages(), 1);
     cluster.stop().await;
 }
 
-/// While nodes are updated one by one, all of them can carry out what a leader writes.
+/// During a rolling upgrade, every node must be able to apply the leader's entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn newer_entries_wait_until_all_nodes_know_them() {
+async fn the_feature_version_rises_only_once_all_nodes_support_it() {
     let mut cluster = Cluster::new(3);
-    cluster.level = FEATURE_VERSION + 1;
-    for number in [1, 2, 3] {
+    cluster.feature_version = FEATURE_VERSION + 1;
+    for id in [1, 2, 3] {
         let (leader, _) = cluster.leader().await;
         assert_eq!(
-            cluster.charter(leader).borrow().feature_version,
+            cluster.config(leader).borrow().feature_version,
             FEATURE_VERSION,
-            "node {number} is not updated yet"
+            "node {id} is not updated yet"
         );
-        cluster.kill(number).await;
-        cluster.start(number, Some(ClusterConfig::default()));
-        cluster.until_all_are_level().await;
+        cluster.kill(id).await;
+        cluster.start(id, Some(ClusterConfig::default()));
+        cluster.wait_until_caught_up().await;
     }
-    let mut charter = cluster.charter(1);
-    charter.wait_for(|charter| charter.feature_version == FEATURE_VERSION + 1).await.unwrap();
+    let mut config = cluster.config(1);
+    config.wait_for(|config| config.feature_version == FEATURE_VERSION + 1).await.unwrap();
 
     cluster.kill(1).await;
-    cluster.level = FEATURE_VERSION;
-    let refused = cluster.try_start(1, Some(ClusterConfig::default())).unwrap_err();
+    cluster.feature_version = FEATURE_VERSION;
+    let rejected = cluster.try_start(1, Some(ClusterConfig::default())).unwrap_err();
     assert!(
-        matches!(refused, NodeError::Raft(RaftError::UnsupportedVersion { required, supported: FEATURE_VERSION }) if required == FEATURE_VERSION + 1),
-        "{refused}"
+        matches!(
+            rejected,
+            NodeError::Raft(RaftError::UnsupportedVersion { required, supported: FEATURE_VERSION })
+                if required == FEATURE_VERSION + 1
+        ),
+        "{rejected}"
     );
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
+async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishes() {
     const FREE: u64 = 64 << 20;
     let mut cluster = Cluster::new(3);
     let (first, handle) = cluster.leader().await;
@@ -243,39 +252,39 @@ async fn a_node_with_room_leads_and_without_any_only_publishes_are_refused() {
     let publish =
         async |handle: &Handle| handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await;
     publish(&handle).await.unwrap();
-    let place = |number: u64| usize::try_from(number).unwrap() - 1;
-    cluster.disks[place(first)].set_free_bytes(FREE / 2);
-    let mut office = cluster.members[place(first)].as_ref().unwrap().node.leadership.clone();
-    office.wait_for(|office| matches!(office, Leadership::Remote(_))).await.unwrap();
+    let index = |id: u64| usize::try_from(id).unwrap() - 1;
+    cluster.disks[index(first)].set_free_bytes(FREE / 2);
+    let mut leadership = cluster.members[index(first)].as_ref().unwrap().node.leadership.clone();
+    leadership.wait_for(|leadership| matches!(leadership, Leadership::Remote(_))).await.unwrap();
 
     let (second, handle) = cluster.leader().await;
     assert_ne!(first, second);
-    // The full one gets no more as long as the others have room, or it would end.
+    // Replication to the full node pauses while the others have space; otherwise it would run out and stop.
     for _ in 0..20 {
         publish(&handle).await.unwrap();
     }
     tokio::time::sleep(StdDuration::from_millis(500)).await;
-    let look = cluster.look(second).await;
-    assert!(look.node(first).unwrap().match_index < look.last_index, "{look:?}");
+    let status = cluster.status(second).await;
+    assert!(status.node(first).unwrap().match_index < status.last_index, "{status:?}");
     let third = 6 - first - second;
-    cluster.disks[place(third)].set_free_bytes(FREE / 2);
-    let mut refused = Ok(());
+    cluster.disks[index(third)].set_free_bytes(FREE / 2);
+    let mut rejected = Ok(());
     for _ in 0..2000 {
-        refused = publish(&handle).await.map(drop);
-        if refused.is_err() {
+        rejected = publish(&handle).await.map(drop);
+        if rejected.is_err() {
             break;
         }
         tokio::time::sleep(StdDuration::from_millis(10)).await;
     }
-    assert_eq!(refused, Err(BrokerError::ClusterFull));
-    let mut stream = handle.subscribe(queue.clone(), terms(1)).await.unwrap();
-    assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "what frees room goes on");
+    assert_eq!(rejected, Err(BrokerError::ClusterFull));
+    let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
+    assert_eq!(next(&mut stream, 1).await, pairs(&["consuming still works"], 1), "what frees room goes on");
     cluster.stop().await;
 }
 
-/// The two that are left must both store what is published, and one of them can't for long.
+/// A publish needs both remaining nodes, and one of them is running out of space.
 #[tokio::test(flavor = "multi_thread")]
-async fn while_one_node_is_away_a_full_disk_on_another_refuses_publishes() {
+async fn with_one_node_down_a_full_disk_on_another_refuses_publishes() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
     let queue: QueueName = "jobs".parse().unwrap();
@@ -283,16 +292,16 @@ async fn while_one_node_is_away_a_full_disk_on_another_refuses_publishes() {
     cluster.kill(leader % 3 + 1).await;
     cluster.disks[usize::try_from((leader + 1) % 3).unwrap()].set_free_bytes(32 << 20);
     let publish = || handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]);
-    let refused = async {
+    let rejected = async {
         loop {
             match publish().await {
                 Ok(_) => tokio::time::sleep(StdDuration::from_millis(10)).await,
-                Err(refused) => break refused,
+                Err(rejected) => break rejected,
             }
         }
     };
-    let refused = tokio::time::timeout(StdDuration::from_secs(60), refused).await;
-    assert_eq!(refused, Ok(BrokerError::ClusterFull));
+    let rejected = tokio::time::timeout(StdDuration::from_secs(60), rejected).await;
+    assert_eq!(rejected, Ok(BrokerError::ClusterFull));
 }
 
 /// Flips the last byte of the last entry in a journal, as a failing disk may.
@@ -305,22 +314,22 @@ fn damage(journal: &Path) {
     std::fs::write(last, bytes).unwrap();
 }
 
-/// Its vote would make a node lead that never had what the disk took from this one.
+/// Its vote would elect a node that never received the entry that it lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_journal_was_damaged_lets_the_others_choose_a_leader() {
+async fn a_node_with_a_damaged_journal_does_not_help_elect_a_stale_leader() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
-    let (torn, away) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (torn, offline) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    cluster.kill(away).await;
+    cluster.kill(offline).await;
     handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
-    // The other one may hear with the next entry only that this is agreed upon.
+    // The follower may learn only from the next entry that this one is committed.
     cluster.kill(leader).await;
     cluster.kill(torn).await;
     damage(&cluster.directory.path().join(torn.to_string()).join("journal"));
     cluster.start(torn, Some(ClusterConfig::default()));
-    cluster.start(away, Some(ClusterConfig::default()));
+    cluster.start(offline, Some(ClusterConfig::default()));
     let elected = tokio::time::timeout(StdDuration::from_secs(3), cluster.leader()).await;
     assert!(elected.is_err(), "node {} leads without the message", elected.unwrap().0);
 }
@@ -337,12 +346,13 @@ fn copy_all(from: &Path, to: &Path) {
     }
 }
 
-/// Two of three agree on something else then. The third one must not follow them as if nothing had happened.
+/// The restored node and a lagging one commit conflicting entries. The third node must not silently follow
+/// them.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
+async fn a_node_restored_from_an_old_copy_is_detected_by_an_up_to_date_node() {
     let mut cluster = Cluster::new(3);
     let (leader, handle) = cluster.leader().await;
-    let (restored, away) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (restored, offline) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     cluster.kill(restored).await;
@@ -350,15 +360,15 @@ async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
     let old = cluster.directory.path().join("old");
     copy_all(&directory, &old);
     cluster.start(restored, Some(ClusterConfig::default()));
-    cluster.until_all_are_level().await;
-    cluster.kill(away).await;
+    cluster.wait_until_caught_up().await;
+    cluster.kill(offline).await;
     let publish = async |handle: &Handle, count: usize| {
         for _ in 0..count {
             handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
         }
     };
     publish(&handle, 20).await;
-    // Its checkpoint has nothing that was not agreed upon.
+    // A backup forces a checkpoint, which contains only committed entries.
     drop(handle.backup().await.unwrap());
     cluster.kill(restored).await;
     cluster.kill(leader).await;
@@ -366,13 +376,13 @@ async fn an_old_copy_of_a_directory_is_found_out_by_those_who_know_more() {
     copy_all(&old, &directory);
 
     cluster.start(restored, Some(ClusterConfig::default()));
-    cluster.start(away, Some(ClusterConfig::default()));
+    cluster.start(offline, Some(ClusterConfig::default()));
     let (_, handle) = cluster.leader().await;
     publish(&handle, 1).await;
     cluster.start(leader, Some(ClusterConfig::default()));
     let contradicted = &mut cluster.members[usize::try_from(leader).unwrap() - 1];
     let ended = tokio::time::timeout(StdDuration::from_secs(60), contradicted.take().unwrap().task);
-    let why = ended.await.expect("it ends").unwrap().unwrap_err().to_string();
-    assert!(why.contains("another node lost acknowledged entries"), "{why}");
+    let error = ended.await.expect("the node stops").unwrap().unwrap_err().to_string();
+    assert!(error.contains("another node lost acknowledged entries"), "{error}");
     cluster.stop().await;
 }

@@ -1,16 +1,16 @@
-//! Dead letters, over a real store: in memory or on disk, with or without a queue to go to, over a restart.
+//! Dead-lettering: from memory and from disk, with a missing dead-letter queue, and across restarts.
 
 use bbq_types::Attributes;
 use bbq_types::SettingsField;
 
 use super::*;
-use crate::broker::maintenance::dead_letters::anew;
+use crate::broker::maintenance::dead_letters::content_for_move;
 
 fn dead() -> QueueName {
     "dead".parse().unwrap()
 }
 
-/// A message with a body of one byte, as the wire has it.
+/// An encoded message with a one-byte body.
 const A: &str = "\n\u{1}a";
 
 fn settings() -> QueueSettings {
@@ -18,8 +18,8 @@ fn settings() -> QueueSettings {
 }
 
 impl Rig {
-    /// Leases everything that is ready and gives it up.
-    async fn give_up(&self, queue: &QueueName) {
+    /// Leases every ready message and nacks it without a retry.
+    async fn reject_all(&self, queue: &QueueName) {
         while self.handle.show(queue.clone()).await.unwrap().depth.ready > 0 {
             for delivery in self.receive(queue, 1000).await {
                 assert_eq!(self.settle(queue, delivery.receipt, nack(Retry::Never)).await, None);
@@ -27,13 +27,14 @@ impl Rig {
         }
     }
 
-    /// Bodies in the dead-letter queue, once so many are there.
-    async fn buried(&self, count: u64) -> Vec<Content> {
+    /// Waits for `count` messages in the dead-letter queue, and returns them.
+    async fn dead_letters(&self, count: u64) -> Vec<Content> {
         let mut letters = self.subscribe(&dead(), 1000).await;
         let mut got = Vec::new();
         while (got.len() as u64) < count {
             let batch = tokio::time::timeout(StdDuration::from_secs(20), letters.next());
-            let batch = batch.await.expect("a letter within 20 s").expect("the stream stands").unwrap();
+            let batch =
+                batch.await.expect("a dead letter within 20 s").expect("the stream stays open").unwrap();
             got.extend(batch.into_iter().map(|delivery| delivery.message.content));
         }
         got
@@ -41,7 +42,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn a_dead_letter_moves_in_the_entry_that_gave_it_up() {
+async fn a_dead_letter_moves_in_the_same_entry_as_its_nack() {
     let dir = tempfile::tempdir().unwrap();
     // No checkpoint: the body stays in memory.
     let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
@@ -49,21 +50,21 @@ async fn a_dead_letter_moves_in_the_entry_that_gave_it_up() {
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A]).await;
-    rig.give_up(&queue).await;
+    rig.reject_all(&queue).await;
     let view = rig.handle.show(queue.clone()).await.unwrap();
-    assert_eq!((view.depth.messages(), view.depth.dead), (0, 0), "it is gone when the nack is answered");
-    let letters = rig.buried(1).await;
+    assert_eq!((view.depth.messages(), view.depth.dead), (0, 0), "the move is committed with the nack");
+    let letters = rig.dead_letters(1).await;
     let note = |key: &str| attribute(&letters[0].message(), &format!("bbq-dead-letter-{key}"));
     let notes = ["queue", "reason", "attempts", "sequence"].map(note);
     assert_eq!(notes.map(Option::unwrap), ["jobs", "nack", "1", "1"]);
     assert_eq!(dead_letter_source(&letters[0]), Some(queue));
-    assert_eq!(anew(&letters[0], Attributes::new()), Content(Bytes::from_static(A.as_bytes())));
+    assert_eq!(content_for_move(&letters[0], Attributes::new()), Content(Bytes::from_static(A.as_bytes())));
     rig.stop().await;
 }
 
-/// After a restart bodies are on disk: they are read first, some at a time.
+/// After a restart the bodies are only on disk, and need several reads.
 #[tokio::test]
-async fn dead_letters_that_lie_on_disk_move_too() {
+async fn dead_letters_on_disk_are_moved() {
     let dir = tempfile::tempdir().unwrap();
     let small = BrokerSettings { read_ahead_bytes: 600, entry_bytes: 2000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
@@ -74,39 +75,39 @@ async fn dead_letters_that_lie_on_disk_move_too() {
     rig.stop().await;
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
-    rig.give_up(&queue).await;
-    assert_eq!(rig.buried(30).await.len(), 30);
+    rig.reject_all(&queue).await;
+    assert_eq!(rig.dead_letters(30).await.len(), 30);
     assert_eq!(rig.handle.show(queue).await.unwrap().depth.messages(), 0);
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn the_dead_wait_for_their_queue_over_a_restart() {
+async fn dead_letters_wait_for_a_missing_queue_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A, A]).await;
-    rig.give_up(&queue).await;
+    rig.reject_all(&queue).await;
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.dead, 2);
     rig.stop().await;
 
     let rig = Rig::open(dir.path());
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.dead, 2);
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
-    assert_eq!(rig.buried(2).await.len(), 2);
-    let refused = rig.handle.delete(dead()).await;
-    assert_eq!(refused, Err(BrokerError::InUse { queue: dead(), by: queue }));
+    assert_eq!(rig.dead_letters(2).await.len(), 2);
+    let rejected = rig.handle.delete(dead()).await;
+    assert_eq!(rejected, Err(BrokerError::InUse { queue: dead(), by: queue }));
     rig.stop().await;
 }
 
 /// Messages that died and were not moved before the process stopped move after the next start.
 #[tokio::test]
-async fn dead_letters_go_on_after_a_restart() {
+async fn dead_letters_from_before_a_restart_move_to_a_newly_set_queue() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A]).await;
-    rig.give_up(&queue).await;
+    rig.reject_all(&queue).await;
     let other: QueueName = "other".parse().unwrap();
     rig.handle.create(other.clone(), QueueSettings::default()).await.unwrap();
     rig.stop().await;
@@ -124,10 +125,10 @@ async fn dead_letters_go_on_after_a_restart() {
     rig.stop().await;
 }
 
-/// The leases are Receive's, so that they outlast the restart that puts the bodies on disk; nothing but the start itself may
-/// be needed to go on.
+/// Uses Receive, whose leases survive the restart that puts the bodies on disk. After the crash, the moves
+/// must resume without any further request.
 #[tokio::test]
-async fn what_was_dying_when_the_process_died_moves_after_the_next_start() {
+async fn dead_lettering_resumes_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
@@ -142,19 +143,19 @@ async fn what_was_dying_when_the_process_died_moves_after_the_next_start() {
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     assert_eq!(rig.handle.settle(queue.clone(), receipts, nack(Retry::Never)).await, Ok(Vec::new()));
     let pending = rig.handle.show(queue.clone()).await.unwrap().depth.dead;
-    assert!(pending > 0, "two of them are read at a time");
+    assert!(pending > 0, "only two are read at a time");
     rig.task.abort();
     let _ = rig.task.await;
 
     let rig = Rig::open(dir.path());
-    assert_eq!(rig.buried(200).await.len(), 200);
+    assert_eq!(rig.dead_letters(200).await.len(), 200);
     assert_eq!(rig.handle.show(queue).await.unwrap().depth.messages(), 0);
     rig.stop().await;
 }
 
-/// One read at a time for all queues, and each has its turn.
+/// All queues share one read at a time, round-robin.
 #[tokio::test]
-async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
+async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
     let dir = tempfile::tempdir().unwrap();
     let small = BrokerSettings { read_ahead_bytes: 100, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
@@ -166,7 +167,7 @@ async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
     rig.publish(&many, &[body.as_str(); 200]).await;
     rig.publish(&few, &[body.as_str(); 2]).await;
     for queue in [&many, &few] {
-        // So that all of them die at once.
+        // Without a target the messages accumulate, and later become movable all at once.
         let patch = Patch {
             fields: vec![SettingsField::DeadLetterQueue],
             settings: QueueSettings { dead_letter_queue: Some("none".parse().unwrap()), ..settings() },
@@ -177,7 +178,7 @@ async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     for queue in [&many, &few] {
-        rig.give_up(queue).await;
+        rig.reject_all(queue).await;
     }
     for queue in [&many, &few] {
         let patch = Patch { fields: vec![SettingsField::DeadLetterQueue], settings: settings() };
@@ -188,7 +189,9 @@ async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
     let mut from_many = 0;
     while from_few < 2 {
         let batch = tokio::time::timeout(StdDuration::from_secs(20), letters.next());
-        for delivery in batch.await.expect("a letter within 20 s").expect("the stream stands").unwrap() {
+        for delivery in
+            batch.await.expect("a dead letter within 20 s").expect("the stream stays open").unwrap()
+        {
             let source = dead_letter_source(&delivery.message.content).unwrap();
             *if source == few { &mut from_few } else { &mut from_many } += 1;
         }
@@ -197,9 +200,9 @@ async fn the_dead_of_one_queue_do_not_hold_up_those_of_another() {
     rig.stop().await;
 }
 
-/// A chain of queues, each the dead-letter queue of the one before, through which messages fall for minutes.
+/// Messages take minutes to expire their way down a chain of dead-letter queues.
 #[tokio::test]
-async fn messages_on_their_way_do_not_keep_the_server_from_ending() {
+async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let name = |number: usize| format!("q{number}").parse::<QueueName>().unwrap();
@@ -212,14 +215,15 @@ async fn messages_on_their_way_do_not_keep_the_server_from_ending() {
         rig.handle.create(name(number), settings).await.unwrap();
     }
     rig.publish(&name(0), &["m"; 100]).await;
-    rig.settles_down(&name(0), (0, 0)).await;
+    rig.wait_for_depth(&name(0), (0, 0)).await;
     let stopped = tokio::time::timeout(StdDuration::from_secs(60), rig.stop());
     stopped.await.expect("the chain would take 500 s");
     let rig = Rig::open(dir.path());
-    // One list is one moment: a message that moves between two questions would count twice, or not at all.
-    let window = Window { from: String::new(), count: 1000 };
+    // A single list call is a consistent snapshot; separate calls could miss a moving message or count it
+    // twice.
+    let window = PageRequest { from: String::new(), count: 1000 };
     let queues = rig.handle.list(window, String::new()).await.unwrap().items;
     let left: u64 = queues.iter().map(|queue| queue.depth.ready + queue.depth.dead).sum();
-    assert_eq!(left, 100, "all are somewhere on their way");
+    assert_eq!(left, 100, "every message is somewhere in the chain");
     rig.stop().await;
 }

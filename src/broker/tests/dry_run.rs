@@ -1,4 +1,4 @@
-//! A dry run answers what the real run would, and changes nothing.
+//! A dry run returns what the real run would, and changes nothing.
 
 use bbq_types::SettingsField;
 
@@ -8,19 +8,19 @@ fn to(dead: &str) -> QueueSettings {
     QueueSettings { dead_letter_queue: Some(dead.parse().unwrap()), ..QueueSettings::default() }
 }
 
-/// The settings that a queue gets, or the refusal.
-fn told(answer: Result<QueueView, BrokerError>) -> Result<QueueSettings, String> {
-    answer.map(|view| view.record.settings).map_err(|error| error.to_string())
+/// The resulting settings, or the error message.
+fn outcome(response: Result<QueueView, BrokerError>) -> Result<QueueSettings, String> {
+    response.map(|view| view.record.settings).map_err(|error| error.to_string())
 }
 
 async fn all(rig: &Rig) -> Vec<(QueueName, QueueSettings)> {
-    let window = Window { from: String::new(), count: 100 };
+    let window = PageRequest { from: String::new(), count: 100 };
     let page = rig.handle.list(window, String::new()).await.unwrap();
     page.items.into_iter().map(|view| (view.record.name, view.record.settings)).collect()
 }
 
 #[tokio::test]
-async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
+async fn a_dry_run_returns_the_real_result_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     rig.create(QueueSettings::default()).await;
@@ -35,9 +35,9 @@ async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
     ] {
         let name: QueueName = name.parse().unwrap();
         let before = all(&rig).await;
-        let dry = told(rig.handle.try_create(name.clone(), settings.clone(), RunMode::Dry).await);
+        let dry = outcome(rig.handle.try_create(name.clone(), settings.clone(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");
-        assert_eq!(dry, told(rig.handle.create(name, settings).await));
+        assert_eq!(dry, outcome(rig.handle.create(name, settings).await));
     }
     let fifo = QueueSettings { ordering: bbq_types::Ordering::Fifo, ..QueueSettings::default() };
     for (name, field, settings) in [
@@ -49,9 +49,9 @@ async fn a_dry_run_answers_as_the_real_one_and_changes_nothing() {
         let name: QueueName = name.parse().unwrap();
         let patch = Patch { fields: vec![field], settings };
         let before = all(&rig).await;
-        let dry = told(rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await);
+        let dry = outcome(rig.handle.try_update(name.clone(), patch.clone(), RunMode::Dry).await);
         assert_eq!(all(&rig).await, before, "{name}");
-        assert_eq!(dry, told(rig.handle.update(name, patch).await));
+        assert_eq!(dry, outcome(rig.handle.update(name, patch).await));
     }
     assert_eq!(all(&rig).await.len(), 2);
     rig.stop().await;

@@ -1,10 +1,10 @@
-//! Delays and times to live, over a real store: bodies in memory or on disk, with consumers or without.
+//! Delays and TTLs: with bodies in memory or on disk, with and without consumers.
 
 use prost::Message as _;
 
 use super::*;
 
-/// A message as the wire has it, as far as the broker knows it.
+/// The fields of `bbq.v1.Message` that these tests use.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Wire {
     #[prost(bytes = "vec", tag = "1")]
@@ -35,14 +35,14 @@ impl Rig {
         self.handle.publish(queue.clone(), messages.iter().map(wire).collect()).await.unwrap();
     }
 
-    async fn until_messages(&self, queue: &QueueName, count: u64) {
-        let look = async {
+    async fn wait_for_messages(&self, queue: &QueueName, count: u64) {
+        let poll = async {
             while self.handle.show(queue.clone()).await.unwrap().depth.messages() != count {
                 tokio::time::sleep(StdDuration::from_millis(5)).await;
             }
         };
-        let done = tokio::time::timeout(StdDuration::from_secs(30), look).await;
-        done.unwrap_or_else(|_| panic!("{queue} never came to {count} messages"));
+        let done = tokio::time::timeout(StdDuration::from_secs(30), poll).await;
+        done.unwrap_or_else(|_| panic!("{queue} never reached {count} messages"));
     }
 
     /// The bodies of the next deliveries.
@@ -51,20 +51,20 @@ impl Rig {
         let mut got = Vec::new();
         while got.len() < count {
             let batch = tokio::time::timeout(StdDuration::from_secs(30), stream.next());
-            let batch = batch.await.expect("a delivery within 30 s").expect("the stream stands").unwrap();
+            let batch = batch.await.expect("a delivery within 30 s").expect("the stream stays open").unwrap();
             got.extend(batch.iter().map(|delivery| body(&delivery.message.content)));
         }
         got
     }
 }
 
-fn lasting(ms: u64) -> QueueSettings {
+fn with_ttl(ms: u64) -> QueueSettings {
     QueueSettings { time_to_live: Duration(ms), ..QueueSettings::default() }
 }
 
-/// After a restart they are read back from their own lane.
+/// After a restart they are read from the sub-queue for delayed messages.
 #[tokio::test]
-async fn what_was_delayed_and_lies_on_disk_is_delivered() {
+async fn delayed_messages_on_disk_are_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -82,21 +82,20 @@ async fn what_was_delayed_and_lies_on_disk_is_delivered() {
     rig.stop().await;
 }
 
-/// Nobody consumes, and nothing else happens: time alone makes them go.
 #[tokio::test]
-async fn messages_go_at_their_time_without_any_consumer() {
+async fn messages_expire_without_a_consumer() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let queue = rig.create(lasting(300)).await;
+    let queue = rig.create(with_ttl(300)).await;
     rig.publish_timed(&queue, &[("a", 0, None), ("b", 0, Some(100)), ("c", 100, None)]).await;
-    rig.until_messages(&queue, 0).await;
+    rig.wait_for_messages(&queue, 0).await;
     assert!(rig.receive(&queue, 10).await.is_empty());
     rig.stop().await;
 }
 
-/// They are on disk and more than one read brings; a paused queue loses them too.
+/// The messages need several reads. Pausing a queue does not stop expiry.
 #[tokio::test]
-async fn what_lies_on_disk_goes_too_and_leaves_what_has_time() {
+async fn expired_messages_on_disk_are_removed_and_others_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { paused: true, ..QueueSettings::default() }).await;
@@ -115,21 +114,21 @@ async fn what_lies_on_disk_goes_too_and_leaves_what_has_time() {
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.messages(), 1502);
     rig.handle.update(queue.clone(), patch(false, Duration(0))).await.unwrap();
     assert_eq!(rig.bodies(&queue, 2).await, ["long", "plain"]);
-    rig.until_messages(&queue, 2).await;
+    rig.wait_for_messages(&queue, 2).await;
     rig.handle.update(queue.clone(), patch(true, Duration(1))).await.unwrap();
-    rig.until_messages(&queue, 0).await;
+    rig.wait_for_messages(&queue, 0).await;
     rig.stop().await;
 }
 
-/// One read tells that the front is over, the next ones bring the others.
+/// The first read shows that the head has expired, and bulk reads fetch the rest.
 #[tokio::test]
-async fn a_backlog_on_disk_goes_by_itself_after_a_restart() {
+async fn a_backlog_on_disk_expires_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let dead: QueueName = "dead".parse().unwrap();
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
     let settings =
-        QueueSettings { dead_letter_queue: Some(dead.clone()), paused: true, ..lasting(3_600_000) };
+        QueueSettings { dead_letter_queue: Some(dead.clone()), paused: true, ..with_ttl(3_600_000) };
     let queue = rig.create(settings).await;
     let messages: Vec<_> = (0..700).map(|_| ("m", 0, None)).collect();
     rig.publish_timed(&queue, &messages).await;
@@ -138,18 +137,18 @@ async fn a_backlog_on_disk_goes_by_itself_after_a_restart() {
     let small = BrokerSettings { read_ahead_bytes: 2000, entry_bytes: 4000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small);
     let fields = vec![bbq_types::SettingsField::TimeToLive];
-    rig.handle.update(queue.clone(), Patch { fields, settings: lasting(1) }).await.unwrap();
-    rig.until_messages(&queue, 0).await;
-    rig.until_messages(&dead, 700).await;
+    rig.handle.update(queue.clone(), Patch { fields, settings: with_ttl(1) }).await.unwrap();
+    rig.wait_for_messages(&queue, 0).await;
+    rig.wait_for_messages(&dead, 700).await;
     let letters = rig.receive(&dead, 1).await;
     let content = &letters[0].message.content;
     assert_eq!(attribute(&content.message(), "bbq-dead-letter-reason").as_deref(), Some("time_to_live"));
     rig.stop().await;
 }
 
-/// Those between others that are over are stepped over, however often they alternate.
+/// Expired and live messages alternate, so each pass gets only one step further.
 #[tokio::test]
-async fn a_consumer_gets_what_has_time_and_nothing_else() {
+async fn a_consumer_gets_only_unexpired_messages() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { paused: true, ..QueueSettings::default() }).await;
@@ -163,18 +162,17 @@ async fn a_consumer_gets_what_has_time_and_nothing_else() {
     let mut got = Vec::new();
     while got.len() < 1000 {
         let batch = tokio::time::timeout(StdDuration::from_secs(30), stream.next());
-        let batch = batch.await.expect("a delivery within 30 s").expect("the stream stands").unwrap();
+        let batch = batch.await.expect("a delivery within 30 s").expect("the stream stays open").unwrap();
         got.extend(batch.iter().map(|delivery| body(&delivery.message.content)));
     }
     let even: Vec<_> = names.iter().step_by(2).cloned().collect();
     assert_eq!(got, even);
-    rig.until_messages(&queue, 1000).await;
+    rig.wait_for_messages(&queue, 1000).await;
     rig.stop().await;
 }
 
-/// A dead letter has no time of its own any more, and its new queue's begins anew.
 #[tokio::test]
-async fn what_is_moved_is_published_anew() {
+async fn a_dead_letter_loses_its_own_ttl() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let dead: QueueName = "dead".parse().unwrap();
@@ -182,7 +180,7 @@ async fn what_is_moved_is_published_anew() {
     let settings = QueueSettings { dead_letter_queue: Some(dead.clone()), ..QueueSettings::default() };
     let queue = rig.create(settings).await;
     rig.publish_timed(&queue, &[("a", 10, Some(20))]).await;
-    rig.until_messages(&dead, 1).await;
+    rig.wait_for_messages(&dead, 1).await;
     let letters = rig.receive(&dead, 1).await;
     let content = &letters[0].message.content;
     assert_eq!(Wire::decode(content.message()).unwrap().time_to_live, None);
@@ -191,42 +189,42 @@ async fn what_is_moved_is_published_anew() {
 }
 
 #[tokio::test]
-async fn a_delay_that_leaves_no_time_is_refused() {
+async fn a_delay_that_outlasts_the_ttl_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
-    let queue = rig.create(lasting(1000)).await;
+    let queue = rig.create(with_ttl(1000)).await;
     let publish =
         async |delay| rig.handle.publish(queue.clone(), vec![wire(&("a", delay, None))]).await.map(|_| ());
-    let refused =
-        BrokerError::LateDelay { queue: queue.clone(), delay: Duration(1000), limit: Duration(1000) };
-    assert_eq!(publish(1000).await, Err(refused));
+    let rejected =
+        BrokerError::DelayTooLong { queue: queue.clone(), delay: Duration(1000), limit: Duration(1000) };
+    assert_eq!(publish(1000).await, Err(rejected));
     assert_eq!(publish(999).await, Ok(()));
     rig.stop().await;
 }
 
-/// Each that expires is known one by one until it is moved, so a backlog does not all expire at once if it can't be moved.
+/// Dead messages are tracked in memory until they move, so a large backlog must not die all at once.
 #[tokio::test]
-async fn without_a_queue_to_go_to_no_more_expire_than_may_wait() {
+async fn expiry_pauses_while_the_dead_letter_queue_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let dead: QueueName = "dead".parse().unwrap();
-    let queue = rig.create(QueueSettings { dead_letter_queue: Some(dead.clone()), ..lasting(1) }).await;
+    let queue = rig.create(QueueSettings { dead_letter_queue: Some(dead.clone()), ..with_ttl(1) }).await;
     for _ in 0..10 {
         rig.publish_timed(&queue, &vec![("a", 0, None); 1000]).await;
     }
-    let waits = async {
+    let poll = async {
         while rig.handle.show(queue.clone()).await.unwrap().depth.dead < 4096 {
             tokio::time::sleep(StdDuration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(StdDuration::from_secs(30), waits).await.expect("some have expired");
-    // Whatever comes after that is answered after another look.
+    tokio::time::timeout(StdDuration::from_secs(30), poll).await.expect("some have expired");
+    // A publish makes the broker check the queue again before it responds.
     rig.publish_timed(&queue, &[("b", 0, None)]).await;
     let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
     assert_eq!((depth.dead, depth.ready), (4096, 5905));
 
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
-    rig.until_messages(&queue, 0).await;
+    rig.wait_for_messages(&queue, 0).await;
     assert_eq!(rig.handle.show(dead).await.unwrap().depth.ready, 10_001);
     rig.stop().await;
 }

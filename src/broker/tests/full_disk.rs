@@ -1,4 +1,4 @@
-//! A disk that says it is nearly full: what brings in data is refused, what frees room goes on.
+//! A nearly full disk: calls that add data are refused, and calls that free space still work.
 
 use bbq_types::{Attributes, Published, RoutingKey, SmallList, SubQueue, TopicName};
 
@@ -32,20 +32,20 @@ impl Rig {
         self.handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"m"))]).await
     }
 
-    /// The disk is looked at a few times a second while it has little room.
-    async fn until(&self, queue: &QueueName, low: bool) {
+    /// Waits until publishes are refused (`low`) or accepted. Free space is checked a few times per second.
+    async fn wait_for_disk(&self, queue: &QueueName, low: bool) {
         for _ in 0..2000 {
             if self.try_publish(queue).await.is_err() == low {
                 return;
             }
             tokio::time::sleep(StdDuration::from_millis(10)).await;
         }
-        panic!("the broker never saw that there is another amount of room");
+        panic!("the broker never noticed the change in free space");
     }
 }
 
 #[tokio::test]
-async fn below_the_reserve_only_what_frees_room_is_done() {
+async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultyDisk::default();
     disk.set_free_bytes(RESERVE * 3);
@@ -65,7 +65,7 @@ async fn below_the_reserve_only_what_frees_room_is_done() {
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
 
     disk.set_free_bytes(RESERVE - 1);
-    rig.until(&queue, true).await;
+    rig.wait_for_disk(&queue, true).await;
 
     let key: RoutingKey = "k".parse().unwrap();
     let parts = [one(Target::Topic(topic, key))].into();
@@ -76,30 +76,30 @@ async fn below_the_reserve_only_what_frees_room_is_done() {
         |parts| Submission { id: None, acks: vec![(queue.clone(), vec![Ok(first.receipt)])], parts };
     let with = submission([one(Target::Queue(queue.clone()))].into());
     assert!(is_low(rig.handle.submit(with).await));
-    let relocation = Relocation {
+    let relocation = MessageMove {
         sequence: Sequence(4),
         size: 1,
         sub_queue: SubQueue::default(),
         to: (dead.clone(), Content(Bytes::from_static(b"d"))),
     };
-    assert!(is_low(rig.handle.relocate(queue.clone(), vec![relocation]).await));
+    assert!(is_low(rig.handle.move_messages(queue.clone(), vec![relocation]).await));
     assert!(is_low(rig.handle.create("new".parse().unwrap(), QueueSettings::default()).await));
 
     rig.handle.submit(submission(SmallList::new())).await.unwrap();
     assert_eq!(rig.settle(&queue, second.receipt, Settlement::Ack).await, None);
     assert_eq!(rig.settle(&queue, third.receipt, nack(Retry::Never)).await, None);
     let depth = |name: &QueueName| rig.handle.show(name.clone());
-    assert_eq!(depth(&queue).await.unwrap().depth.dead, 1, "a dead letter waits: its move takes room first");
+    assert_eq!(depth(&queue).await.unwrap().depth.dead, 1, "moving a dead letter needs space");
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
 
     disk.set_free_bytes(RESERVE * 3);
-    rig.until(&queue, false).await;
-    // If a checkpoint came first, the letter is read from the disk.
-    rig.settles_down(&dead, (1, 0)).await;
+    rig.wait_for_disk(&queue, false).await;
+    // If a checkpoint ran in the meantime, the dead letter has to be read from disk first.
+    rig.wait_for_depth(&dead, (1, 0)).await;
     assert_eq!(depth(&queue).await.unwrap().depth.dead, 0);
 
     disk.set_free_bytes(0);
-    rig.until(&queue, true).await;
+    rig.wait_for_disk(&queue, true).await;
     assert!(rig.handle.purge(queue.clone()).await.unwrap() >= 2);
     rig.handle.unbind("all".parse().unwrap(), binding).await.unwrap();
     rig.handle.delete(queue).await.unwrap();

@@ -1,14 +1,9 @@
-//! The broker over a real store, without a network.
+//! Tests of the broker task over a real store, without a network: the shared [`Rig`], and the basic life
+//! cycle of messages. The submodules each cover one feature.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration as StdDuration;
-
-use bytes::Bytes;
-use futures_util::StreamExt as _;
-use tokio::task::JoinHandle;
-
-mod looks;
 
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
@@ -16,23 +11,28 @@ use bbq_types::{
     Content, DeliveryMode, Durability, Duration, Envelope, LimitExceeded, LimitUnit, Overflow, Priority,
     QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
 };
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::task::JoinHandle;
 
 use super::*;
 
-mod choosing;
+mod chunking;
 mod clock;
 mod cluster;
 mod dead_letters;
 mod dry_run;
 mod expiry;
+mod fair_shares;
 mod full_disk;
-mod hanging;
-mod ordered_work;
-mod room;
-mod shares;
-mod steps;
+mod limits;
+mod ordering;
+mod peek;
+mod probation;
+mod selection;
 mod unsent;
 
+/// A running broker.
 struct Rig {
     handle: Handle,
     task: JoinHandle<Result<(), Stopped>>,
@@ -48,7 +48,7 @@ impl Rig {
         Self { handle, task: tokio::spawn(broker.run()) }
     }
 
-    /// Opens a directory. A reader of a broker that was killed may hold it until its read is done.
+    /// Opens a store, retrying while a reader thread of an aborted broker still holds the directory's lock.
     fn store(path: &Path, options: &StoreOptions) -> store::Opened {
         Self::store_on(&FaultyDisk::default(), path, options)
     }
@@ -75,19 +75,24 @@ impl Rig {
     }
 
     async fn subscribe(&self, queue: &QueueName, messages: u32) -> Subscription {
-        self.handle.subscribe(queue.clone(), terms(messages)).await.unwrap()
+        self.handle.subscribe(queue.clone(), consumer_options(messages)).await.unwrap()
     }
 
     async fn receive(&self, queue: &QueueName, messages: u32) -> Vec<Delivery> {
-        let (deliveries, handout) =
-            self.handle.receive(queue.clone(), terms(messages), async {}).await.unwrap();
-        handout.keep();
+        let (deliveries, guard) =
+            self.handle.receive(queue.clone(), consumer_options(messages), async {}).await.unwrap();
+        guard.keep();
         deliveries
     }
 
-    async fn settle(&self, queue: &QueueName, receipt: Receipt, what: Settlement) -> Option<ReceiptFailure> {
-        let refused = self.handle.settle(queue.clone(), vec![Ok(receipt)], what).await.unwrap();
-        refused.first().map(|&(_, why)| why)
+    async fn settle(
+        &self,
+        queue: &QueueName,
+        receipt: Receipt,
+        settlement: Settlement,
+    ) -> Option<ReceiptFailure> {
+        let rejected = self.handle.settle(queue.clone(), vec![Ok(receipt)], settlement).await.unwrap();
+        rejected.first().map(|&(_, error)| error)
     }
 
     async fn stop(self) {
@@ -101,7 +106,7 @@ fn nack(retry: Retry) -> Settlement {
     Settlement::Nack { retry, reason: "".into() }
 }
 
-fn terms(messages: u32) -> ConsumerOptions {
+fn consumer_options(messages: u32) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 16 << 20 };
     ConsumerOptions {
         credit,
@@ -117,7 +122,7 @@ async fn next(subscription: &mut Subscription, count: usize) -> Vec<(String, u32
     let mut got = Vec::new();
     while got.len() < count {
         let batch = tokio::time::timeout(StdDuration::from_secs(20), subscription.next());
-        let batch = batch.await.expect("a delivery within 20 s").expect("the stream stands").unwrap();
+        let batch = batch.await.expect("a delivery within 20 s").expect("the stream stays open").unwrap();
         got.extend(batch.iter().map(summary));
     }
     got
@@ -133,7 +138,7 @@ fn pairs(bodies: &[&str], attempt: u32) -> Vec<(String, u32)> {
 }
 
 #[tokio::test]
-async fn what_an_idle_stream_held_goes_to_the_next_at_once() {
+async fn the_messages_of_a_dropped_stream_are_redelivered_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -147,7 +152,7 @@ async fn what_an_idle_stream_held_goes_to_the_next_at_once() {
 }
 
 #[tokio::test]
-async fn what_was_published_and_leased_survives_a_restart() {
+async fn messages_and_leases_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -162,7 +167,7 @@ async fn what_was_published_and_leased_survives_a_restart() {
     assert_eq!(
         (view.depth.ready, view.depth.leased),
         (3, 1),
-        "the lease of Receive stands, the stream's is over"
+        "the Receive lease survives, the stream's lease does not"
     );
     let mut stream = rig.subscribe(&queue, 100).await;
     let mut expected = pairs(&["b"], 2);
@@ -173,9 +178,9 @@ async fn what_was_published_and_leased_survives_a_restart() {
     rig.stop().await;
 }
 
-/// Dropping the task is as close to a kill as one process gets: no last checkpoint, no drain.
+/// Aborting the task simulates a kill: there is no drain and no last checkpoint.
 #[tokio::test]
-async fn what_was_confirmed_survives_without_a_last_checkpoint() {
+async fn confirmed_changes_survive_without_a_last_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -208,12 +213,12 @@ async fn a_backlog_on_disk_is_delivered_in_order() {
     assert_eq!(next(&mut stream, 5000).await, pairs(&bodies, 1));
     drop(stream);
     let mut stream = rig.subscribe(&queue, 10_000).await;
-    assert_eq!(next(&mut stream, 5000).await, pairs(&bodies, 2), "what came back is read again");
+    assert_eq!(next(&mut stream, 5000).await, pairs(&bodies, 2), "requeued messages are read again");
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn every_consumer_gets_its_fill_at_once() {
+async fn every_consumer_is_filled_up_to_its_credit() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -228,44 +233,40 @@ async fn every_consumer_gets_its_fill_at_once() {
 }
 
 #[tokio::test]
-async fn a_receive_that_is_dropped_gives_its_grant_back_uncounted() {
+async fn a_dropped_receive_requeues_its_messages() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;
-    let (deliveries, handout) = rig.handle.receive(queue.clone(), terms(1), async {}).await.unwrap();
+    let (deliveries, guard) = rig.handle.receive(queue.clone(), consumer_options(1), async {}).await.unwrap();
     assert_eq!(deliveries.len(), 1);
-    drop(handout);
+    drop(guard);
     let mut stream = rig.subscribe(&queue, 1).await;
     assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 2));
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn a_receive_waits_for_a_message_and_no_longer_than_it_wants() {
+async fn a_receive_waits_for_a_message_until_its_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     assert!(rig.receive(&queue, 10).await.is_empty());
-    let waiting = rig.handle.receive(queue.clone(), terms(10), std::future::pending());
-    let (answer, _) = tokio::join!(waiting, rig.publish(&queue, &["a"]));
-    assert_eq!(answer.unwrap().0.len(), 1);
+    let waiting = rig.handle.receive(queue.clone(), consumer_options(10), std::future::pending());
+    let (response, _) = tokio::join!(waiting, rig.publish(&queue, &["a"]));
+    assert_eq!(response.unwrap().0.len(), 1);
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn an_at_most_once_message_is_gone_when_it_is_handed_out() {
+async fn an_at_most_once_message_is_removed_on_delivery() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings { delivery: DeliveryMode::AtMostOnce, ..QueueSettings::default() };
     let queue = rig.create(settings).await;
     rig.publish(&queue, &["a", "b", "c"]).await;
     let mut first = rig.subscribe(&queue, 1).await;
-    assert_eq!(
-        next(&mut first, 3).await,
-        pairs(&["a", "b", "c"], 1),
-        "credit comes back when the stream is read on"
-    );
+    assert_eq!(next(&mut first, 3).await, pairs(&["a", "b", "c"], 1), "credit returns as the stream is read");
     drop(first);
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.messages(), 0);
     rig.stop().await;
@@ -313,7 +314,7 @@ async fn deleting_a_queue_ends_its_streams() {
 }
 
 #[tokio::test]
-async fn a_drain_ends_streams_and_gives_back_without_counting() {
+async fn a_drain_closes_streams_and_requeues_without_counting_the_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -322,11 +323,14 @@ async fn a_drain_ends_streams_and_gives_back_without_counting() {
     next(&mut stream, 1).await;
     rig.handle.drain().await;
     assert_eq!(stream.next().await.unwrap().unwrap_err(), BrokerError::Draining);
-    assert_eq!(rig.handle.subscribe(queue.clone(), terms(1)).await.err(), Some(BrokerError::Draining));
+    assert_eq!(
+        rig.handle.subscribe(queue.clone(), consumer_options(1)).await.err(),
+        Some(BrokerError::Draining)
+    );
     assert_eq!(rig.publish(&queue, &["b"]).await, Sequence(2), "calls in flight still finish");
     let page = rig
         .handle
-        .peek(queue, Window { from: Sequence(0), count: 10 }, Some(MessageState::Ready), 1 << 20)
+        .peek(queue, PageRequest { from: Sequence(0), count: 10 }, Some(MessageState::Ready), 1 << 20)
         .await
         .unwrap();
     let uncounted: Vec<_> = page
@@ -350,8 +354,8 @@ async fn replaying_the_journal_gives_the_same_states() {
         let queue = rig.create(QueueSettings::default()).await;
         rig.publish(&queue, &["a", "b", "c"]).await;
         let first = rig.receive(&queue, 2).await;
-        for (delivery, what) in first.iter().zip([Settlement::Ack, nack(Retry::Backoff)]) {
-            rig.settle(&queue, delivery.receipt, what).await;
+        for (delivery, settlement) in first.iter().zip([Settlement::Ack, nack(Retry::Backoff)]) {
+            rig.settle(&queue, delivery.receipt, settlement).await;
         }
         rig.task.abort();
         let _ = rig.task.await;
@@ -366,9 +370,8 @@ async fn replaying_the_journal_gives_the_same_states() {
     assert!(seen.len() < text.lines().count(), "nothing was replayed");
 }
 
-/// Two consumers with credit for everything get everything, and nobody has to settle first.
 #[tokio::test]
-async fn what_is_ready_goes_to_consumers_with_credit_however_many_they_are() {
+async fn ready_messages_are_spread_evenly_over_consumers_with_credit() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -390,7 +393,7 @@ fn full(measure: LimitUnit, held: u64, more: u64, limit: u64) -> LimitExceeded {
 
 /// The messages to drop may be on disk only, so their sizes are read first. Later publishes wait their turn.
 #[tokio::test]
-async fn the_oldest_messages_make_room_from_memory_and_from_disk() {
+async fn drop_oldest_drops_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(1000, 1000, Overflow::DropOldest)).await;
@@ -404,13 +407,13 @@ async fn the_oldest_messages_make_room_from_memory_and_from_disk() {
     let held = rig.receive(&queue, 1).await;
     let publishes = (0..20).map(|_| rig.publish(&queue, &["0123456789"; 10]));
     let sequences = futures_util::future::join_all(publishes).await;
-    assert!(sequences.windows(2).all(|pair| pair[0] < pair[1]), "they are stored in the order they came");
+    assert!(sequences.windows(2).all(|pair| pair[0] < pair[1]), "publishes are stored in arrival order");
     let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
-    assert_eq!((depth.ready, depth.leased, depth.bytes), (99, 1, 991), "what is leased stays");
+    assert_eq!((depth.ready, depth.leased, depth.bytes), (99, 1, 991), "leased messages are not dropped");
     assert_eq!(rig.settle(&queue, held[0].receipt, Settlement::Ack).await, None);
     let too_large = vec![Content(Bytes::from(vec![0; 1001]))];
-    let refused = rig.handle.publish(queue.clone(), too_large).await;
-    assert_eq!(refused, Err(BrokerError::Full(queue.clone(), full(LimitUnit::Bytes, 990, 1001, 1000))));
+    let rejected = rig.handle.publish(queue.clone(), too_large).await;
+    assert_eq!(rejected, Err(BrokerError::Full(queue.clone(), full(LimitUnit::Bytes, 990, 1001, 1000))));
     assert_eq!(
         rig.handle.show(queue).await.unwrap().depth.ready,
         99,
@@ -420,20 +423,20 @@ async fn the_oldest_messages_make_room_from_memory_and_from_disk() {
 }
 
 #[tokio::test]
-async fn what_consumers_hold_makes_no_room() {
+async fn drop_oldest_does_not_drop_leased_messages() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(2, 0, Overflow::DropOldest)).await;
     rig.publish(&queue, &["a", "b"]).await;
     let mut stream = rig.subscribe(&queue, 10).await;
     next(&mut stream, 2).await;
-    let refused = rig.handle.publish(queue.clone(), vec![Content(Bytes::new())]).await;
-    assert_eq!(refused, Err(BrokerError::Full(queue, full(LimitUnit::Messages, 2, 1, 2))));
+    let rejected = rig.handle.publish(queue.clone(), vec![Content(Bytes::new())]).await;
+    assert_eq!(rejected, Err(BrokerError::Full(queue, full(LimitUnit::Messages, 2, 1, 2))));
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn ids_are_remembered_across_a_restart_and_no_more_than_there_may_be() {
+async fn deduplication_ids_survive_a_restart_and_are_limited() {
     let dir = tempfile::tempdir().unwrap();
     let settings = || BrokerSettings { deduplication_ids_max: 5, ..BrokerSettings::default() };
     let publish = async |rig: &Rig, queue: &QueueName, ids: &[u128]| {
@@ -452,18 +455,18 @@ async fn ids_are_remembered_across_a_restart_and_no_more_than_there_may_be() {
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     assert_eq!(publish(&rig, &queue, &[2, 3]).await, Ok(vec![(2, true), (3, false)]));
-    let refused = BrokerError::TooManyIds { queue: queue.clone(), own: 3, held: 3, limit: 5 };
-    assert_eq!(publish(&rig, &queue, &[4]).await, Err(refused));
+    let rejected = BrokerError::TooManyIds { queue: queue.clone(), own: 3, held: 3, limit: 5 };
+    assert_eq!(publish(&rig, &queue, &[4]).await, Err(rejected));
     assert_eq!(
         publish(&rig, &queue, &[3, 1]).await,
         Ok(vec![(3, true), (1, true)]),
-        "what is known costs nothing"
+        "duplicates do not count towards the limit"
     );
     rig.task.abort();
     let _ = rig.task.await;
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
-    assert_eq!(publish(&rig, &queue, &[3]).await, Ok(vec![(3, true)]), "the journal remembers too");
+    assert_eq!(publish(&rig, &queue, &[3]).await, Ok(vec![(3, true)]), "ids are replayed from the journal");
     rig.handle.delete(queue.clone()).await.unwrap();
     rig.stop().await;
 
@@ -473,8 +476,8 @@ async fn ids_are_remembered_across_a_restart_and_no_more_than_there_may_be() {
     rig.stop().await;
 }
 
-/// A publish of messages with priorities.
-async fn publish_urgent(rig: &Rig, queue: &QueueName, messages: &[(&str, u32)]) {
+/// Publishes messages given as (body, priority).
+async fn publish_prioritized(rig: &Rig, queue: &QueueName, messages: &[(&str, u32)]) {
     let content = |&(body, priority): &(&str, u32)| {
         let priority = Priority::new(priority).unwrap();
         Content::new(&Envelope { priority, ..Envelope::default() }, body.as_bytes())
@@ -482,50 +485,48 @@ async fn publish_urgent(rig: &Rig, queue: &QueueName, messages: &[(&str, u32)]) 
     rig.handle.publish(queue.clone(), messages.iter().map(content).collect()).await.unwrap();
 }
 
-/// Lanes lie on disk and in memory; what is urgent goes first wherever it is.
 #[tokio::test]
-async fn what_is_urgent_goes_first_from_memory_and_from_disk() {
+async fn higher_priorities_are_delivered_first_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let settings = || BrokerSettings { read_ahead_bytes: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let queue = rig.create(QueueSettings::default()).await;
     let bodies: Vec<String> = (0..300).map(|n| format!("{}-{n:03}", n % 3)).collect();
     let messages: Vec<_> = (0..).zip(&bodies).map(|(n, body)| (body.as_str(), n % 3)).collect();
-    publish_urgent(&rig, &queue, &messages).await;
+    publish_prioritized(&rig, &queue, &messages).await;
     let first = rig.receive(&queue, 2).await;
     assert_eq!(first.iter().map(summary).collect::<Vec<_>>(), pairs(&["2-002", "2-005"], 1));
     rig.stop().await;
 
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
-    publish_urgent(&rig, &queue, &[("3-hot", 3), ("2-hot", 2), ("0-hot", 0)]).await;
+    publish_prioritized(&rig, &queue, &[("3-hot", 3), ("2-hot", 2), ("0-hot", 0)]).await;
     assert_eq!(rig.settle(&queue, first[1].receipt, nack(Retry::Backoff)).await, None);
     let mut stream = rig.subscribe(&queue, 1000).await;
     let got: Vec<_> = next(&mut stream, 302).await;
     let mut expected = vec![("3-hot".to_owned(), 1), ("2-005".to_owned(), 2)];
-    for urgency in (0..3).rev() {
-        let of = bodies.iter().filter(|body| body.starts_with(&urgency.to_string()));
+    for priority in (0..3).rev() {
+        let of = bodies.iter().filter(|body| body.starts_with(&priority.to_string()));
         let of = of.filter(|body| !["2-002", "2-005"].contains(&body.as_str()));
         expected.extend(of.map(|body| (body.clone(), 1)));
-        if urgency != 1 {
-            expected.push((format!("{urgency}-hot"), 1));
+        if priority != 1 {
+            expected.push((format!("{priority}-hot"), 1));
         }
     }
     assert_eq!(got, expected);
     rig.stop().await;
 }
 
-/// The least urgent go first, wherever they are.
 #[tokio::test]
-async fn room_is_made_from_the_least_urgent() {
+async fn drop_oldest_drops_the_lowest_priority_first() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(4, 0, Overflow::DropOldest)).await;
-    publish_urgent(&rig, &queue, &[("a", 9), ("b", 0), ("c", 5), ("d", 0)]).await;
+    publish_prioritized(&rig, &queue, &[("a", 9), ("b", 0), ("c", 5), ("d", 0)]).await;
     rig.stop().await;
     let rig = Rig::open(dir.path());
-    publish_urgent(&rig, &queue, &[("e", 0)]).await;
-    publish_urgent(&rig, &queue, &[("f", 1), ("g", 0), ("h", 0)]).await;
-    let window = Window { from: Sequence(0), count: 10 };
+    publish_prioritized(&rig, &queue, &[("e", 0)]).await;
+    publish_prioritized(&rig, &queue, &[("f", 1), ("g", 0), ("h", 0)]).await;
+    let window = PageRequest { from: Sequence(0), count: 10 };
     let page = rig.handle.peek(queue.clone(), window, None, 1 << 20).await.unwrap();
     let bodies: Vec<_> = page.items.iter().map(|peeked| peeked.message.content.message()).collect();
     assert_eq!(bodies, ["a", "f", "g", "h"]);

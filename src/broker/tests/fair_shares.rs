@@ -1,4 +1,4 @@
-//! Shares of token names, over a real store: however many queues a name uses, others find room.
+//! Fair shares: however many queues one caller uses, capacity remains for the others.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use bbq_types::{Attributes, TopicName};
 
 use super::*;
 
-/// More queues than halves of anything.
+/// Enough queues to exhaust a limit if each could take half of what is left.
 const QUEUES: usize = 25;
 
 impl Rig {
@@ -19,28 +19,29 @@ impl Rig {
         names
     }
 
-    /// A consumer of this name that takes all that it gets.
+    /// Receives as many messages as possible on behalf of the caller `name`.
     async fn take(&self, name: &str, queue: &QueueName) -> Vec<Delivery> {
-        let taken = self.handle.by(name).receive(queue.clone(), terms(100), async {}).await;
-        let (deliveries, handout) = taken.unwrap();
-        handout.keep();
+        let taken =
+            self.handle.for_caller(name).receive(queue.clone(), consumer_options(100), async {}).await;
+        let (deliveries, guard) = taken.unwrap();
+        guard.keep();
         deliveries
     }
 }
 
-/// Publishes messages with these envelopes one by one until one is refused: how many went in, and why no more.
+/// Publishes one message at a time until one is rejected. Returns how many were accepted, and the error.
 async fn fill(handle: &Handle, queue: &QueueName, envelope: impl Fn(u128) -> Envelope) -> (u64, BrokerError) {
     for count in 0.. {
         let message = vec![Content::new(&envelope(count), b"m")];
-        if let Err(why) = handle.publish(queue.clone(), message).await {
-            return (u64::try_from(count).unwrap(), why);
+        if let Err(error) = handle.publish(queue.clone(), message).await {
+            return (u64::try_from(count).unwrap(), error);
         }
     }
     unreachable!("there is a limit")
 }
 
 #[tokio::test]
-async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
+async fn one_caller_with_many_queues_gets_half_of_the_tracked_limit() {
     let dir = tempfile::tempdir().unwrap();
     let settings = BrokerSettings { tracked_messages_max: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
@@ -50,7 +51,7 @@ async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
         held.extend(rig.take("greedy", &queue).await.into_iter().map(|it| (queue.clone(), it.receipt)));
     }
     assert_eq!(held.len(), 32, "half");
-    assert_eq!(rig.take("honest", &honest).await.len(), 10, "nobody else notices");
+    assert_eq!(rig.take("other callers are unaffected", &honest).await.len(), 10, "nobody else notices");
     // Messages nacked with a delay still count for the caller. Settling them for good frees its share.
     let queues: BTreeSet<_> = held.iter().map(|(queue, _)| queue.clone()).collect();
     for (queue, receipt) in held {
@@ -66,16 +67,16 @@ async fn one_name_with_many_queues_leaves_half_of_what_is_tracked_to_others() {
     rig.stop().await;
 }
 
-/// Names that publish to the same queue need not know each other.
+/// Shares are per caller even within one queue.
 #[tokio::test]
-async fn one_name_leaves_delays_and_ids_to_others_in_whatever_queues_they_are() {
+async fn one_caller_gets_half_of_the_delay_and_id_limits() {
     let dir = tempfile::tempdir().unwrap();
     let settings =
         BrokerSettings { delayed_messages_max: 64, deduplication_ids_max: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
     let queues = rig.queues(&window).await;
-    let (greedy, honest) = (rig.handle.by("greedy"), rig.handle.by("honest"));
+    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
     let delay = |_| Envelope { delay: Duration::seconds(3600), ..Envelope::default() };
     let id = |number: u128| Envelope { deduplication: Some(number.into()), ..Envelope::default() };
 
@@ -85,12 +86,12 @@ async fn one_name_leaves_delays_and_ids_to_others_in_whatever_queues_they_are() 
         ids += fill(&greedy, queue, |number| id(1000 + number)).await.0;
     }
     assert_eq!((delays, ids), (32, 32), "half");
-    let (count, why) = fill(&honest, &queues[0], delay).await;
-    assert!(count >= 15 && why.to_string().contains("broker.delayed_messages_max"), "{count}: {why}");
-    let (count, why) = fill(&honest, &queues[0], id).await;
-    assert!(count >= 15 && why.to_string().contains("broker.deduplication_ids_max"), "{count}: {why}");
+    let (count, error) = fill(&honest, &queues[0], delay).await;
+    assert!(count >= 15 && error.to_string().contains("broker.delayed_messages_max"), "{count}: {error}");
+    let (count, error) = fill(&honest, &queues[0], id).await;
+    assert!(count >= 15 && error.to_string().contains("broker.deduplication_ids_max"), "{count}: {error}");
 
-    // Whoever's messages are gone has room again.
+    // Removing a caller's messages frees its share.
     rig.handle.purge(queues[0].clone()).await.unwrap();
     assert!(fill(&greedy, &queues[1], delay).await.0 > 0);
     rig.handle.delete(queues[0].clone()).await.unwrap();
@@ -99,24 +100,28 @@ async fn one_name_leaves_delays_and_ids_to_others_in_whatever_queues_they_are() 
 }
 
 #[tokio::test]
-async fn one_name_leaves_queues_topics_and_bindings_to_others() {
+async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
     let dir = tempfile::tempdir().unwrap();
     let settings = BrokerSettings { queues_max: 8, bindings_max: 8, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let name = |text: &str| text.parse::<QueueName>().unwrap();
-    let (greedy, honest) = (rig.handle.by("greedy"), rig.handle.by("honest"));
+    let (greedy, honest) = (rig.handle.for_caller("greedy"), rig.handle.for_caller("honest"));
     let create = async |handle: &Handle, queue: &str| {
         handle.create(name(queue), QueueSettings::default()).await.map(|_| ())
     };
     for queue in ["a", "b", "c", "d"] {
         create(&greedy, queue).await.unwrap();
     }
-    let refused = create(&greedy, "e").await;
-    assert_eq!(refused, Err(BrokerError::TooManyQueues { own: 4, held: 4, limit: 8 }));
-    assert_eq!(create(&greedy, "a").await, Ok(()), "it is there");
+    let rejected = create(&greedy, "e").await;
+    assert_eq!(rejected, Err(BrokerError::TooManyQueues { own: 4, held: 4, limit: 8 }));
+    assert_eq!(create(&greedy, "the queue already exists").await, Ok(()), "it is there");
     assert_eq!(create(&honest, "e").await, Ok(()));
     honest.delete(name("a")).await.unwrap();
-    assert_eq!(create(&greedy, "a").await, Ok(()), "whoever deletes it");
+    assert_eq!(
+        create(&greedy, "a deletion by any caller frees the creator's share").await,
+        Ok(()),
+        "whoever deletes it"
+    );
 
     let topic = |text: &str| text.parse::<TopicName>().unwrap();
     let binding = |pattern: &str| NamedBinding {
@@ -128,10 +133,10 @@ async fn one_name_leaves_queues_topics_and_bindings_to_others() {
     for pattern in ["a", "b", "c"] {
         greedy.bind(topic("t"), binding(pattern)).await.unwrap();
     }
-    let refused = BrokerError::TooManyTopics { own: 4, held: 4, limit: 8 };
-    assert_eq!(greedy.bind(topic("t"), binding("d")).await, Err(refused.clone()));
-    assert_eq!(greedy.create_topic(topic("u")).await.map(|_| ()), Err(refused));
-    assert_eq!(greedy.bind(topic("t"), binding("a")).await, Ok(()), "it is there");
+    let rejected = BrokerError::TooManyTopics { own: 4, held: 4, limit: 8 };
+    assert_eq!(greedy.bind(topic("t"), binding("d")).await, Err(rejected.clone()));
+    assert_eq!(greedy.create_topic(topic("u")).await.map(|_| ()), Err(rejected));
+    assert_eq!(greedy.bind(topic("the binding already exists"), binding("a")).await, Ok(()), "it is there");
     honest.create_topic(topic("u")).await.unwrap();
     honest.bind(topic("u"), binding("a")).await.unwrap();
     honest.delete_topic(topic("u")).await.unwrap();

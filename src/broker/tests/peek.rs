@@ -1,8 +1,8 @@
-//! Peeks and leases: pages with a bound on what they look at.
+//! Paging through messages and leases, with a bound on how many one page scans.
 
 use super::*;
 
-/// All sequences of one state, page by page, and how many pages that took.
+/// Pages through a queue. Returns the matching sequence numbers and the number of pages.
 async fn peeked(
     rig: &Rig,
     queue: &QueueName,
@@ -12,7 +12,7 @@ async fn peeked(
     let (mut sequences, mut pages) = (Vec::new(), 0);
     let mut from = Sequence(0);
     loop {
-        let page = rig.handle.peek(queue.clone(), Window { from, count }, state, 1 << 20).await.unwrap();
+        let page = rig.handle.peek(queue.clone(), PageRequest { from, count }, state, 1 << 20).await.unwrap();
         assert!(page.items.len() <= count);
         assert!(page.items.iter().all(|peeked| state.is_none_or(|state| peeked.state == state)));
         sequences.extend(page.items.iter().map(|peeked| peeked.message.sequence.0));
@@ -25,7 +25,7 @@ async fn peeked(
 }
 
 #[tokio::test]
-async fn pages_of_a_peek_join_without_gap_or_repetition() {
+async fn peek_pages_have_no_gaps_or_overlaps() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -39,13 +39,13 @@ async fn pages_of_a_peek_join_without_gap_or_repetition() {
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Leased), count).await.0, [1, 4]);
         assert_eq!(peeked(&rig, &queue, Some(MessageState::Delayed), count).await.0, [0; 0]);
     }
-    assert_eq!(rig.receive(&queue, 1).await[0].receipt.attempt.0, 2, "a peek is no attempt");
+    assert_eq!(rig.receive(&queue, 1).await[0].receipt.attempt.0, 2, "a peek is not an attempt");
     rig.stop().await;
 }
 
-/// A search for what is rare passes over a bounded number of messages, and goes on with the next page.
+/// A filter with few matches scans a bounded number of messages, and continues on the next page.
 #[tokio::test]
-async fn a_look_at_many_messages_comes_in_steps() {
+async fn a_scan_of_many_messages_takes_several_pages() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -58,10 +58,10 @@ async fn a_look_at_many_messages_comes_in_steps() {
     }
     assert_eq!(peeked(&rig, &queue, Some(MessageState::Ready), 10).await, (vec![20_001], 2));
     assert_eq!(peeked(&rig, &queue, Some(MessageState::Blocked), 10).await, (vec![], 2));
-    let window = Window { from: Sequence(0), count: 100_000 };
+    let window = PageRequest { from: Sequence(0), count: 100_000 };
     let first = rig.handle.leases(queue.clone(), window).await.unwrap();
     assert!(first.items.len() < 20_000);
-    let window = Window { from: first.next.unwrap(), count: 100_000 };
+    let window = PageRequest { from: first.next.unwrap(), count: 100_000 };
     let second = rig.handle.leases(queue.clone(), window).await.unwrap();
     assert_eq!((first.items.len() + second.items.len(), second.next), (20_000, None));
     rig.stop().await;

@@ -1,5 +1,6 @@
-//! Steps: whatever is asked, the broker does no more at once than others can wait for. It checks that itself in a debug build, after
-//! each entry.
+//! Long operations run in chunks, so that other calls do not wait for them.
+//!
+//! In a debug build, the broker itself asserts after each entry that it stayed within its work budget.
 
 use bbq_types::{Attributes, Command, TopicName};
 
@@ -18,8 +19,8 @@ impl Rig {
         self.handle.show(queue.clone()).await.unwrap().depth.ready
     }
 
-    /// A stream that has taken so many messages.
-    async fn lease_owner(&self, queue: &QueueName, count: usize) -> Subscription {
+    /// Opens a stream that holds `count` leases.
+    async fn stream_holding(&self, queue: &QueueName, count: usize) -> Subscription {
         let mut stream = self.subscribe(queue, u32::try_from(count).unwrap()).await;
         next(&mut stream, count).await;
         stream
@@ -27,27 +28,27 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn what_a_dead_stream_held_comes_back_in_steps() {
+async fn the_leases_of_a_dropped_stream_are_released_in_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    drop(rig.lease_owner(&queue, MANY).await);
-    // Another one gets all of it, though it asks while most is still to come back.
-    drop(rig.lease_owner(&queue, MANY).await);
+    drop(rig.stream_holding(&queue, MANY).await);
+    // A second stream gets every message, although it connects while most are still being released.
+    drop(rig.stream_holding(&queue, MANY).await);
     rig.stop().await;
     let rig = Rig::open(dir.path());
-    assert_eq!(rig.ready(&queue).await, MANY as u64, "a drain gives back everything before it ends");
+    assert_eq!(rig.ready(&queue).await, MANY as u64, "a drain releases every lease before it returns");
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn a_purge_of_what_was_leased_once_goes_in_steps_and_spares_what_comes_meanwhile() {
+async fn a_purge_of_tracked_messages_runs_in_chunks_and_keeps_newer_messages() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    drop(rig.lease_owner(&queue, MANY).await);
+    drop(rig.stream_holding(&queue, MANY).await);
     while rig.ready(&queue).await < MANY as u64 {}
     let purge = rig.handle.purge(queue.clone());
     let (purged, first) = tokio::join!(purge, async {
@@ -64,23 +65,23 @@ async fn a_purge_of_what_was_leased_once_goes_in_steps_and_spares_what_comes_mea
 }
 
 #[tokio::test]
-async fn leases_of_streams_from_before_a_crash_end_in_steps() {
+async fn stream_leases_from_before_a_crash_are_released_in_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
-    let stream = rig.lease_owner(&queue, MANY).await;
+    let stream = rig.stream_holding(&queue, MANY).await;
     rig.task.abort();
     let _ = rig.task.await;
     drop((stream, rig.handle));
 
     let rig = Rig::open(dir.path());
-    drop(rig.lease_owner(&queue, MANY).await);
+    drop(rig.stream_holding(&queue, MANY).await);
     rig.stop().await;
 }
 
 #[tokio::test]
-async fn many_small_messages_make_room_for_a_large_one_in_steps() {
+async fn many_small_messages_are_dropped_for_a_large_one_in_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let small =
@@ -94,10 +95,10 @@ async fn many_small_messages_make_room_for_a_large_one_in_steps() {
     rig.stop().await;
 }
 
-/// While many messages come back, others are served as ever: a publish is confirmed while most of them are still to come. It makes
-/// no difference whether they were sent.
+/// A publish is confirmed while a large release is still in progress, whether or not the deliveries were
+/// sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_do_not_wait_for_long_work_to_end() {
+async fn calls_do_not_wait_for_a_large_release() {
     for reads in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let rig = Rig::open(dir.path());
@@ -107,24 +108,24 @@ async fn calls_do_not_wait_for_long_work_to_end() {
         if reads {
             next(&mut stream, 2 * MANY).await;
         } else {
-            rig.settles_down(&queue, (0, 2 * MANY as u64)).await;
+            rig.wait_for_depth(&queue, (0, 2 * MANY as u64)).await;
         }
         let own: QueueName = "own".parse().unwrap();
         rig.handle.create(own.clone(), QueueSettings::default()).await.unwrap();
         drop(stream);
         rig.publish(&own, &["m"]).await;
         let leased = rig.handle.show(queue.clone()).await.unwrap().depth.leased;
-        assert!(leased > 0, "a publish waited until all messages had come back");
+        assert!(leased > 0, "a publish waited until all messages were requeued");
         rig.stop().await;
     }
 }
 
-/// A publish that stores thousands of copies is done as a whole. Nobody's confirm waits for it that came first.
+/// A publish that stores thousands of copies cannot be split, so it must not delay an earlier confirm.
 #[tokio::test]
-async fn a_large_publish_shares_no_entry_with_one_that_came_before() {
+async fn a_large_publish_does_not_share_an_entry_with_an_earlier_one() {
     const QUEUES: usize = 10;
     let dir = tempfile::tempdir().unwrap();
-    // No checkpoint takes entries away.
+    // Without checkpoints, every entry stays in the journal.
     let options = StoreOptions { checkpoint_interval_ms: 3_600_000, ..StoreOptions::default() };
     let rig = Rig::with(dir.path(), &options, BrokerSettings::default());
     let own = rig.create(QueueSettings::default()).await;
@@ -140,8 +141,8 @@ async fn a_large_publish_shares_no_entry_with_one_that_came_before() {
     let attributes = vec![Attributes::new(); messages.len()];
     let part = Part { target: Target::Topic(topic, "a".parse().unwrap()), messages, attributes };
     let large = rig.handle.submit(Submission { parts: [part].into(), ..Submission::default() });
-    let (_, went) = tokio::join!(rig.publish(&own, &["m"]), large);
-    let [PartResult::Topic(routed)] = &went.unwrap()[..] else { panic!("it went to a topic") };
+    let (_, results) = tokio::join!(rig.publish(&own, &["m"]), large);
+    let [PartResult::Topic(routed)] = &results.unwrap()[..] else { panic!("expected a topic result") };
     assert_eq!(routed[0].routed.len(), QUEUES);
     rig.task.abort();
     let _ = rig.task.await;
@@ -153,5 +154,5 @@ async fn a_large_publish_shares_no_entry_with_one_that_came_before() {
             commands.iter().any(|command| matches!(command, Command::Publish(it) if it.fanouts.len() > 1))
         })
         .collect();
-    assert_eq!((large.len(), large[0].len()), (1, 1), "it has an entry of its own");
+    assert_eq!((large.len(), large[0].len()), (1, 1), "the large publish has its own entry");
 }

@@ -1,4 +1,4 @@
-//! Room, over a real store: in a queue, in a transaction's and a topic's queues, and among what is known one by one.
+//! Queue limits with DROP_OLDEST, and the limit on tracked messages.
 
 use bbq_types::{Attributes, Ordering, RoutingKey, SettingsField, TopicName};
 
@@ -28,7 +28,7 @@ impl Rig {
     }
 }
 
-/// More than one step takes, from memory and from disk; for a topic as for a queue.
+/// Trims from both memory and disk, triggered by a direct publish and by one through a topic.
 #[tokio::test]
 async fn a_queue_far_beyond_its_new_limit_is_trimmed_in_steps() {
     for to_topic in [false, true] {
@@ -52,9 +52,9 @@ async fn a_queue_far_beyond_its_new_limit_is_trimmed_in_steps() {
             rig.handle.bind(topic.clone(), binding).await.unwrap();
             let key: RoutingKey = "k".parse().unwrap();
             let part = plain(Target::Topic(topic, key), 3);
-            let went = rig.handle.submit(submission(part, Vec::new())).await.unwrap();
-            let [PartResult::Topic(went)] = &went[..] else { panic!("{went:?}") };
-            assert_eq!(went.iter().map(|result| result.routed.len()).sum::<usize>(), 3);
+            let results = rig.handle.submit(submission(part, Vec::new())).await.unwrap();
+            let [PartResult::Topic(results)] = &results[..] else { panic!("{results:?}") };
+            assert_eq!(results.iter().map(|result| result.routed.len()).sum::<usize>(), 3);
         } else {
             assert_eq!(rig.publish(&queue, &["m"; 3]).await, Sequence(160_001));
         }
@@ -65,7 +65,7 @@ async fn a_queue_far_beyond_its_new_limit_is_trimmed_in_steps() {
 
 /// A queue that is already over its limit drops no more messages than it must.
 #[tokio::test]
-async fn what_a_transaction_acks_makes_room_for_what_it_publishes() {
+async fn a_transactions_acks_free_space_for_its_publishes() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
@@ -76,13 +76,13 @@ async fn what_a_transaction_acks_makes_room_for_what_it_publishes() {
     let part = plain(Target::Queue(queue.clone()), 1);
     rig.handle.submit(submission(part, vec![(queue.clone(), receipts)])).await.unwrap();
     let depth = rig.depth(&queue).await;
-    assert_eq!((depth.ready, depth.leased), (6, 0), "five were ready, and all fits");
+    assert_eq!((depth.ready, depth.leased), (6, 0), "five were ready, and nothing had to be dropped");
     rig.stop().await;
 }
 
-/// A late ack still counts, so what it names must not make room for what comes with it.
+/// A late ack of a requeued message is still valid, so that message must not be chosen for dropping.
 #[tokio::test]
-async fn what_a_transaction_acks_does_not_go_before_it_is_acked() {
+async fn a_message_that_a_transaction_acks_is_not_dropped_first() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(2, 0, Overflow::DropOldest)).await;
@@ -97,9 +97,8 @@ async fn what_a_transaction_acks_does_not_go_before_it_is_acked() {
     rig.stop().await;
 }
 
-/// A queue takes only what it has a use for.
 #[tokio::test]
-async fn priorities_and_keys_are_refused_where_they_mean_nothing() {
+async fn priorities_and_keys_are_rejected_where_they_have_no_effect() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let fifo = QueueSettings { ordering: Ordering::Fifo, ..QueueSettings::default() };
@@ -116,9 +115,10 @@ async fn priorities_and_keys_are_refused_where_they_mean_nothing() {
     rig.stop().await;
 }
 
-/// Skipped messages are read first. A consumer that does not want to wait is answered before all of them are read.
+/// Blocked messages have to be read before they can be skipped. A Receive must not wait for all of those
+/// reads.
 #[tokio::test]
-async fn a_receive_is_answered_before_all_that_it_does_not_get_was_read() {
+async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
@@ -135,9 +135,8 @@ async fn a_receive_is_answered_before_all_that_it_does_not_get_was_read() {
     rig.stop().await;
 }
 
-/// Nothing more is handed out until something is settled; then it goes on by itself.
 #[tokio::test]
-async fn no_more_messages_are_known_one_by_one_than_may_be() {
+async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::with(
         dir.path(),
@@ -146,7 +145,7 @@ async fn no_more_messages_are_known_one_by_one_than_may_be() {
     );
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
-    let mut stream = rig.handle.subscribe(queue.clone(), terms(10)).await.unwrap();
+    let mut stream = rig.handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
     let held =
         tokio::time::timeout(StdDuration::from_secs(20), stream.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(held.iter().map(summary).collect::<Vec<_>>(), pairs(&["a", "b", "c"], 1));
@@ -168,19 +167,20 @@ impl Rig {
     }
 }
 
-/// Of twelve, the first name gets half, and the next half of the rest. The second goes on when the first gives its share back,
-/// though nothing else happens to it.
+/// With a limit of 12, the first caller gets half and the second half of the rest. The second queue resumes
+/// when the first caller settles, although nothing happens in that queue itself.
 #[tokio::test]
-async fn one_name_leaves_room_for_the_next_and_who_had_to_stop_goes_on() {
+async fn a_throttled_queue_resumes_when_another_caller_frees_capacity() {
     let dir = tempfile::tempdir().unwrap();
     let settings = BrokerSettings { tracked_messages_max: 12, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let (first, second) = (rig.queue_of_ten("first").await, rig.queue_of_ten("second").await);
     let held = rig.receive(&first, 10).await;
     assert_eq!(held.len(), 6);
-    let mut stream = rig.handle.by("other").subscribe(second.clone(), terms(10)).await.unwrap();
+    let mut stream =
+        rig.handle.for_caller("other").subscribe(second.clone(), consumer_options(10)).await.unwrap();
     assert_eq!(next(&mut stream, 3).await.len(), 3);
-    assert_eq!(rig.depth(&second).await.ready, 7, "it has its share");
+    assert_eq!(rig.depth(&second).await.ready, 7, "the caller has used up its share");
     for delivery in held {
         assert_eq!(rig.settle(&first, delivery.receipt, Settlement::Ack).await, None);
     }
