@@ -102,13 +102,13 @@ impl Caller {
     }
 
     /// Like [`Self::authorize`], for any named object. `kind` is `queue` or `topic`.
-    pub(super) fn authorize_name(&self, any_of: &[Permission], what: &str, name: &str) -> Result<(), Status> {
+    pub(super) fn authorize_name(&self, any_of: &[Permission], kind: &str, name: &str) -> Result<(), Status> {
         self.audit.set_object(name);
         if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
             return Ok(());
         }
         let wanted: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
-        Err(status::denied(self.principal.name(), &wanted, Some((what, name))))
+        Err(status::denied(self.principal.name(), &wanted, Some((kind, name))))
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
@@ -246,7 +246,7 @@ impl NameRange {
     /// Intersects the range with the names that start with `prefix`.
     fn within(&self, prefix: &str) -> Option<Self> {
         match self {
-            Self::Prefix(prefix) if prefix.starts_with(prefix) => Some(Self::Prefix(prefix.to_owned())),
+            Self::Prefix(own) if prefix.starts_with(own) => Some(Self::Prefix(prefix.to_owned())),
             Self::Exact(_) | Self::Prefix(_) => self.prefix().starts_with(prefix).then(|| self.clone()),
         }
     }

@@ -112,11 +112,7 @@ impl Watcher {
         }
         let activities = rows.iter().map(|row| (row.id, row.activity)).collect();
         self.previous = Some(PreviousReport { at: stats.at, activities });
-        Ok(proto::WatchStatsResponse {
-            at: Some(wire::timestamp(clock.wall(stats.at))),
-            queues,
-            truncated: truncated,
-        })
+        Ok(proto::WatchStatsResponse { at: Some(wire::timestamp(clock.wall(stats.at))), queues, truncated })
     }
 
     /// Returns the rows for a report, and whether the list was truncated.

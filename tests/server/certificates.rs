@@ -182,8 +182,8 @@ async fn a_call_waits_for_a_renewal_that_is_late() {
 async fn a_cluster_has_certificates_of_its_owner_and_knows_clients_on_every_node() {
     let ca = CertificateAuthority::new("ours");
     let mut leader = start_strict(&ca).await;
-    ca.write("ticket", &(leader.join_token().await + "\n"));
-    let joining = strict(&ca).env("BBQ_JOIN_FILE", ca.path("ticket").to_str().unwrap());
+    ca.write("join-token", &(leader.join_token().await + "\n"));
+    let joining = strict(&ca).env("BBQ_JOIN_FILE", ca.path("join-token").to_str().unwrap());
     assert!(joining.clone().run().await.stderr.contains("BBQ_PROFILE"));
     let follower = joining.env("BBQ_PROFILE", leader.profile_path().to_str().unwrap()).start().await;
     ca.issue("me", SENDER, HOUR);

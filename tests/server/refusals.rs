@@ -146,7 +146,10 @@ async fn a_setting_out_of_bounds_is_refused_by_the_command_too() {
     says(&server.run(&["publish", "q", "x", "--ttl", "0s"]).await.refused(), &["time_to_live", "unset"]);
     let late = ["publish", "q", "x", "--ttl", "1s", "--delay", "2s"];
     says(&server.run(&late).await.refused(), &["delay", "2s", "1s"]);
-    says(&server.run(&["publish", "q", "x", "--attr", "bbq-x=1"]).await.refused(), &["bbq-x", "server's"]);
+    says(
+        &server.run(&["publish", "q", "x", "--attr", "bbq-x=1"]).await.refused(),
+        &["bbq-x", "reserved for the server"],
+    );
     let why = server.run(&["nack", "q", "1.1.1.1", "--delay", "13h"]).await.refused();
     says(&why, &["delay", "12h"]);
     let once = ["queue", "create", "new", "--delivery", "at-most-once", "--max-attempts", "3"];
