@@ -1,8 +1,8 @@
-//! What the inside costs, piece by piece: engine and overlay in rounds, the codec of chunks by itself.
+//! Microbenchmarks of the engine, the memtable and the chunk codec: `cargo bench --bench micro`.
 //!
-//! `cargo bench --bench micro`. A whole message through a server is `bbq bench`; docs/performance.md puts both together.
+//! `bbq bench` measures the whole path through a server; docs/performance.md relates the two.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark ends where something is not as it must be")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
 #[path = "round/mod.rs"]
 mod round;
@@ -13,7 +13,7 @@ use bbq_store::inspect;
 use bbq_types::{Content, Sequence, StoredMessage, Timestamp};
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use round::Inside;
+use round::Harness;
 
 const BATCH: usize = 256;
 
@@ -26,32 +26,36 @@ fn rounds(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("publish, lease, ack");
     for count in [1, BATCH] {
         group.throughput(Throughput::Elements(count as u64));
-        let mut inside = Inside::new();
+        let mut harness = Harness::new();
         group.bench_function(format!("{count} at once"), |bencher| {
-            bencher.iter(|| inside.round(count, &body));
+            bencher.iter(|| harness.round(count, &body));
         });
     }
-    // What a backlog of leases costs the next one: timers, holders and tracked messages are trees.
+    // Timers, lease owners and tracked messages are in trees, so existing leases slow down the next one.
     for held in [1_000, 100_000] {
-        let mut inside = Inside::new();
+        let mut harness = Harness::new();
         for _ in 0..held / BATCH {
-            let first = inside.publish(BATCH, &body);
-            inside.lease(first, BATCH);
+            let first = harness.publish(BATCH, &body);
+            harness.lease(first, BATCH);
         }
         group.throughput(Throughput::Elements(1));
         group.bench_function(format!("1, beside {held} leases"), |bencher| {
-            bencher.iter(|| inside.round(1, &body));
+            bencher.iter(|| harness.round(1, &body));
         });
     }
     group.finish();
 }
 
-fn overlay(criterion: &mut Criterion) {
+fn memtable(criterion: &mut Criterion) {
     let body = body();
-    let mut group = criterion.benchmark_group("overlay");
+    let mut group = criterion.benchmark_group("memtable");
     group.throughput(Throughput::Elements(BATCH as u64));
     group.bench_function("publish into an empty one", |bencher| {
-        bencher.iter_batched_ref(Inside::new, |inside| inside.publish(BATCH, &body), BatchSize::PerIteration);
+        bencher.iter_batched_ref(
+            Harness::new,
+            |harness| harness.publish(BATCH, &body),
+            BatchSize::PerIteration,
+        );
     });
     group.finish();
 }
@@ -85,5 +89,5 @@ fn codec(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, rounds, overlay, codec);
+criterion_group!(benches, rounds, memtable, codec);
 criterion_main!(benches);

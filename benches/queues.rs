@@ -1,9 +1,9 @@
-//! What many queues and many subscribers cost: memory, and the speed of everything else.
+//! Measures what many queues and many subscriptions cost in memory and in publish throughput.
 //!
-//! Each figure stands beside the same one of a server that has nothing else to do. Run it with `cargo bench --bench queues`;
-//! after `--`: how many queues, and how many subscriptions.
+//! Throughput is compared with that of an otherwise empty server. Usage: `cargo bench --bench queues --
+//! [queues] [subscriptions]`.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark ends where something is not as it must be")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -12,20 +12,19 @@ mod support;
 mod load;
 
 use bbq_client::Subscription;
-use load::{body, clients, create, each, name, rate, rss_mib};
+use load::{body, clients, create, for_each_concurrent, name, rate, rss_mib};
 use support::{Server, within};
 use tokio::time::Instant;
 
-/// Subscriptions share connections by the hundred.
 const SUBSCRIPTIONS_PER_CONNECTION: usize = 100;
 
-async fn many_queues(count: usize, alone: f64) {
+async fn many_queues(count: usize, baseline: f64) {
     let server = Server::start().await;
     let clients = clients(&server).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     create(&clients, count).await;
-    let created = begun.elapsed();
-    each(&clients, count, async |client, number| {
+    let created = started.elapsed();
+    for_each_concurrent(&clients, count, async |client, number| {
         client.publish_all(&name(number), vec![body()]).await.unwrap();
     })
     .await;
@@ -34,22 +33,22 @@ async fn many_queues(count: usize, alone: f64) {
         rss_mib(&server),
         created.as_secs_f64()
     );
-    let beside = rate(&clients, 1).await;
+    let loaded = rate(&clients, 1).await;
     println!(
-        "  one queue beside them: {beside:.0} msg/s, {:.0} % of an empty server's",
-        100.0 * beside / alone
+        "  one queue beside them: {loaded:.0} msg/s, {:.0} % of an empty server's",
+        100.0 * loaded / baseline
     );
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut server = server;
     server.stop().await;
     let server = server.restart().await;
     let client = server.client().await;
     let stats = client.get_queue(&name(count - 1)).await.unwrap().stats.unwrap();
     assert_eq!(stats.ready, 1);
-    println!("  restart: {:.1} s, {} MiB", begun.elapsed().as_secs_f64(), rss_mib(&server));
+    println!("  restart: {:.1} s, {} MiB", started.elapsed().as_secs_f64(), rss_mib(&server));
 }
 
-async fn many_subscriptions(count: usize, alone: f64) {
+async fn many_subscriptions(count: usize, baseline: f64) {
     let server = Server::start().await;
     let clients = clients(&server).await;
     create(&clients, 100).await;
@@ -59,7 +58,7 @@ async fn many_subscriptions(count: usize, alone: f64) {
         if number > 0 && number % SUBSCRIPTIONS_PER_CONNECTION == 0 {
             connection = server.client().await;
         }
-        // Queue 0 stays without: it is the one that is measured.
+        // Queue 0 is the one that is measured, so it gets no subscribers.
         let builder = connection.subscribe(name(1 + number % 99)).auto_extend(false);
         subscriptions.push(within("subscribing", builder.start()).await.unwrap());
     }
@@ -68,24 +67,24 @@ async fn many_subscriptions(count: usize, alone: f64) {
         count.div_ceil(SUBSCRIPTIONS_PER_CONNECTION),
         rss_mib(&server)
     );
-    let beside = rate(&clients, 1).await;
+    let loaded = rate(&clients, 1).await;
     println!(
-        "  one queue beside them: {beside:.0} msg/s, {:.0} % of an empty server's",
-        100.0 * beside / alone
+        "  one queue beside them: {loaded:.0} msg/s, {:.0} % of an empty server's",
+        100.0 * loaded / baseline
     );
     drop(subscriptions);
 }
 
-/// The same messages in turn to more and more queues.
-async fn in_turn(counts: &[usize]) -> f64 {
+/// Publishes the same load round-robin to each number of queues. Returns the rate for the first number.
+async fn round_robin(counts: &[usize]) -> f64 {
     let mut first = None;
     for &count in counts {
         let server = Server::start().await;
         let clients = clients(&server).await;
         create(&clients, count).await;
         let rate = rate(&clients, count).await;
-        let alone = *first.get_or_insert(rate);
-        println!("{count} queues written in turn: {rate:.0} msg/s, {:.2} x the time of one", alone / rate);
+        let baseline = *first.get_or_insert(rate);
+        println!("{count} queues written in turn: {rate:.0} msg/s, {:.2} x the time of one", baseline / rate);
     }
     first.unwrap_or_default()
 }
@@ -96,8 +95,8 @@ fn main() {
     let subscriptions = numbers.next().unwrap_or(10_000);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let alone = in_turn(&[1, 100, 10_000]).await;
-        many_subscriptions(subscriptions, alone).await;
-        many_queues(queues, alone).await;
+        let baseline = round_robin(&[1, 100, 10_000]).await;
+        many_subscriptions(subscriptions, baseline).await;
+        many_queues(queues, baseline).await;
     });
 }

@@ -1,9 +1,9 @@
-//! From the cancel of a stream that holds ten messages to all ten in the hands of the next consumer.
+//! Measures the time from cancelling a stream with ten leases until another consumer has all ten messages.
 //!
-//! The aim is one round trip and one fsync, so both are measured beside it: the round trip by a call that changes nothing,
-//! the fsync on a file in the same file system, and both together by a publish. Run it with `cargo bench --bench requeue`.
+//! The target is one round trip plus one fsync. For comparison it also measures a read-only call, an fsync on
+//! the same file system, and a publish, which needs both. Usage: `cargo bench --bench requeue`.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark ends where something is not as it must be")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -22,10 +22,10 @@ const HELD: u32 = 10;
 const WARM_UP: usize = 20;
 const ROUNDS: usize = 500;
 
-/// Times in microseconds, to three digits.
-struct Times(Histogram<u64>);
+/// Latencies in microseconds, with three significant digits.
+struct Latencies(Histogram<u64>);
 
-impl Times {
+impl Latencies {
     fn new() -> Self {
         Self(Histogram::new(3).unwrap())
     }
@@ -65,24 +65,24 @@ async fn requeue(transport: Transport) {
     let server = Server::start().await;
     let (holding, waiting) = (server.client_over(transport).await, server.client_over(transport).await);
     waiting.create_queue(QUEUE, proto::QueueSettings::default()).await.unwrap();
-    let (mut trips, mut publishes, mut requeues) = (Times::new(), Times::new(), Times::new());
+    let (mut trips, mut publishes, mut requeues) = (Latencies::new(), Latencies::new(), Latencies::new());
     for round in 0..WARM_UP + ROUNDS {
-        let begun = Instant::now();
+        let started = Instant::now();
         stats(&holding).await;
-        let trip = begun.elapsed();
-        let begun = Instant::now();
+        let trip = started.elapsed();
+        let started = Instant::now();
         let messages = (0..HELD).map(|_| bbq_client::Message::new(vec![b'x'; 256]));
         holding.publish_all(QUEUE, messages.collect()).await.unwrap();
-        let publish = begun.elapsed();
+        let publish = started.elapsed();
         let mut first = subscribe(&holding).await;
         let held = take(&mut first).await;
         let mut second = subscribe(&waiting).await;
 
-        let begun = Instant::now();
+        let started = Instant::now();
         drop(first);
         let again = take(&mut second).await;
         if round >= WARM_UP {
-            requeues.add(begun);
+            requeues.add(started);
             trips.add_duration(trip);
             publishes.add_duration(publish);
         }
@@ -93,7 +93,8 @@ async fn requeue(transport: Transport) {
             ack.await.unwrap();
         }
         drop(second);
-        eventually("nobody is left", async || (stats(&waiting).await.consumers == 0).then_some(())).await;
+        eventually("no consumer is left", async || (stats(&waiting).await.consumers == 0).then_some(()))
+            .await;
     }
     let over = match transport {
         Transport::Http2 => "HTTP/2",
@@ -104,17 +105,17 @@ async fn requeue(transport: Transport) {
     requeues.show(&format!("{over}: cancel to all ten redelivered"));
 }
 
-/// A journal entry's worth of bytes, as the journal writes it: into a file that has its size.
+/// Times small writes with fdatasync in a file of fixed size, as the journal makes them.
 fn fsync() {
     let mut file = tempfile::tempfile().unwrap();
     file.set_len(64 << 20).unwrap();
     file.sync_all().unwrap();
-    let mut times = Times::new();
+    let mut times = Latencies::new();
     for _ in 0..ROUNDS {
-        let begun = Instant::now();
+        let started = Instant::now();
         file.write_all(&[b'x'; 512]).unwrap();
         file.sync_data().unwrap();
-        times.add(begun);
+        times.add(started);
     }
     times.show("fdatasync of 512 B");
 }

@@ -1,6 +1,6 @@
-//! What the store does on this machine's disk: `cargo bench --bench store -- [directory] [messages]`.
+//! Measures the store on this machine's disk: `cargo bench --bench store -- [directory] [messages]`.
 //!
-//! Figures depend on the disk far more than on the program; they are here for their ratios.
+//! The results depend far more on the disk than on the code, so compare ratios, not absolute values.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn publish(size: usize) -> Command {
     Command::Publish(Publication::to(QUEUE, vec![Content(Bytes::from(vec![7; size]))]))
 }
 
-/// Entries of one size, so many in flight.
+/// Appends entries of `size` bytes, with at most `in_flight` of them not yet durable.
 fn commits(path: &Path, size: usize, in_flight: u64) {
     let Opened { mut journal, mut events, .. } =
         open(path, &StoreOptions::default()).expect("an empty directory opens");
@@ -117,7 +117,7 @@ impl Run {
         self.store.handle(&event);
     }
 
-    /// One entry, then what waits for it and for memory.
+    /// Appends and applies one entry, then waits while the journal or the memtable exerts backpressure.
     fn entry(&mut self, command: &Command, changes: Vec<Change>) {
         let mut entry = EntryBuilder::new(Timestamp(1));
         entry.push(command);
@@ -143,7 +143,8 @@ impl Run {
     }
 }
 
-/// Fills a queue, opens it again, reads it, leases and settles all. Again and again, the directory should stop growing.
+/// Fills a queue, reopens the store, and reads, leases and settles every message. Over repeated runs the
+/// directory should stop growing.
 fn backlog(path: &Path, messages: u64, size: usize) {
     const BATCH: u64 = 1000;
     let options = StoreOptions::default();

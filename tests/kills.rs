@@ -77,7 +77,7 @@ async fn run(seed: u64, rounds: u64, tally: &mut Tally) {
         clients.kill_all(&rig).await;
         // What consumers have in their buffers may still be recorded; nobody waits for a server that is not coming back.
         rig::end(tasks).await;
-        rig.workload.witness.record(Event::Down);
+        rig.workload.history.record(Event::Down);
         rig.compare(&server.log());
     }
     rig.check(&mut rng).await;
@@ -119,14 +119,14 @@ impl<'a> Clients<'a> {
     /// Kills one of them at whatever it is doing, and starts another in its place.
     async fn kill_one(&mut self, rig: &Rig, rng: &mut StdRng) {
         let (number, transport, mut process) = self.running.remove(rng.random_range(0..self.running.len()));
-        rig.workload.witness.record(Event::Killing { process: number });
+        rig.workload.history.record(Event::Killing { process: number });
         process.kill().await;
         self.start(transport);
     }
 
     async fn kill_all(&mut self, rig: &Rig) {
         for (number, _, mut process) in self.running.drain(..) {
-            rig.workload.witness.record(Event::Killing { process: number });
+            rig.workload.history.record(Event::Killing { process: number });
             process.kill().await;
         }
     }

@@ -123,9 +123,9 @@ impl Rig {
     /// Waits for the first ack of the run. On a busy machine, all other rounds may end before one.
     pub async fn until_acked(&self) {
         let is_ack = |event: &Event| {
-            matches!(event, Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Done, .. })
+            matches!(event, Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Ok, .. })
         };
-        eventually("an ack", async || (self.workload.witness.count(is_ack) > 0).then_some(())).await;
+        eventually("an ack", async || (self.workload.history.count(is_ack) > 0).then_some(())).await;
     }
 
     /// Compares the hashes that a server left behind with those of the ones before it.
@@ -145,7 +145,7 @@ impl Rig {
         let actor = self.actor(&server.profile());
         self.compare_backup().await;
         workload::drain(&actor).await.unwrap();
-        if let Some(queue) = workload::deleted_but_there(&actor).await.unwrap() {
+        if let Some(queue) = workload::find_resurrected_queue(&actor).await.unwrap() {
             panic!("{THERE_AGAIN}: {queue}");
         }
         // Once more, for the entries of the drain.
@@ -154,7 +154,7 @@ impl Rig {
         let mut server = self.start(rng).await;
         server.kill().await;
         self.compare(&server.log());
-        self.workload.witness.assert_holds();
+        self.workload.history.assert_holds();
     }
 
     /// Makes a directory of the latest backup, starts a server on it, and looks what it has.
@@ -167,7 +167,7 @@ impl Rig {
         Cli::new(&["restore", &file, "--data-dir", &to]).run().await.ok();
         let mut server = Setup::at(&data).start().await;
         let found = workload::find_all(&self.actor(&server.profile())).await.unwrap();
-        self.workload.witness.assert_copied(copy, &found);
+        self.workload.history.assert_backup_valid(copy, &found);
         self.backups += 1;
         server.kill().await;
         std::fs::remove_dir_all(&data).unwrap();
@@ -175,7 +175,7 @@ impl Rig {
 
     /// Adds what happened in this run, and prints the sum.
     pub fn add_to(&self, tally: &mut Tally) {
-        tally.add_events(&self.workload.witness.events());
+        tally.add_events(&self.workload.history.events());
         tally.add("restored", self.backups);
         tally.add("compactions", self.compactions as u64);
         tally.add("hashes compared", self.hashes.compared);

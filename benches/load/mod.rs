@@ -1,4 +1,4 @@
-//! Calls against a real server, as the benchmarks of a whole server make them.
+//! Load generation and process statistics for the benchmarks that run a real server.
 
 use std::ops::AsyncFn;
 
@@ -8,20 +8,20 @@ use tokio::time::Instant;
 
 use crate::support::Server;
 
-/// Calls under way at once.
+/// The number of concurrent calls.
 const CALLS: usize = 64;
 const CONNECTIONS: usize = 8;
 const BODY: usize = 256;
-/// How many messages a rate is measured over, and how many of them go with one call.
+/// The number of messages over which a rate is measured.
 const MESSAGES: usize = 200_000;
 const BATCH: usize = 10;
 
-/// Does `act` for each number, some at a time, spread over a few connections.
-pub async fn each(clients: &[Client], count: usize, act: impl AsyncFn(Client, usize)) {
-    let act = &act;
+/// Runs `action` for each number below `count`, concurrently and spread over `clients`.
+pub async fn for_each_concurrent(clients: &[Client], count: usize, action: impl AsyncFn(Client, usize)) {
+    let action = &action;
     let work = (0..count).map(|number| {
         let client = clients[number % clients.len()].clone();
-        async move { act(client, number).await }
+        async move { action(client, number).await }
     });
     stream::iter(work).buffer_unordered(CALLS).for_each(async |()| {}).await;
 }
@@ -43,31 +43,31 @@ pub async fn clients(server: &Server) -> Vec<Client> {
 }
 
 pub async fn create(clients: &[Client], count: usize) {
-    each(clients, count, async |client, number| {
+    for_each_concurrent(clients, count, async |client, number| {
         client.create_queue(&name(number), proto::QueueSettings::default()).await.unwrap();
     })
     .await;
 }
 
-/// Messages a second, written in turn to `queues` queues, each of which exists.
+/// Publishes round-robin to `queues` existing queues, and returns the messages per second.
 pub async fn rate(clients: &[Client], queues: usize) -> f64 {
-    let begun = Instant::now();
-    each(clients, MESSAGES / BATCH, async |client, number| {
+    let started = Instant::now();
+    for_each_concurrent(clients, MESSAGES / BATCH, async |client, number| {
         let messages = (0..BATCH).map(|_| body()).collect();
         client.publish_all(&name(number % queues), messages).await.unwrap();
     })
     .await;
-    f64::from(u32::try_from(MESSAGES).unwrap()) / begun.elapsed().as_secs_f64()
+    f64::from(u32::try_from(MESSAGES).unwrap()) / started.elapsed().as_secs_f64()
 }
 
-/// A file of the server's process in /proc.
-pub fn of_process(server: &Server, file: &str) -> String {
+/// Reads a file in the server's /proc directory.
+pub fn proc_file(server: &Server, file: &str) -> String {
     std::fs::read_to_string(format!("/proc/{}/{file}", server.process.pid().as_raw_nonzero())).unwrap()
 }
 
 /// Resident memory, in KiB.
 pub fn rss_kib(server: &Server) -> u64 {
-    let status = of_process(server, "status");
+    let status = proc_file(server, "status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }

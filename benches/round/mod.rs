@@ -1,7 +1,7 @@
-//! One round of a queue's inside, without network and disk: publish, lease, ack.
+//! Publish, lease and ack on an engine and a store, without network or disk I/O.
 //!
-//! Each command passes through what it passes through in a server: it is encoded into an entry, the engine carries it out, and the
-//! overlay keeps what changed. The entry is then dropped instead of written.
+//! Each command takes the same path as in a server: it is encoded into an entry, the engine applies it, and
+//! the memtable stores the changes. The entry is then dropped instead of written.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 /// An engine and a store with one queue.
-pub struct Inside {
+pub struct Harness {
     engine: Engine,
     store: Store,
     now: Timestamp,
@@ -24,13 +24,13 @@ pub struct Inside {
     _directory: TempDir,
 }
 
-impl Inside {
+impl Harness {
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&directory.path().join("data"), &StoreOptions::default()).unwrap().store;
         let (name, peer, transport) = ("bench".into(), "127.0.0.1:1".into(), "h3".into());
         let consumer = Consumer { name, peer, transport, session: None };
-        let mut inside = Self {
+        let mut harness = Self {
             engine: Engine::default(),
             store,
             now: Timestamp(1_000_000),
@@ -38,15 +38,17 @@ impl Inside {
             consumer: Arc::new(consumer),
             _directory: directory,
         };
-        inside.act(Command::StartEpoch { limit: u32::MAX, grace: Duration::default() });
-        let created = inside
-            .act(Command::CreateQueue { name: "bench".parse().unwrap(), settings: QueueSettings::default() });
+        harness.apply(Command::StartEpoch { limit: u32::MAX, grace: Duration::default() });
+        let created = harness.apply(Command::CreateQueue {
+            name: "bench".parse().unwrap(),
+            settings: QueueSettings::default(),
+        });
         let Outcome::Created(bbq_engine::Created::New(queue)) = created else { panic!("{created:?}") };
-        inside.queue = queue;
-        inside
+        harness.queue = queue;
+        harness
     }
 
-    fn act(&mut self, command: Command) -> Outcome {
+    fn apply(&mut self, command: Command) -> Outcome {
         let mut entry = EntryBuilder::new(self.now);
         let mut effects = Effects::default();
         entry.push(&command);
@@ -55,19 +57,19 @@ impl Inside {
         outcome
     }
 
-    /// Publishes messages; the number of the first.
+    /// Publishes `count` messages and returns the first sequence.
     pub fn publish(&mut self, count: usize, body: &Bytes) -> Sequence {
         let messages = vec![Content(body.clone()); count];
-        let outcome = self.act(Command::Publish(Publication::to(self.queue, messages)));
+        let outcome = self.apply(Command::Publish(Publication::to(self.queue, messages)));
         let Outcome::Published(published) = outcome else { panic!("{outcome:?}") };
         published[0].first
     }
 
-    /// Leases messages that were just published, as a broker does: each is looked up first.
+    /// Leases messages that were just published. Looks each one up first, as the broker does.
     pub fn lease(&mut self, first: Sequence, count: usize) {
         let mut candidates = Vec::with_capacity(count);
-        for place in 0..count as u64 {
-            let sequence = first.plus(place);
+        for offset in 0..count as u64 {
+            let sequence = first.plus(offset);
             let Lookup::Hot(message) = self.store.lookup(self.queue, sequence) else { panic!("{sequence}") };
             let size = message.content.size();
             candidates.push(LeaseCandidate {
@@ -79,24 +81,24 @@ impl Inside {
             });
         }
         let consumer = Arc::clone(&self.consumer);
-        let offer = LeaseTerms {
+        let terms = LeaseTerms {
             lease_owner: LeaseOwner::Stream(LeaseOwnerId(1)),
             duration: Duration::seconds(30),
             consumer,
         };
-        self.act(Command::Lease { queue: self.queue, terms: vec![offer], candidates });
+        self.apply(Command::Lease { queue: self.queue, terms: vec![terms], candidates });
     }
 
     /// Acks messages that were just leased for the first time.
     pub fn ack(&mut self, first: Sequence, count: usize) {
         let epoch = self.engine.record().epoch;
-        let lease_ref = |place| LeaseRef { sequence: first.plus(place), attempt: Attempt(1), epoch };
+        let lease_ref = |offset| LeaseRef { sequence: first.plus(offset), attempt: Attempt(1), epoch };
         let lease_refs = (0..count as u64).map(lease_ref).collect();
-        self.act(Command::Ack { queue: self.queue, lease_refs });
+        self.apply(Command::Ack { queue: self.queue, lease_refs });
         self.now = self.now.after(Duration(1));
     }
 
-    /// Publishes, leases and acks so many messages at once. `tools/instructions` counts what happens in here.
+    /// Publishes, leases and acks one batch. `tools/instructions` finds this function by its symbol name.
     #[inline(never)]
     pub fn round(&mut self, count: usize, body: &Bytes) {
         let first = self.publish(count, body);

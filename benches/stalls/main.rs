@@ -1,17 +1,17 @@
-//! How long a client waits for its own queue while others do something large.
+//! Measures how long large operations on other queues stall a client.
 //!
-//! A client publishes one message after another. Each row has something large happen beside it, and shows the client's median and
-//! slowest publish. The benchmark fails if one took longer than 100 ms.
+//! A probe client publishes sequentially while each scenario (a row of the output) runs. The benchmark prints
+//! its median and slowest publish, and fails if any took longer than 100 ms.
 //!
-//! `cargo bench --bench stalls` runs all rows; after `--`: names of rows, and `--any-time` to accept any time.
+//! Usage: `cargo bench --bench stalls -- [--any-time] [ROW...]`. `--any-time` disables the limit.
 //!
-//! | variable | means |
+//! | variable | meaning |
 //! |---|---|
-//! | `BBQ_STALLS_SERVER` | the binary to measure, in place of this build's |
-//! | `BBQ_STALLS_SCALE` | a number that all sizes are divided by |
-//! | `TMPDIR` | where the servers keep their data: in memory, the disk has no part in the times |
+//! | `BBQ_STALLS_SERVER` | the binary to measure instead of this build's |
+//! | `BBQ_STALLS_SCALE` | a divisor for all sizes |
+//! | `TMPDIR` | the servers' data directory; a tmpfs takes the disk out of the results |
 
-#![expect(clippy::unwrap_used, reason = "a benchmark ends where something is not as it must be")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
 #[path = "../../tests/support/mod.rs"]
 mod support;
@@ -22,13 +22,13 @@ mod publisher;
 
 mod rows;
 
-mod stage;
+mod fixture;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use fixture::Size;
 use rows::ROWS;
-use stage::Size;
 use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_millis(100);
@@ -42,33 +42,33 @@ fn main() -> ExitCode {
         unknown.chain(chosen.iter().filter(|name| !ROWS.iter().any(|row| row.name == **name))).collect();
     if !unknown.is_empty() {
         let names: Vec<_> = ROWS.iter().map(|row| row.name).collect();
-        eprintln!("{unknown:?}: there is only --any-time, and the rows {}", names.join(", "));
+        eprintln!("unknown arguments {unknown:?}: expected --any-time or rows out of {}", names.join(", "));
         return ExitCode::FAILURE;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let size = Size::from_environment();
-    let mut over = Vec::new();
+    let mut too_slow = Vec::new();
     println!("{:<12} {:>10} {:>10}  meanwhile", "row", "median ms", "slowest ms");
     for row in ROWS.iter().filter(|row| chosen.is_empty() || chosen.iter().any(|name| name == row.name)) {
-        let begun = Instant::now();
-        let seen = runtime.block_on((row.run)(size));
+        let started = Instant::now();
+        let measured = runtime.block_on((row.run)(size));
         let milliseconds = |time: Duration| time.as_secs_f64() * 1000.0;
         println!(
             "{:<12} {:>10.1} {:>10.1}  {} ({} publishes; {:.0} s in all)",
             row.name,
-            milliseconds(seen.median),
-            milliseconds(seen.slowest),
-            seen.meanwhile,
-            seen.publishes,
-            begun.elapsed().as_secs_f64(),
+            milliseconds(measured.median),
+            milliseconds(measured.slowest),
+            measured.description,
+            measured.publishes,
+            started.elapsed().as_secs_f64(),
         );
-        if seen.slowest > LIMIT {
-            over.push(row.name);
+        if measured.slowest > LIMIT {
+            too_slow.push(row.name);
         }
     }
-    if over.is_empty() || flags.iter().any(|flag| flag == "--any-time") {
+    if too_slow.is_empty() || flags.iter().any(|flag| flag == "--any-time") {
         return ExitCode::SUCCESS;
     }
-    eprintln!("a publish took longer than {LIMIT:?} in: {}", over.join(", "));
+    eprintln!("a publish took longer than {LIMIT:?} in: {}", too_slow.join(", "));
     ExitCode::FAILURE
 }

@@ -1,6 +1,6 @@
-//! The client that is watched: it publishes one message after another to a queue of its own.
+//! The probe client, which publishes sequentially to its own queue and records each latency.
 //!
-//! It has a thread of its own, so that the clients that make the load don't keep it from its turn.
+//! It runs on its own thread, so that the load generators in this process don't delay it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::support::Server;
 
-const QUEUE: &str = "its-own";
+const QUEUE: &str = "probe";
 
 pub struct Publisher {
     publishes: Arc<Mutex<Vec<Publish>>>,
@@ -22,48 +22,53 @@ pub struct Publisher {
 
 #[derive(Clone, Copy)]
 struct Publish {
-    begun: Instant,
+    started: Instant,
     took: Duration,
 }
 
-/// What it saw while something happened.
-pub struct Seen {
+/// The probe's latencies during one scenario.
+pub struct Measurements {
     pub publishes: usize,
     pub median: Duration,
     pub slowest: Duration,
-    pub meanwhile: String,
+    pub description: String,
 }
 
 impl Publisher {
     pub fn start(server: &Server) -> Self {
-        // Without UDP's retransmissions, which a busy machine causes.
+        // HTTP/2 avoids the UDP retransmissions that a busy machine causes.
         let profile = Profile { transport: Transport::Http2, ..server.profile() };
         let publishes = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));
-        let (seen, stopped) = (Arc::clone(&publishes), Arc::clone(&stop));
+        let (measured, stopped) = (Arc::clone(&publishes), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(publish(&profile, &seen, &stopped));
+            runtime.block_on(publish(&profile, &measured, &stopped));
         });
         Self { publishes, stop, thread: Some(thread) }
     }
 
-    /// Watches it until `happening` has come to its end, which says what happened, and one more publish after that.
-    pub async fn during(&self, happening: impl Future<Output = String>) -> Seen {
-        let begun = Instant::now();
-        let meanwhile = happening.await;
+    /// Measures until `operation` has finished, plus one more publish. `operation` returns its description.
+    pub async fn during(&self, operation: impl Future<Output = String>) -> Measurements {
+        let started = Instant::now();
+        let description = operation.await;
         let ended = Instant::now();
         let mut took = loop {
             tokio::time::sleep(Duration::from_millis(5)).await;
             assert!(!self.thread.as_ref().is_some_and(JoinHandle::is_finished), "a publish failed");
             let publishes = self.publishes.lock().unwrap();
-            if publishes.last().is_some_and(|last| last.begun >= ended) {
-                let within = publishes.iter().filter(|publish| publish.begun + publish.took >= begun);
+            if publishes.last().is_some_and(|last| last.started >= ended) {
+                let within = publishes.iter().filter(|publish| publish.started + publish.took >= started);
                 break within.map(|publish| publish.took).collect::<Vec<_>>();
             }
         };
         took.sort_unstable();
-        Seen { publishes: took.len(), median: took[took.len() / 2], slowest: took[took.len() - 1], meanwhile }
+        Measurements {
+            publishes: took.len(),
+            median: took[took.len() / 2],
+            slowest: took[took.len() - 1],
+            description,
+        }
     }
 }
 
@@ -71,7 +76,7 @@ impl Drop for Publisher {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // If it failed, `during` has said so.
+            // `during` reports a failure of the thread.
             let _ = thread.join();
         }
     }
@@ -81,8 +86,8 @@ async fn publish(profile: &Profile, publishes: &Mutex<Vec<Publish>>, stop: &Atom
     let client = Client::connect(profile.clone()).await.unwrap();
     client.create_queue(QUEUE, proto::QueueSettings::default()).await.unwrap();
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let started = Instant::now();
         client.publish(QUEUE, Message::new("hello")).await.unwrap();
-        publishes.lock().unwrap().push(Publish { begun, took: begun.elapsed() });
+        publishes.lock().unwrap().push(Publish { started, took: started.elapsed() });
     }
 }

@@ -1,11 +1,10 @@
-//! What the queue costs: `bbq bench` against the server, and against a relay that is the same transport and the same tonic
-//! services with no queue behind.
+//! Measures the queue's overhead by running `bbq bench` against the server and against a relay.
 //!
-//! The relay confirms a publish as soon as its messages are on their way to the subscribers, dealt round-robin as a queue deals
-//! them, and takes every ack. It has no middleware and no disk, so what it reaches is the bound of the transport. Run it with
-//! `cargo bench --bench transport`; what follows `--` goes to `bbq bench`.
+//! The relay has the same transport and tonic services, but no queue, middleware or disk, so its throughput
+//! is the upper bound that the transport allows. Usage: `cargo bench --bench transport -- [arguments for bbq
+//! bench]`.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark ends where something is not as it must be")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should panic on any unexpected error")]
 
 mod relay;
 
@@ -13,10 +12,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 const BBQ: &str = env!("CARGO_BIN_EXE_bbq");
-/// Both are measured in turn, so many times.
+/// Server and relay are measured alternately, this many times each.
 const ROUNDS: usize = 5;
 
-/// A relay in a process of its own; dropping it ends it.
+/// The relay's child process, killed on drop.
 struct Relay(Child);
 
 impl Drop for Relay {
@@ -36,7 +35,7 @@ impl Relay {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // The relay's only line says that its profile is there.
+        // The relay prints one line once it has written its client profile.
         let mut line = String::new();
         std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.as_mut().unwrap()), &mut line)
             .unwrap();
@@ -45,7 +44,7 @@ impl Relay {
     }
 }
 
-/// Messages a second, end to end.
+/// Runs `bbq bench` and returns the end-to-end messages per second.
 fn bench(arguments: &[String], more: &[&str]) -> f64 {
     let output = Command::new(BBQ).args(["bench", "--json"]).args(arguments).args(more).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -72,7 +71,7 @@ fn compare(name: &str, more: &[&str], arguments: &[String]) {
 }
 
 fn main() {
-    // cargo adds `--bench` of its own.
+    // Cargo adds `--bench`.
     let arguments: Vec<_> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     if let [command, directory] = &arguments[..]
         && command == "relay"

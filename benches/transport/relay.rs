@@ -1,4 +1,7 @@
-//! The relay: the transport and the generated services, and nothing behind them.
+//! The relay: BBQ's transport and generated services without a queue behind them.
+//!
+//! It distributes published messages round-robin to the subscribers, confirms a publish as soon as they are
+//! buffered for sending, and accepts every ack.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -24,14 +27,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::service::Routes;
-use tonic::{Response as Answer, Status};
+use tonic::{Response as GrpcResponse, Status};
 
-/// Answers on their way to one subscriber. Beyond that publishers wait.
-const ANSWERS: usize = 64;
+/// The responses buffered per subscriber before publishers have to wait.
+const RESPONSE_BUFFER: usize = 64;
 
 type Sent = Result<proto::SubscribeResponse, Status>;
 
-/// Passes what is published on to who subscribes.
+/// Forwards published messages to the subscribers.
 #[derive(Clone, Default)]
 struct Relay {
     subscribers: Arc<RwLock<Vec<mpsc::Sender<Sent>>>>,
@@ -40,17 +43,17 @@ struct Relay {
 }
 
 impl Relay {
-    /// Each subscriber's share of the messages, with what a queue adds to them.
-    fn deal(&self, messages: Vec<Bytes>, first: u64, hands: usize) -> Vec<Vec<proto::Delivery>> {
-        let mut dealt = vec![Vec::new(); hands];
+    /// Splits the messages among `subscribers` subscribers, and adds the delivery fields that a queue would.
+    fn distribute(&self, messages: Vec<Bytes>, first: u64, subscribers: usize) -> Vec<Vec<proto::Delivery>> {
+        let mut batches = vec![Vec::new(); subscribers];
         let since = SystemTime::UNIX_EPOCH.elapsed().unwrap();
         let now = prost_types::Timestamp {
             seconds: since.as_secs().try_into().unwrap(),
             nanos: since.subsec_nanos().try_into().unwrap(),
         };
         for (sequence, message) in (first..).zip(messages) {
-            let place = self.next.fetch_add(1, Ordering::Relaxed) % hands;
-            dealt[place].push(proto::Delivery {
+            let index = self.next.fetch_add(1, Ordering::Relaxed) % subscribers;
+            batches[index].push(proto::Delivery {
                 lease_remaining: None,
                 last_attempt: false,
                 receipt: format!("1.{sequence:x}.1.1"),
@@ -61,7 +64,7 @@ impl Relay {
                 message,
             });
         }
-        dealt
+        batches
     }
 }
 
@@ -72,74 +75,79 @@ impl QueueService for Relay {
     async fn publish(
         &self,
         request: tonic::Request<proto::PublishRequest>,
-    ) -> Result<Answer<proto::PublishResponse>, Status> {
+    ) -> Result<GrpcResponse<proto::PublishResponse>, Status> {
         let messages = request.into_inner().messages;
         let count = messages.len() as u64;
         let first = self.sequence.fetch_add(count, Ordering::Relaxed) + 1;
         let subscribers = self.subscribers.read().unwrap().clone();
-        let dealt = self.deal(messages, first, subscribers.len());
-        for (subscriber, deliveries) in subscribers.into_iter().zip(dealt) {
+        let batches = self.distribute(messages, first, subscribers.len());
+        for (subscriber, deliveries) in subscribers.into_iter().zip(batches) {
             if !deliveries.is_empty() {
-                // At the end of a run some have left.
+                // At the end of a run some subscribers have disconnected.
                 let _ =
                     subscriber.send(Ok(proto::SubscribeResponse { deliveries, ..Default::default() })).await;
             }
         }
         let result = |sequence| proto::PublishResult { sequence, ..Default::default() };
-        Ok(Answer::new(proto::PublishResponse { results: (first..first + count).map(result).collect() }))
+        Ok(GrpcResponse::new(proto::PublishResponse {
+            results: (first..first + count).map(result).collect(),
+        }))
     }
 
     async fn subscribe(
         &self,
         _: tonic::Request<proto::SubscribeRequest>,
-    ) -> Result<Answer<Self::SubscribeStream>, Status> {
-        let (sender, receiver) = mpsc::channel(ANSWERS);
+    ) -> Result<GrpcResponse<Self::SubscribeStream>, Status> {
+        let (sender, receiver) = mpsc::channel(RESPONSE_BUFFER);
         self.subscribers.write().unwrap().push(sender);
-        Ok(Answer::new(ReceiverStream::new(receiver)))
+        Ok(GrpcResponse::new(ReceiverStream::new(receiver)))
     }
 
-    async fn ack(&self, _: tonic::Request<proto::AckRequest>) -> Result<Answer<proto::AckResponse>, Status> {
-        Ok(Answer::new(proto::AckResponse::default()))
+    async fn ack(
+        &self,
+        _: tonic::Request<proto::AckRequest>,
+    ) -> Result<GrpcResponse<proto::AckResponse>, Status> {
+        Ok(GrpcResponse::new(proto::AckResponse::default()))
     }
 
     async fn receive(
         &self,
         _: tonic::Request<proto::ReceiveRequest>,
-    ) -> Result<Answer<proto::ReceiveResponse>, Status> {
-        Ok(Answer::new(proto::ReceiveResponse::default()))
+    ) -> Result<GrpcResponse<proto::ReceiveResponse>, Status> {
+        Ok(GrpcResponse::new(proto::ReceiveResponse::default()))
     }
 
     async fn nack(
         &self,
         _: tonic::Request<proto::NackRequest>,
-    ) -> Result<Answer<proto::NackResponse>, Status> {
-        Ok(Answer::new(proto::NackResponse::default()))
+    ) -> Result<GrpcResponse<proto::NackResponse>, Status> {
+        Ok(GrpcResponse::new(proto::NackResponse::default()))
     }
 
     async fn extend(
         &self,
         _: tonic::Request<proto::ExtendRequest>,
-    ) -> Result<Answer<proto::ExtendResponse>, Status> {
-        Ok(Answer::new(proto::ExtendResponse::default()))
+    ) -> Result<GrpcResponse<proto::ExtendResponse>, Status> {
+        Ok(GrpcResponse::new(proto::ExtendResponse::default()))
     }
 
     async fn transact(
         &self,
         _: tonic::Request<proto::TransactRequest>,
-    ) -> Result<Answer<proto::TransactResponse>, Status> {
-        Ok(Answer::new(proto::TransactResponse::default()))
+    ) -> Result<GrpcResponse<proto::TransactResponse>, Status> {
+        Ok(GrpcResponse::new(proto::TransactResponse::default()))
     }
 }
 
-/// Says of every queue that it is there and empty: all that `bbq bench` asks of the control plane.
+/// Reports every queue as existing and empty, which is all that `bbq bench` needs from the admin service.
 #[derive(Clone)]
-struct Empty;
+struct StubAdmin;
 
-impl NamedService for Empty {
+impl NamedService for StubAdmin {
     const NAME: &'static str = "bbq.v1.AdminService";
 }
 
-impl tower_service::Service<Request<Body>> for Empty {
+impl tower_service::Service<Request<Body>> for StubAdmin {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Response<Body>, Infallible>>;
@@ -149,11 +157,11 @@ impl tower_service::Service<Request<Body>> for Empty {
     }
 
     fn call(&mut self, _: Request<Body>) -> Self::Future {
-        let answer = proto::GetQueueResponse { queue: Some(proto::Queue::default()) };
+        let message = proto::GetQueueResponse { queue: Some(proto::Queue::default()) };
         let mut frame = BytesMut::new();
         frame.put_u8(0);
-        frame.put_u32(answer.encoded_len().try_into().unwrap());
-        answer.encode(&mut frame).unwrap();
+        frame.put_u32(message.encoded_len().try_into().unwrap());
+        message.encode(&mut frame).unwrap();
         let mut trailers = http::HeaderMap::new();
         trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
         let body = Full::new(frame.freeze()).with_trailers(ready(Some(Ok(trailers))));
@@ -162,7 +170,7 @@ impl tower_service::Service<Request<Body>> for Empty {
     }
 }
 
-/// Serves until it is killed, with the server's own defaults; writes `client.toml` and says that it is ready.
+/// Writes `client.toml`, prints "ready", and serves with the server's default settings until killed.
 pub fn serve(directory: &Path) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let files = generate_if_absent(directory, &[]).unwrap().server_files();
@@ -171,19 +179,20 @@ pub fn serve(directory: &Path) {
         let address = pair.address().unwrap();
         let endpoint = quic::endpoint(pair.udp, &identity, &QuicSettings::default()).unwrap();
         let queues = QueueServiceServer::new(Relay::default()).max_decoding_message_size(usize::MAX);
-        let routes = Routes::new(queues.max_encoding_message_size(usize::MAX)).add_service(Empty).prepare();
-        let (drain, nobody) = (Drain::new(), Arc::new(NoopObserver));
+        let routes =
+            Routes::new(queues.max_encoding_message_size(usize::MAX)).add_service(StubAdmin).prepare();
+        let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
         let over_h3 = h3::serve(
             endpoint,
             identity.clone(),
             routes.clone(),
             H3Settings::default(),
             drain.clone(),
-            nobody.clone(),
+            observer.clone(),
         );
         let port = Some(address.port());
         let over_h2 =
-            h2::serve_tls(pair.tcp, (&identity, None), routes, H2Settings::default(), port, drain, nobody)
+            h2::serve_tls(pair.tcp, (&identity, None), routes, H2Settings::default(), port, drain, observer)
                 .unwrap();
         let profile = format!("url = \"https://{address}\"\nca = \"ca.pem\"\ntoken = \"none\"\n");
         std::fs::write(directory.join("client.toml"), profile).unwrap();

@@ -10,7 +10,7 @@ RUN strip --strip-debug target/release/bbq
 FROM debian:bookworm-slim
 COPY --from=build /source/target/release/bbq /usr/local/bin/bbq
 RUN install -d -o 10001 -g 10001 /data
-# A number, so that Kubernetes can see that it isn't root.
+# A numeric user, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
 # The server keeps its data in ./bbq-data, and the commands look for their profile there.
 WORKDIR /data

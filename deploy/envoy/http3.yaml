@@ -23,7 +23,8 @@ static_resources:
                     - name: bbq
                       domains: ["*"]
                       routes:
-                        # These are safe to repeat. Take Publish out if one of your clients sends no `producer_id`.
+                        # These are safe to retry. Remove Publish if one of your clients sends no
+                        # `producer_id`.
                         - match: { safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Ack|Nack|Extend)' } }
                           route:
                             cluster: bbq
@@ -32,7 +33,7 @@ static_resources:
                               retry_on: connect-failure,refused-stream,reset,unavailable
                               per_try_timeout: 5s
                               num_retries: 2
-                        # Other calls are repeated only if BBQ never got them.
+                        # Other calls are retried only if they never reached BBQ.
                         - match: { prefix: / }
                           route:
                             cluster: bbq

@@ -1,4 +1,4 @@
-# Alerts for BBQ. Name it under `rule_files` in prometheus.yml, and call the scrape job `bbq`.
+# Alerts for BBQ. List this file under `rule_files` in prometheus.yml, and name the scrape job `bbq`.
 # Each says what is wrong and what to do. Change the numbers to fit your queues.
 groups:
   - name: bbq
@@ -90,7 +90,8 @@ groups:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
           description: "Put the new one where tls.certificate and tls.key say, and send the server SIGHUP."
 
-      # Delete this one if you back up in another way than with `bbq backup`. A restarted server has forgotten its last backup, Prometheus hasn't.
+      # Delete this alert if you don't use `bbq backup`. It uses Prometheus's history, because a server
+      # forgets the time of its last backup when it restarts.
       - alert: BbqNoBackup
         expr: time() - max by (job) (max_over_time(bbq_last_backup_timestamp_seconds[2d])) > 36 * 3600
         for: 1h

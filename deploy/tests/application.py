@@ -11,7 +11,7 @@ from bbq_client import Client
 from waiting import until
 
 RATE = 20
-# In seconds. Several jobs are under way whenever a node stops.
+# In seconds. Long enough that several jobs are in flight whenever a node stops.
 JOB = 0.2
 
 

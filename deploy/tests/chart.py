@@ -17,7 +17,7 @@ from network import HOST, Relay, fetch, free_port
 from waiting import PATIENCE, until
 
 HELM = Path(__file__).parent.parent / "helm"
-# A Service still sends new connections to a deleted pod for so many seconds.
+# How many seconds a Service keeps routing new connections to a deleted pod.
 SERVICE_LAG = 2
 
 

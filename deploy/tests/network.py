@@ -8,7 +8,7 @@ import urllib.request
 from contextlib import suppress
 
 HOST = "127.0.0.1"
-# Below the ports of outgoing connections, so that none takes the port of a node that restarts.
+# Below the ephemeral range, so that no outgoing connection takes the port of a restarting node.
 PORTS = itertools.count(random.randrange(10_000, 19_000))
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -22,7 +22,7 @@ def free_port():
 
 
 def fetch(port, path, method="GET", timeout=5):
-    """Returns the body of a good answer, or else None."""
+    """Returns the body of a successful response, or None."""
     request = urllib.request.Request(f"http://{HOST}:{port}{path}", method=method)
     with suppress(OSError), HTTP.open(request, timeout=timeout) as answer:
         return answer.read().decode()

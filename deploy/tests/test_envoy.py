@@ -41,7 +41,7 @@ def test_a_published_message_is_delivered_and_a_cancel_requeues_it_at_once(kind,
     assert job.message.body == b"hello"
     assert envoy.count(f"cluster.bbq.upstream_cx_{envoy.protocol}_total") > 0
     stream.cancel()
-    # The server gives up a silent peer after 10 s, and a session after 15 s.
+    # The server disconnects a silent peer after 10 s, and expires a session after 15 s.
     assert [job.attempt for job in one.admin.receive("jobs", wait=8)] == [2]
 
 
@@ -99,7 +99,7 @@ def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(thr
 def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, numbering, copies, one, cleanup):
     network = Relay(lambda: [one.pods[0].port])
     envoy = Envoy(kind, one, cleanup, [network.port])
-    # Envoy connects while answers still pass.
+    # Let Envoy connect while the relay still forwards responses.
     envoy.publish().result()
     network.answering.clear()
     publish = envoy.publish(**numbering)

@@ -6,7 +6,7 @@ PATIENCE = 60
 
 
 def until(what, look):
-    """Returns the first true answer of `look`."""
+    """Returns the first truthy result of `look`."""
     end = time.monotonic() + PATIENCE
     while not (found := look()):
         assert time.monotonic() < end, f"waited {PATIENCE} s for {what}"

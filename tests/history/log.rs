@@ -1,8 +1,10 @@
-//! Where events are kept: in memory, or in a file that several processes append to.
+//! Stores the events of a history: in memory, or in a file that several processes append to.
 //!
-//! Always true: the order in the file is that of the recording, whichever process recorded, because the file is opened for appending
-//! and each recording is one write. Each event is a line of its own that begins with its line break, so one that was cut short
-//! by a kill spoils no other. What was not wholly recorded had not been begun, or is not known.
+//! Invariants:
+//! - The file is in recording order across processes: it is opened for appending, and each recording is one
+//!   write.
+//! - Each event starts with a line break, so a write torn by a kill damages no other event. Dropping a torn
+//!   event is safe: its operation was not yet invoked, or its outcome counts as unknown.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -56,7 +58,7 @@ impl Log {
     }
 }
 
-/// Names of queues, each kept once.
+/// Deserializes a queue name and interns it, because [`Queue`] is a `&'static str`.
 pub fn queue<'de, D: Deserializer<'de>>(from: D) -> Result<Queue, D::Error> {
     static KNOWN: LazyLock<Mutex<HashMap<String, Queue>>> = LazyLock::new(Mutex::default);
     let name = String::deserialize(from)?;

@@ -1,20 +1,19 @@
-//! What happened in a run, and what must hold of it.
+//! Records the history of a test run and checks it for anomalies, in the manner of Jepsen.
 //!
-//! Producers and consumers record events; the checker reads them once, in order, and never talks to a server.
+//! Producers and consumers, possibly in several processes, record events. The checker reads only those events
+//! and never talks to a server.
 //!
-//! Several processes may record, into one file; see `history/log.rs`.
-//!
-//! Always true: what may have an effect is recorded before it is begun, and what is known is recorded after it is known.
-//! So an event that stands before another one began before it; nothing more is concluded from the order. An event whose
-//! outcome was never recorded counts as both: it may have happened, and it may not.
+//! Invariants: an operation is recorded before it is invoked, and its outcome after it is known. The checker
+//! infers nothing else from the order of events. An operation without a recorded outcome is indeterminate: it
+//! may or may not have taken effect.
 
-#![allow(dead_code, reason = "each test uses a part")]
+#![allow(dead_code, reason = "each test uses only some of the items")]
 
+mod backup;
 mod check;
-mod copy;
 mod log;
-mod promise;
-mod story;
+mod model;
+mod report;
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, HashMap};
@@ -24,118 +23,110 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-/// What a panic says that tells of some.
+/// Part of every panic message that reports violations, so that tests can recognize one.
 pub const VIOLATIONS: &str = " violations, the first of them:";
 
-/// By how much, in milliseconds, the server's clock may be ahead of ours or behind: it follows the wall clock slowly. Times of one
-/// clock are compared without it.
+/// The most that the server's clock may differ from the clients', in milliseconds: it follows the wall clock
+/// only gradually. Times from the same clock are compared exactly.
 pub const CLOCK_SLACK: u64 = 250;
 
 /// A queue's name.
 pub type Queue = &'static str;
 
-use check::Check;
-pub use copy::Found;
+pub use backup::RestoredMessage;
+use check::Checker;
 use log::Log;
-pub use promise::{Durability, Mode, Order, Promise};
-use promise::{gives_up, sources};
-use story::{tell, told};
+pub use model::{Durability, Mode, Order, QueueModel};
+use model::{has_downstream_queue, sources};
+use report::{assert_no_violations, format_report};
 
-/// A message as its producer knows it.
+/// The id that a producer gives to a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Id(pub u64);
 
-/// One Subscribe or Receive call: the process that made it in the upper half, and a number.
+/// Identifies a Subscribe or Receive call. The upper 32 bits are the number of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Call(pub u64);
+pub struct CallId(pub u64);
 
-/// The first number that a process gives to its calls and messages.
-pub const fn first_of(process: u32) -> u64 {
+/// The first id that `process` uses for its calls and messages.
+pub const fn first_id(process: u32) -> u64 {
     (process as u64) << 32
 }
 
-/// What a call's leases are bound to.
+/// The RPC of a call, which determines when its leases end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
-    /// Subscribe: they end with the call, or with the server.
+pub enum CallKind {
+    /// Subscribe: leases also end with the call or the server.
     Stream,
-    /// Receive: they end at their deadline alone.
+    /// Receive: leases outlive the call and the server, until their deadline.
     Receive,
 }
 
-/// What its producer asked for beside its delivery.
+/// The options with which a message was published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
-    /// With messages of the same key it is kept in order, if the queue does that.
+pub struct MessageOptions {
+    /// The ordering key.
     pub key: Option<u64>,
-    /// No earlier than this, in milliseconds of our clock, it may be gone without a delivery.
+    /// The earliest client time at which the message may expire, in milliseconds.
     pub expires: Option<u64>,
-    /// No earlier than this, in milliseconds of our clock, it is delivered.
-    pub due: Option<u64>,
+    /// The earliest client time at which it may be delivered, in milliseconds.
+    pub not_before: Option<u64>,
     /// Higher first.
     pub priority: u32,
 }
 
-/// One attempt at one message.
+/// Identifies one delivery attempt of one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lease {
-    /// Where.
     #[serde(deserialize_with = "log::queue")]
     pub queue: Queue,
-    /// The message's number.
     pub sequence: u64,
-    /// The attempt.
     pub attempt: u32,
 }
 
-/// Why a message was given up.
+/// The server's explanation of why it dead-lettered a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Letter {
+pub struct DeadLetterInfo {
     pub reason: String,
-    /// Those that count.
+    /// The attempts that counted against `max_attempts`.
     pub attempts: u32,
 }
 
-/// A message in a consumer's hands.
+/// A delivery, as its consumer observed it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Delivered {
-    /// Which attempt.
     pub lease: Lease,
-    /// What the server says of its death, if it is a dead letter.
-    pub letter: Option<Letter>,
-    /// The server's start that granted it; 0 in an at-most-once queue.
+    pub dead_letter: Option<DeadLetterInfo>,
+    /// The epoch that granted the lease; 0 in an at-most-once queue.
     pub epoch: u32,
-    /// How it came.
-    pub call: Call,
-    /// What the message says it is.
+    pub call: CallId,
+    /// The id in the message's body; `None` if the body is too short.
     pub id: Option<Id>,
     /// See [`content`].
     pub content: u64,
-    /// When the lease ends, in milliseconds of the server's clock; 0 in an at-most-once queue.
+    /// The lease deadline in server time, in milliseconds; 0 in an at-most-once queue.
     pub until: u64,
-    /// When it was recorded, in milliseconds of ours.
+    /// The client time of the delivery, in milliseconds.
     pub at: u64,
 }
 
 /// How a lease is settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// For good.
     Ack,
-    /// Back into the queue.
     Nack,
 }
 
-/// What was told of a settlement.
+/// The outcome of a settlement. An indeterminate one is not recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It counts.
-    Done,
-    /// It certainly changed nothing.
-    Refused,
+    /// It took effect.
+    Ok,
+    /// It certainly had no effect.
+    Fail,
 }
 
-/// A publish.
+/// A publish within an atomic operation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Publish {
     #[serde(deserialize_with = "log::queue")]
@@ -143,166 +134,192 @@ pub struct Publish {
     pub id: Id,
 }
 
-/// One thing that happened.
+/// The invocation or completion of an operation, or a fault. Times are client times in milliseconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Event {
-    /// From now on the message may be there.
-    Sending {
+    /// A publish is invoked.
+    Publishing {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         id: Id,
         content: u64,
-        limits: Limits,
+        options: MessageOptions,
     },
-    /// All of this happens or nothing: messages that are about to be sent, and acks that are about to be settled.
-    Together { publishes: Vec<Publish>, acks: Vec<Lease> },
-    /// Its publish was confirmed.
+    /// These publishes and acks, which are about to be invoked, take effect together or not at all.
+    Atomic {
+        publishes: Vec<Publish>,
+        acks: Vec<Lease>,
+    },
+    /// A publish succeeded.
     Confirmed {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         id: Id,
         sequence: u64,
     },
-    /// Its publish certainly did nothing.
-    Unsent { id: Id },
-    /// From now on the call may have leases of a queue, each for so many milliseconds.
+    /// A publish certainly had no effect.
+    PublishFailed {
+        id: Id,
+    },
+    /// A Subscribe or Receive call is invoked. `lease` is its lease duration in milliseconds.
     Opened {
-        call: Call,
+        call: CallId,
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
-        kind: Kind,
+        kind: CallKind,
         lease: u64,
     },
-    /// The call is about to be ended by its consumer.
-    Ended { call: Call },
-    /// The call had its answer, and gets nothing more.
-    Answered { call: Call },
-    /// A message came.
+    /// The consumer is about to cancel the call.
+    Ended {
+        call: CallId,
+    },
+    /// The call returned, and is leased nothing more.
+    Returned {
+        call: CallId,
+    },
     Delivered(Delivered),
-    /// From now on the settlement may count.
-    Settling { lease: Lease, verdict: Verdict },
-    /// What became of it, and when that was known, in milliseconds of our clock.
-    Settled { lease: Lease, verdict: Verdict, outcome: Outcome, at: u64 },
-    /// From now on the lease may last until then instead.
-    Extending { lease: Lease, until: u64 },
-    /// It does.
-    Extended { lease: Lease, until: u64 },
-    /// From here on nothing breaks and nobody is killed until the queue is empty; the server says that it has so many messages.
+    /// An ack or nack is invoked.
+    Settling {
+        lease: Lease,
+        verdict: Verdict,
+    },
+    /// An ack or nack completed.
+    Settled {
+        lease: Lease,
+        verdict: Verdict,
+        outcome: Outcome,
+        at: u64,
+    },
+    /// An extension of the lease to `until` is invoked.
+    Extending {
+        lease: Lease,
+        until: u64,
+    },
+    /// The extension succeeded.
+    Extended {
+        lease: Lease,
+        until: u64,
+    },
+    /// The final drain of a queue starts: no more faults are injected. The server reports `depth` messages.
     Draining {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         depth: u64,
     },
-    /// The server says that the queue is empty, at a time of our clock.
+    /// The server reports that the queue is empty.
     Drained {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         at: u64,
     },
-    /// From now on what nobody holds may go.
+    /// A purge is invoked.
     Purging {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
     },
-    /// It is gone, and nothing else goes, known at a time of our clock.
+    /// The purge succeeded.
     Purged {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         at: u64,
     },
-    /// Nothing is handed out any more, known at a time of our clock.
+    /// A pause succeeded.
     Paused {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         at: u64,
     },
-    /// From now on it may be.
+    /// A resume is invoked.
     Resuming {
         #[serde(deserialize_with = "log::queue")]
         queue: Queue,
         at: u64,
     },
-    /// From now on a backup is made, which will be of some moment until it is there.
-    Copying { copy: u64 },
-    /// It is there.
-    Copied { copy: u64 },
-    /// A process of producers and consumers is about to be killed, and all its calls with it.
-    Killing { process: u32 },
-    /// Another server of a cluster leads, or will. Any stream may have ended, or go on.
+    /// A backup is invoked. It captures some moment between its invocation and its completion.
+    BackingUp {
+        backup_id: u64,
+    },
+    /// The backup succeeded.
+    BackedUp {
+        backup_id: u64,
+    },
+    /// A client process is about to be killed, which ends all its calls.
+    Killing {
+        process: u32,
+    },
+    /// The cluster's leader has changed or is about to. Any stream may have ended, or may continue.
     LeaderChanged,
-    /// The server is gone, and so are all calls.
+    /// The server has stopped, which ends all calls.
     Down,
-    /// The same, and the power went: what was confirmed before its fsync may be lost.
+    /// Like `Down`, but publishes confirmed before their fsync may be lost.
     PowerCut,
 }
 
-/// What must hold.
+/// The ways in which a history can break the server's guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rule {
-    /// What was confirmed, or delivered once, is delivered until it is acked.
-    NothingIsLost,
-    /// An at-most-once queue loses what it had handed out, never what waits in it.
-    NothingIsSkipped,
-    /// What is delivered was sent.
-    NothingIsInvented,
-    /// It is what was sent, body and attributes.
-    NothingIsAltered,
-    /// A publish that certainly did nothing did nothing.
-    RefusedIsRefused,
-    /// A publish stores a message once.
-    StoredOnce,
-    /// A sequence names one message for ever.
-    OneNameEach,
-    /// What was acked does not come back.
-    AckedIsGone,
-    /// An at-most-once queue delivers no message twice.
-    DeliveredOnce,
-    /// Nobody gets a message that another one still holds.
-    OneHolder,
-    /// No attempt is made twice.
-    AttemptsDiffer,
-    /// Later attempts have higher numbers, by one for each time that somebody can have got the message.
-    AttemptsRise,
-    /// What comes before it, in its queue or of its key, is settled, or in the same hands.
-    InOrder,
-    /// Of what belongs together all happens, or nothing.
-    BothOrNeither,
-    /// What is in the dead-letter queue is nowhere else.
-    DeadIsGone,
-    /// What is given up had used up its attempts, or its time was over.
-    GivenUpForAReason,
-    /// A receipt that was superseded settles nothing.
-    StaleIsStale,
-    /// Whoever holds a message can settle it.
-    HoldersSettle,
-    /// What nobody held when its queue was purged does not come back.
-    PurgedIsGone,
-    /// A queue that is paused hands out nothing.
-    PausedIsPaused,
-    /// Where there is one active consumer, the next one gets something only after the last of the one before.
-    OneConsumer,
-    /// What has a delay, or was given back, waits before it comes.
-    NotTooSoon,
-    /// Nothing comes while something with a higher priority waits.
-    HighestFirst,
-    /// A queue never has more than its bound.
-    Bounded,
+pub enum Anomaly {
+    /// A confirmed or delivered message disappeared without an ack or another valid cause.
+    Lost,
+    /// An at-most-once queue lost a message that it cannot have sent to a consumer.
+    Skipped,
+    /// A delivered message was never published.
+    Unexpected,
+    /// The body or attributes differ from what was published.
+    Corrupted,
+    /// A message was delivered although its publish certainly failed.
+    FailedPublishDelivered,
+    /// One publish was stored under two sequences.
+    DuplicatePublish,
+    /// Two messages have the same sequence.
+    SequenceReused,
+    /// A message reappeared after a successful ack.
+    DeliveredAfterAck,
+    /// An at-most-once queue delivered a message twice.
+    DuplicateDelivery,
+    /// A message was delivered while an earlier lease was still valid.
+    OverlappingLeases,
+    /// Two deliveries of a message have the same attempt number.
+    DuplicateAttempt,
+    /// The attempt number fell, or rose by more than the active calls can explain.
+    ImpossibleAttempt,
+    /// A predecessor in the ordering group was neither removed nor leased to the same call.
+    OutOfOrder,
+    /// Only a part of a transaction or topic publish took effect.
+    NotAtomic,
+    /// A queue delivered a message that had already been dead-lettered or redriven out of it.
+    DeliveredAfterMove,
+    /// A message was dead-lettered with attempts or time left.
+    PrematureDeadLetter,
+    /// A settlement succeeded with a superseded receipt.
+    StaleReceiptAccepted,
+    /// A settlement failed although its lease was valid.
+    ValidReceiptRejected,
+    /// A message was delivered although a purge must have removed it.
+    DeliveredAfterPurge,
+    /// A paused queue granted a lease.
+    DeliveredWhilePaused,
+    /// A queue with a single active consumer served two consumers in overlapping periods.
+    ConcurrentConsumers,
+    /// A message was delivered before its delay or retry backoff had elapsed.
+    DeliveredEarly,
+    /// A message was delivered while one with a higher priority was ready.
+    PriorityInversion,
+    /// A queue held more than `max_messages`.
+    CapacityExceeded,
 }
 
-/// A rule that was broken.
+/// One occurrence of an anomaly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which one.
-    pub rule: Rule,
-    /// Where.
+    pub anomaly: Anomaly,
     pub queue: Queue,
-    /// For which message.
+    /// The message concerned; 0 if there is no particular one.
     pub sequence: u64,
-    /// The event that broke it, as its place in the history; the end if it is something that never happened.
-    pub at: usize,
+    /// The index of the offending event, or the length of the history if an event is missing.
+    pub index: usize,
 }
 
-/// A hash of a message: what must come out as it went in.
+/// Hashes the parts of a message that must be delivered unchanged.
 pub fn content(body: &[u8], attributes: &HashMap<String, String>) -> u64 {
     let sorted: BTreeMap<_, _> = attributes.iter().collect();
     let mut hasher = DefaultHasher::new();
@@ -310,22 +327,22 @@ pub fn content(body: &[u8], attributes: &HashMap<String, String>) -> u64 {
     hasher.finish()
 }
 
-/// Events in the order of their recording.
-pub struct Witness {
-    promises: BTreeMap<Queue, Promise>,
+/// The events of a run in recording order, with the models of its queues.
+pub struct History {
+    models: BTreeMap<Queue, QueueModel>,
     log: Log,
     calls: AtomicU64,
 }
 
-impl Witness {
-    pub fn new(promises: impl IntoIterator<Item = (Queue, Promise)>) -> Self {
-        Self { promises: promises.into_iter().collect(), log: Log::default(), calls: AtomicU64::new(0) }
+impl History {
+    pub fn new(models: impl IntoIterator<Item = (Queue, QueueModel)>) -> Self {
+        Self { models: models.into_iter().collect(), log: Log::default(), calls: AtomicU64::new(0) }
     }
 
-    /// One of several processes that record in the same file.
-    pub fn beside(promises: impl IntoIterator<Item = (Queue, Promise)>, process: u32, file: &Path) -> Self {
-        let calls = AtomicU64::new(first_of(process));
-        Self { log: Log::file(file), calls, ..Self::new(promises) }
+    /// A history in `file`, which `process` shares with other processes.
+    pub fn shared(models: impl IntoIterator<Item = (Queue, QueueModel)>, process: u32, file: &Path) -> Self {
+        let calls = AtomicU64::new(first_id(process));
+        Self { log: Log::file(file), calls, ..Self::new(models) }
     }
 
     pub fn record(&self, event: Event) {
@@ -336,64 +353,64 @@ impl Witness {
         self.log.extend(events);
     }
 
-    /// All that was recorded.
     pub fn events(&self) -> Vec<Event> {
         self.log.events()
     }
 
-    /// Forgets the events that it returns, for runs that are too long to be checked.
+    /// Removes and returns the events, for runs too long to check. Panics if the history is in a file.
     pub fn take_events(&self) -> Vec<Event> {
         let Log::Memory(events) = &self.log else { panic!("other processes write to the file") };
         std::mem::take(&mut events.lock().unwrap())
     }
 
-    /// Names a call that is about to be made, for leases of so many milliseconds.
-    pub fn open(&self, queue: Queue, kind: Kind, lease: u64) -> Call {
-        let call = Call(self.calls.fetch_add(1, Ordering::Relaxed));
+    /// Records the invocation of a call that leases for `lease` milliseconds, and returns its id.
+    pub fn open(&self, queue: Queue, kind: CallKind, lease: u64) -> CallId {
+        let call = CallId(self.calls.fetch_add(1, Ordering::Relaxed));
         self.record(Event::Opened { call, queue, kind, lease });
         call
     }
 
-    /// How many events fit a description.
-    pub fn count(&self, which: impl Fn(&Event) -> bool) -> usize {
-        self.events().iter().filter(|event| which(event)).count()
+    /// Counts the events that match a predicate.
+    pub fn count(&self, predicate: impl Fn(&Event) -> bool) -> usize {
+        self.events().iter().filter(|event| predicate(event)).count()
     }
 
-    /// Everything that does not hold.
+    /// Returns all violations.
     pub fn check(&self) -> Vec<Violation> {
-        Check::of(&self.promises, &self.events())
+        Checker::run(&self.models, &self.events())
     }
 
-    /// Panics if something does not hold, with all that happened to the first messages concerned.
+    /// Panics with a report if there are violations.
     pub fn assert_holds(&self) {
         let events = self.events();
-        tell(&Check::of(&self.promises, &events), &events);
+        assert_no_violations(&Checker::run(&self.models, &events), &events);
     }
 
-    /// The same where connections break while the server lives: a nack that is repeated then may be refused because the first one counted.
-    pub fn assert_holds_with_repeats(&self) {
+    /// Like `assert_holds`, for runs in which connections break while the server stays up. Ignores failed
+    /// nacks, because a retried nack fails if its first try succeeded.
+    pub fn assert_holds_with_retries(&self) {
         let mut events = self.events();
         let refused = |event: &Event| {
-            matches!(event, Event::Settled { verdict: Verdict::Nack, outcome: Outcome::Refused, .. })
+            matches!(event, Event::Settled { verdict: Verdict::Nack, outcome: Outcome::Fail, .. })
         };
         events.retain(|event| !refused(event));
-        tell(&Check::of(&self.promises, &events), &events);
+        assert_no_violations(&Checker::run(&self.models, &events), &events);
     }
 
-    /// Violations, with all that happened to the first messages concerned.
+    /// Formats violations, with the events that concern the first few.
     pub fn explain(&self, found: &[Violation]) -> String {
-        told(found, &self.events())
+        format_report(found, &self.events())
     }
 
-    /// What a backup does not have though it has to, and what it has beside.
-    pub fn check_copied(&self, copy: u64, found: &[Found]) -> Vec<Violation> {
-        copy::compare(&self.promises, &self.events(), copy, found)
+    /// Compares the messages restored from a backup with the history.
+    pub fn check_backup(&self, backup_id: u64, found: &[RestoredMessage]) -> Vec<Violation> {
+        backup::compare(&self.models, &self.events(), backup_id, found)
     }
 
-    /// Panics if a backup does not have what it has to, or has something else.
-    pub fn assert_copied(&self, copy: u64, found: &[Found]) {
+    /// Panics with a report if a backup lacks messages or has extra ones.
+    pub fn assert_backup_valid(&self, backup_id: u64, found: &[RestoredMessage]) {
         let events = self.events();
-        tell(&copy::compare(&self.promises, &events, copy, found), &events);
+        assert_no_violations(&backup::compare(&self.models, &events, backup_id, found), &events);
     }
 }
 

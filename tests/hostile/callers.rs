@@ -1,4 +1,6 @@
-//! Callers that take all they can get of what others need too.
+//! Callers that try to exhaust shared limits: concurrent calls, upload memory and connections.
+//!
+//! Each caller may take only its fair share, so other callers must still be served.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::support::raw::{self, Raw, refusal};
 use crate::support::{Server, eventually, within};
 use crate::{frames, wire_h3};
 
-/// A token that may do one thing on one queue: its id, and its secret.
+/// Creates a token with a single grant. Returns its id and its secret.
 async fn token(server: &Server, name: &str, permission: Permission, queue: &str) -> (String, String) {
     let grant = Grant { permission: permission.into(), queue_pattern: queue.to_owned() };
     let (token, secret) = server.client().await.create_token(name, vec![grant], None).await.unwrap();
@@ -21,7 +23,7 @@ async fn token(server: &Server, name: &str, permission: Permission, queue: &str)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_wait_lock_out_nobody() {
+async fn long_polls_of_one_token_do_not_starve_others() {
     attack("waiting calls of one token", &["--set", "limits.calls=400"], async |server: &Server| {
         let admin = server.client().await;
         admin.create_queue("empty", QueueSettings::default()).await.unwrap();
@@ -40,9 +42,9 @@ async fn calls_that_wait_lock_out_nobody() {
                 waiting.spawn(async move { queues.receive(request).await });
             }
         }
-        // It gets no more than half, and is told so.
+        // The token gets at most half of the 400 calls; the other 300 of its 500 are rejected.
         for _ in 0..300 {
-            let refused = within("a refusal", waiting.join_next()).await.unwrap().unwrap();
+            let refused = within("a rejection", waiting.join_next()).await.unwrap().unwrap();
             let (code, reason, _, message) = refusal(refused);
             assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_CALLS"), "{message}");
             assert!(message.contains("token greedy") && message.contains("limits.calls"), "{message}");
@@ -54,7 +56,7 @@ async fn calls_that_wait_lock_out_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_without_a_token_fail_no_health_check() {
+async fn unauthenticated_calls_do_not_fail_health_checks() {
     attack("unfinished calls without a token", &[], async |server: &Server| {
         let check = frames::call_with("/grpc.health.v1.Health/Check", &[]);
         let mut health = HealthClient::new(raw::channel(server).await);
@@ -67,10 +69,10 @@ async fn calls_without_a_token_fail_no_health_check() {
                 held.push((send, recv));
             }
             for _ in 0..20 {
-                let answer = within("a health check", health.check(HealthCheckRequest::default())).await;
-                assert_eq!(answer.expect("it is well").into_inner().status, 1);
+                let response = within("a health check", health.check(HealthCheckRequest::default())).await;
+                assert_eq!(response.expect("the health check succeeds").into_inner().status, 1);
             }
-            // Its connection lives as long as its streams are held.
+            // Keep the connection open for the held streams.
             std::mem::forget(raw);
         }
     })
@@ -78,7 +80,7 @@ async fn calls_without_a_token_fail_no_health_check() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_admin_whose_own_calls_take_its_share_can_still_administer() {
+async fn admin_at_its_call_limit_can_still_administer() {
     let server = Server::start_with(&["--set", "limits.calls=40"]).await;
     let admin = server.client().await;
     admin.create_queue("empty", QueueSettings::default()).await.unwrap();
@@ -94,7 +96,7 @@ async fn an_admin_whose_own_calls_take_its_share_can_still_administer() {
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// The head of a Publish call, and the beginning of its request, which claims to be 15 MiB long.
+/// The headers of a Publish call and the prefix of a request that declares 15 MiB.
 fn begin_publish(secret: &str) -> Vec<u8> {
     let bearer = format!("Bearer {secret}");
     let call = frames::call_with("/bbq.v1.QueueService/Publish", &[("authorization", &bearer)]);
@@ -105,7 +107,7 @@ fn begin_publish(secret: &str) -> Vec<u8> {
 const LARGE: usize = 15 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unfinished_uploads_take_no_more_than_a_share_of_memory() {
+async fn unfinished_uploads_are_limited_to_a_share_of_memory() {
     attack("unfinished uploads", &[], async |server: &Server| {
         let (_, secret) = token(server, "greedy", Permission::Publish, "").await;
         let begin = begin_publish(&secret);
@@ -119,13 +121,13 @@ async fn unfinished_uploads_take_no_more_than_a_share_of_memory() {
                 let sent = within("the server reads or refuses", send.write_all(&chunk)).await;
                 if sent.is_err() {
                     refused += 1;
-                    let answer = within("an answer", recv.read_to_end(1 << 16)).await.unwrap();
-                    assert!(!answer.is_empty(), "it is told why");
+                    let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
+                    assert!(!response.is_empty(), "a rejected upload gets a status");
                 } else {
                     held.push((send, recv));
                 }
             }
-            // Its connection lives as long as its streams are held.
+            // Keep the connection open for the held streams.
             std::mem::forget(raw);
         }
         assert!(
@@ -138,40 +140,40 @@ async fn unfinished_uploads_take_no_more_than_a_share_of_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_may_not_publish_is_refused_before_it_has_sent_anything() {
+async fn unauthorized_publish_is_rejected_before_its_upload() {
     let server = Server::start().await;
     let (_, secret) = token(&server, "consumer", Permission::Consume, "").await;
     let raw = wire_h3::Raw::connect(&server).await;
     let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
     send.write_all(&begin_publish(&secret)).await.unwrap();
-    let answer = within("an answer", recv.read_to_end(1 << 16)).await.unwrap();
-    assert!(!answer.is_empty());
+    let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
+    assert!(!response.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_that_stops_is_given_up() {
+async fn stalled_upload_times_out() {
     let server = Server::start_with(&["--set", "limits.upload_idle_ms=1000"]).await;
     let (_, secret) = token(&server, "producer", Permission::Publish, "").await;
     let raw = wire_h3::Raw::connect(&server).await;
     for open in [frames::call_with("/grpc.health.v1.Health/Check", &[]), begin_publish(&secret)] {
         let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
         send.write_all(&open).await.unwrap();
-        let answer = within("an answer", recv.read_to_end(1 << 16)).await.unwrap();
-        assert!(!answer.is_empty());
+        let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
+        assert!(!response.is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_of_one_caller_keep_nobody_out() {
-    let few = ["--set", "http3.connections_max=40", "--set", "http2.connections_max=40"];
-    attack("all connections", &few, async |server: &Server| {
+async fn connections_of_one_caller_do_not_lock_out_others() {
+    let low_limits = ["--set", "http3.connections_max=40", "--set", "http2.connections_max=40"];
+    attack("all connections", &low_limits, async |server: &Server| {
         let (id, secret) = token(server, "greedy", Permission::Consume, "").await;
-        // Without a token they replace one another.
+        // Unauthenticated connections evict one another.
         let mut idle = Vec::new();
         for _ in 0..100 * scale() {
             idle.push(wire_h3::Raw::connect(server).await);
         }
-        // With one they stay, as many as are its caller's share.
+        // Authenticated connections stay, up to the caller's fair share.
         let (mut kept, mut refused) = (Vec::new(), 0);
         for _ in 0..40 {
             let mut raw = Raw::with_token(server, &secret).await;

@@ -1,4 +1,4 @@
-//! A hundred thousand calls that are cancelled leave nothing behind in the server: no stream, no consumer, no memory.
+//! 100,000 cancelled Subscribe calls must leak no streams, consumers or memory in the server.
 
 use std::fs;
 
@@ -7,21 +7,20 @@ use bbq_client::{Client, Transport};
 use crate::support::server::Server;
 use crate::support::waiting::eventually;
 
-/// After so many the server has grown as far as it should.
-const WARM: usize = 10_000;
-/// Over both transports together.
-const ALL: usize = 100_000;
-/// How many are open at once.
-const AT_ONCE: usize = 50;
-/// More than this much of its size after the first `WARM` is growth.
+/// The calls after which the server should have reached its steady-state size.
+const WARM_UP_CALLS: usize = 10_000;
+/// The total over both transports.
+const TOTAL_CALLS: usize = 100_000;
+const CONCURRENCY: usize = 50;
+/// The limit on resident memory, as a percentage of its value after the warm-up.
 const GROWTH_PERCENT: u64 = 110;
 
-/// Opens and cancels `calls` Subscribe calls that hold a message each.
+/// Opens and cancels `calls` Subscribe calls, each with a credit of one message.
 async fn storm(client: &Client, calls: usize) {
-    for _ in 0..calls / AT_ONCE {
-        let open = (0..AT_ONCE).map(|_| client.subscribe("jobs").max_in_flight(1).start());
+    for _ in 0..calls / CONCURRENCY {
+        let open = (0..CONCURRENCY).map(|_| client.subscribe("jobs").max_in_flight(1).start());
         let open = futures_util::future::join_all(open).await;
-        // Dropped together: each is cancelled on the wire, whatever it holds.
+        // Dropping a subscription cancels its call on the wire.
         open.into_iter().for_each(|subscription| drop(subscription.expect("a subscription")));
     }
 }
@@ -29,11 +28,11 @@ async fn storm(client: &Client, calls: usize) {
 fn resident_kib(server: &Server) -> u64 {
     let pid = server.process.pid().as_raw_nonzero();
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the server runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("it has a size");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-async fn quiet(server: &Server) {
+async fn wait_until_idle(server: &Server) {
     eventually("all consumers and streams are gone", async || {
         let (_, metrics) = server.get("/metrics").await;
         let gone = |name: &str| {
@@ -57,16 +56,16 @@ async fn cancelled_subscriptions_leave_nothing_behind() {
     let both = async |calls: usize| {
         let [h3, h2] = &clients;
         tokio::join!(storm(h3, calls / 2), storm(h2, calls / 2));
-        quiet(&server).await;
+        wait_until_idle(&server).await;
         resident_kib(&server)
     };
-    let warm = both(WARM).await;
-    let after = both(ALL - WARM).await;
-    println!("resident after {WARM} cancelled calls: {warm} KiB, after {ALL}: {after} KiB");
+    let warm = both(WARM_UP_CALLS).await;
+    let after = both(TOTAL_CALLS - WARM_UP_CALLS).await;
+    println!("resident after {WARM_UP_CALLS} cancelled calls: {warm} KiB, after {TOTAL_CALLS}: {after} KiB");
     assert!(after * 100 <= warm * GROWTH_PERCENT, "grew from {warm} to {after} KiB");
 
     let queue = admin.get_queue("jobs").await.expect("the queue");
     let stats = queue.stats.expect("stats");
-    assert_eq!((stats.ready, stats.leased), (10, 0), "every message came back");
+    assert_eq!((stats.ready, stats.leased), (10, 0), "all messages must be requeued");
     assert!(server.stop().await.success());
 }

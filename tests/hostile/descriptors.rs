@@ -1,4 +1,6 @@
-//! As many TCP connections as a peer can make, against a server that may have few files open: its store goes on.
+//! Floods of TCP connections against a server with a low file descriptor limit.
+//!
+//! The server must reserve enough descriptors for its store and for the operations listener.
 
 use bbq_client::{Message, Transport, proto::QueueSettings};
 use tokio::io::AsyncWriteExt as _;
@@ -9,11 +11,11 @@ use super::{attack_on, scale};
 use crate::support::vitals::Vitals;
 use crate::support::{Server, Setup, eventually, within};
 
-/// Files that the server may have open.
+/// The server's `ulimit -n`.
 const LIMIT: u64 = 200;
 
-/// A server that makes new journal files and checkpoints all the time.
-fn busy_and_poor() -> Setup {
+/// A server with few descriptors that constantly opens new journal segments and checkpoints.
+fn low_descriptor_setup() -> Setup {
     let limited = format!("ulimit -n {LIMIT}; exec \"$@\"");
     let small = ["--set", "store.segment_bytes=65536", "--set", "store.checkpoint_interval_ms=50"];
     Setup::new().wrapper(&["sh", "-c", &limited, "sh"]).args(&small)
@@ -29,12 +31,13 @@ async fn checkpoints(server: &Server) -> u64 {
     count.map_or(0, |count| count.parse().unwrap())
 }
 
-/// Publishes more than a journal file holds, over what no TCP connection can take away, until checkpoints have been made of it.
-async fn store_goes_on(server: &Server) {
+/// Publishes messages larger than a journal segment until three checkpoints have completed. Uses HTTP/3,
+/// which needs no descriptor per connection.
+async fn assert_store_progresses(server: &Server) {
     let client = server.client_over(Transport::Http3).await;
     client.create_queue("busy", QueueSettings::default()).await.unwrap();
     let until = checkpoints(server).await + 3;
-    eventually("checkpoints go on", async || {
+    eventually("three more checkpoints", async || {
         client.publish("busy", Message::new(vec![b'x'; 100_000])).await.unwrap();
         (checkpoints(server).await >= until).then_some(())
     })
@@ -43,44 +46,45 @@ async fn store_goes_on(server: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_say_nothing_leave_the_store_and_others_their_descriptors() {
-    attack_on(busy_and_poor(), "1,000 TCP connections, 200 descriptors", async |server: &Server| {
+async fn silent_connections_do_not_exhaust_descriptors() {
+    attack_on(low_descriptor_setup(), "1,000 TCP connections, 200 descriptors", async |server: &Server| {
         let lowered = "http2.connections_max is 8192, and is lowered to 104";
         assert!(server.log().contains(lowered) && server.log().contains("ulimit -n"), "{}", server.log());
         let mut held = Vec::new();
         for n in 0..1000 * scale() {
             let to = if n % 4 == 0 { server.operations } else { server.address };
-            // Refused, closed or held, as the server likes.
-            if let Ok(tcp) = within("an answer", TcpStream::connect(to)).await {
+            // The server may refuse, close or keep the connection.
+            if let Ok(tcp) = within("a response", TcpStream::connect(to)).await {
                 held.push(tcp);
             }
         }
-        store_goes_on(server).await;
+        assert_store_progresses(server).await;
     })
     .await;
 }
 
-/// Whoever completes handshakes gets places for connections over TCP, and has to leave them to others.
+/// Connections that complete their handshake occupy slots, but can be evicted for new clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_stand_leave_the_store_its_descriptors() {
-    let _alone = super::ALONE.lock().await;
-    let mut server = busy_and_poor().start().await;
+async fn established_connections_do_not_exhaust_descriptors() {
+    let _exclusive = super::EXCLUSIVE.lock().await;
+    let mut server = low_descriptor_setup().start().await;
     let mut held = Vec::new();
     for _ in 0..300 {
-        let mut tls = within("an answer", h2::try_tls(&server, b"h2")).await.expect("a newcomer gets in");
-        // It stands, if the server still has it when this arrives.
+        let mut tls =
+            within("a response", h2::try_tls(&server, b"h2")).await.expect("a new connection is accepted");
+        // The write fails if the server has already evicted the connection.
         let _ = tls.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
         held.push(tls);
     }
-    store_goes_on(&server).await;
+    assert_store_progresses(&server).await;
     println!("{} descriptors in use", descriptors(&server).await);
     server
         .client_over(Transport::Http2)
         .await
         .get_queue("busy")
         .await
-        .expect("there is a place for a client");
-    assert_eq!(server.get("/healthz").await.0, 200, "operators have places of their own");
+        .expect("a client still gets a connection slot");
+    assert_eq!(server.get("/healthz").await.0, 200, "the operations listener has its own slots");
     drop(held);
-    assert!(server.stop().await.success(), "it ends in order: {}", server.log());
+    assert!(server.stop().await.success(), "unclean shutdown: {}", server.log());
 }

@@ -1,9 +1,9 @@
-//! Greedy callers of a node that passes their calls on to the leader.
+//! Greedy callers on a follower, which forwards their calls to the leader.
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
 
-use super::stranger;
+use super::tenant;
 use crate::support::bulk::message;
 use crate::support::raw::{Raw, channel_at};
 use crate::support::{Server, Setup, within};
@@ -13,16 +13,17 @@ fn publish(queue: &str, body: Vec<u8>) -> proto::PublishRequest {
     proto::PublishRequest { target, messages: vec![message(body)], ..proto::PublishRequest::default() }
 }
 
-/// Their unread messages fill a connection to the leader. Nobody else may share it.
+/// Unread deliveries fill the flow-control window of a connection to the leader, so other callers must not
+/// share that connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumers_that_read_nothing_hold_up_no_other_caller_of_their_node() {
+async fn consumers_that_never_read_do_not_block_other_callers_on_a_follower() {
     const LARGE: usize = 2 << 20;
     const STREAMS: usize = 30;
     let leader = Server::start().await;
     let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
-    let (wire, secret) = stranger(&leader, "unread").await;
+    let (raw_client, secret) = tenant(&leader, "unread").await;
     for _ in 0..STREAMS * 3 {
-        wire.queues.clone().publish(publish("unread", vec![b'x'; LARGE])).await.unwrap();
+        raw_client.queues.clone().publish(publish("unread", vec![b'x'; LARGE])).await.unwrap();
     }
     let greedy = Raw::over(&channel_at(&leader, follower.address).await, &secret);
     let mut unread = Vec::new();
@@ -41,7 +42,7 @@ async fn consumers_that_read_nothing_hold_up_no_other_caller_of_their_node() {
     let honest = Raw::over(&channel_at(&leader, follower.address).await, &token);
     for _ in 0..20 {
         within(
-            "a publish by way of that node",
+            "a publish through the follower",
             honest.queues.clone().publish(publish("honest", vec![b'x'; 9])),
         )
         .await

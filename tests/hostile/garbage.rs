@@ -1,4 +1,4 @@
-//! Bytes that are nothing at all, on both ports and at every layer.
+//! Random bytes over UDP, TCP, TLS and QUIC streams. The server must keep serving other clients.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -16,7 +16,7 @@ fn bytes(rng: &mut SmallRng, longest: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_on_both_ports_hurts_nobody() {
+async fn garbage_at_every_layer_does_not_affect_other_clients() {
     attack("garbage on both ports", &[], async |server: &Server| {
         let mut rng = SmallRng::seed_from_u64(1);
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -24,13 +24,13 @@ async fn garbage_on_both_ports_hurts_nobody() {
         for n in 0..20_000 * scale() {
             let mut packet = bytes(&mut rng, 1400);
             match n % 4 {
-                // As QUIC's packets begin: a long header of version 1, of a version that nobody knows, a short header.
+                // QUIC prefixes: a long header of version 1, one of an unknown version, and a short header.
                 0 => packet.splice(0..0, [0xc0, 0, 0, 0, 1, 8]).for_each(drop),
                 1 => packet.splice(0..0, [0xc0, 0xfa, 0xfa, 0xfa, 0xfa]).for_each(drop),
                 2 => packet[0] = 0x40,
                 _ => {}
             }
-            // An ICMP of an earlier one may be told here.
+            // May report an ICMP error caused by an earlier packet.
             let _ = udp.send(&packet).await;
         }
         for n in 0..200 * scale().min(3) {

@@ -1,4 +1,6 @@
-//! HTTP/2 by the byte over TLS: resets, header bombs, and connections on which nothing comes.
+//! Attacks with hand-written HTTP/2 frames: rapid resets, header bombs, floods and silent connections.
+//!
+//! Also has the frame helpers (RFC 9113) that the other HTTP/2 attacks use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +28,12 @@ pub const END_HEADERS: u8 = 4;
 const CANCEL: u32 = 8;
 const ENHANCE_YOUR_CALM: u32 = 0xb;
 
-/// A TLS connection to the port of the calls.
+/// Opens a TLS connection to the server's main port.
 pub async fn tls(server: &Server, alpn: &[u8]) -> TlsStream<TcpStream> {
     within("a handshake", try_tls(server, alpn)).await.unwrap()
 }
 
-/// The same, if the server lets us.
+/// Like `tls`, but returns connection and handshake errors.
 pub async fn try_tls(server: &Server, alpn: &[u8]) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(server.data().join("ca.pem")).unwrap()).unwrap();
@@ -51,7 +53,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A header block of literals, as HPACK writes them.
+/// Encodes an HPACK header block of literal fields without indexing.
 pub fn hpack(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in fields {
@@ -64,14 +66,14 @@ pub fn hpack(fields: &[(&str, &str)]) -> Vec<u8> {
     out
 }
 
-/// A connection after both prefaces.
+/// Opens a connection and sends the client preface and SETTINGS.
 pub async fn connect(server: &Server) -> TlsStream<TcpStream> {
     let mut tls = tls(server, b"h2").await;
     tls.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
     tls
 }
 
-/// Reads up to GOAWAY or the end: the code, if there was one.
+/// Reads until GOAWAY and returns its error code, or `None` if the connection closes first.
 pub async fn goaway(tls: &mut (impl tokio::io::AsyncRead + Unpin)) -> Option<u32> {
     let read = async {
         loop {
@@ -88,8 +90,8 @@ pub async fn goaway(tls: &mut (impl tokio::io::AsyncRead + Unpin)) -> Option<u32
     within("the end of the connection", read).await
 }
 
-/// Writes until the server lets go of the connection, and says how it did.
-async fn until_cut(tls: TlsStream<TcpStream>, mut next: impl FnMut() -> Vec<u8>) -> Option<u32> {
+/// Writes what `next` returns until the server ends the connection. Returns the GOAWAY code, if any.
+async fn write_until_closed(tls: TlsStream<TcpStream>, mut next: impl FnMut() -> Vec<u8>) -> Option<u32> {
     let (mut read, mut write) = tokio::io::split(tls);
     let writing = async {
         loop {
@@ -125,15 +127,15 @@ async fn rapid_resets_over_http_2_end_the_connection() {
                 }
                 bytes
             };
-            // It is told, if all of them come at once; else only cut.
-            let code = until_cut(connect(server).await, storm).await;
+            // The server may close the connection without a GOAWAY that we get to read.
+            let code = write_until_closed(connect(server).await, storm).await;
             assert!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{code:?}");
         }
     })
     .await;
 }
 
-/// The server buffers several frames of headers before it sees a token, for each connection.
+/// For each connection, the server buffers several header frames before it can authenticate the call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_of_more_than_16_kib_is_refused_by_its_length() {
     const FRAME_SIZE_ERROR: u32 = 6;
@@ -147,15 +149,15 @@ async fn a_frame_of_more_than_16_kib_is_refused_by_its_length() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_continuations_is_cut() {
+async fn continuation_flood_closes_the_connection() {
     attack("header bombs, HTTP/2", &[], async |server: &Server| {
         for _ in 0..4 * scale() {
-            let mut begun = false;
+            let mut started = false;
             let flood = || {
-                let kind = if std::mem::replace(&mut begun, true) { CONTINUATION } else { HEADERS };
+                let kind = if std::mem::replace(&mut started, true) { CONTINUATION } else { HEADERS };
                 frame(kind, 0, 1, &hpack(&[("name", &"v".repeat(100))]).repeat(100))
             };
-            let code = until_cut(connect(server).await, flood).await;
+            let code = write_until_closed(connect(server).await, flood).await;
             assert!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{code:?}");
         }
     })
@@ -163,41 +165,41 @@ async fn a_flood_of_continuations_is_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_of_small_frames_hold_up_nobody() {
+async fn floods_of_small_frames_do_not_block_other_clients() {
     attack("floods of small frames, HTTP/2", &[], async |server: &Server| {
         let floods: [Vec<u8>; 3] = [
             frame(PING, 0, 0, &[0; 8]),
             frame(SETTINGS, 0, 0, &[]),
-            // An empty DATA frame of a stream that is not there.
+            // An empty DATA frame on a stream that was never opened.
             frame(DATA, 0, 1, &[]),
         ];
         for small in floods {
             let many = small.repeat(1000);
             let mut left = 20 * scale();
-            let flood = until_cut(connect(server).await, move || {
+            let flood = write_until_closed(connect(server).await, move || {
                 left = left.saturating_sub(1);
                 if left == 0 { Vec::new() } else { many.clone() }
             });
-            // It may be cut or not: what it is not, is a burden.
+            // The server may or may not close the connection. Only the effect on other clients matters.
             let _ = tokio::time::timeout(Duration::from_secs(2), flood).await;
         }
     })
     .await;
 }
 
-/// Connections to open at once: 10,000 in the long run, if this process may have so many files open.
-fn as_many_as_can_be() -> usize {
+/// The number of connections to open: 10,000 in the long run, if the descriptor limit allows.
+fn connection_count() -> usize {
     const OTHER_FILES: usize = 500;
     (1000 * scale()).min(bbq::transport::descriptors::raise_limit().saturating_sub(OTHER_FILES))
 }
 
-/// Connections without TLS, with half of it, and with nothing but TLS: none keeps others out.
+/// The connections stall before, during or right after the TLS handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tcp_connections_that_say_nothing_are_given_up() {
+async fn silent_tcp_connections_time_out() {
     let args = ["--set", "http2.handshake_timeout_ms=3000"];
     attack("half-open handshakes, TCP", &args, async |server: &Server| {
         let mut half_open = Vec::new();
-        for n in 0..as_many_as_can_be() {
+        for n in 0..connection_count() {
             let mut tcp = TcpStream::connect(server.address).await.unwrap();
             if n % 2 == 0 {
                 // The beginning of a ClientHello.
@@ -211,32 +213,32 @@ async fn tcp_connections_that_say_nothing_are_given_up() {
         }
         for mut tcp in half_open {
             let mut bytes = Vec::new();
-            // Closed or reset, but over.
-            let _ = within("the server gives it up", tcp.read_to_end(&mut bytes)).await;
+            // Either a close or a reset is fine.
+            let _ = within("the server closes the connection", tcp.read_to_end(&mut bytes)).await;
         }
         for mut tls in silent {
             let mut bytes = Vec::new();
-            let _ = within("the server gives it up", tls.read_to_end(&mut bytes)).await;
+            let _ = within("the server closes the connection", tls.read_to_end(&mut bytes)).await;
         }
     })
     .await;
 }
 
-/// Each of them makes the HTTP/2 library warn.
+/// The `h2` crate logs a warning for each of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_to_pings_that_nobody_sent_don_t_fill_the_log() {
+async fn unsolicited_ping_acks_do_not_flood_the_log() {
     const ACK: u8 = 1;
-    attack("answers to no ping, HTTP/2", &[], async |server: &Server| {
+    attack("unsolicited PING acks, HTTP/2", &[], async |server: &Server| {
         let mut tls = connect(server).await;
         let many = frame(PING, ACK, 0, &[0; 8]).repeat(500);
         for _ in 0..20 * scale() {
             tls.write_all(&many).await.unwrap();
         }
-        // It is answered, so all before it was read.
+        // The ack of this PING proves that the server has read all earlier frames.
         tls.write_all(&frame(PING, 0, 0, b"the last")).await.unwrap();
         let mut seen = Vec::new();
         while !seen.windows(8).any(|window| window == b"the last") {
-            let read = within("an answer", tls.read_buf(&mut seen)).await.unwrap();
+            let read = within("a response", tls.read_buf(&mut seen)).await.unwrap();
             assert!(read > 0, "the connection ended");
         }
         let log = server.log();

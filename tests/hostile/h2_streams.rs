@@ -1,4 +1,4 @@
-//! HTTP/2: streams that nobody reads, and streams that hardly come.
+//! Slow peers over HTTP/2: streams that are never read, and requests that arrive one byte per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_rustls::client::TlsStream;
 
 use super::h2::{CONTINUATION, DATA, END_HEADERS, HEADERS, PING, connect, frame, goaway, hpack};
-use super::streams::{PUBLISH, publish_to};
+use super::h3_streams::{PUBLISH, publish_to};
 use super::{attack, scale};
 use crate::support::{Server, eventually, within};
 use crate::{frames, wire_h3};
@@ -20,24 +20,24 @@ use crate::{frames, wire_h3};
 const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 
-/// Whoever says nothing is let go after five seconds.
-const IMPATIENT: [&str; 4] =
+/// Settings that disconnect a silent peer after five seconds.
+const SHORT_KEEP_ALIVE: [&str; 4] =
     ["--set", "http2.keep_alive_ms=1000", "--set", "http2.keep_alive_timeout_ms=4000"];
 
 type Write = WriteHalf<TlsStream<TcpStream>>;
 
-/// A connection whose pings are answered, and that gives no window back.
-struct Attentive {
+/// A connection that acks PINGs but never sends `WINDOW_UPDATE`.
+struct PingResponder {
     write: Arc<Mutex<Write>>,
     reader: JoinHandle<()>,
 }
 
-impl Attentive {
+impl PingResponder {
     async fn connect(server: &Server) -> Self {
         let (mut read, write) = tokio::io::split(connect(server).await);
         let write = Arc::new(Mutex::new(write));
-        let answering = Arc::clone(&write);
-        let reader = tokio::spawn(async move { while answer(&mut read, &answering).await.is_ok() {} });
+        let writer = Arc::clone(&write);
+        let reader = tokio::spawn(async move { while ack_ping(&mut read, &writer).await.is_ok() {} });
         Self { write, reader }
     }
 
@@ -46,14 +46,14 @@ impl Attentive {
     }
 }
 
-impl Drop for Attentive {
+impl Drop for PingResponder {
     fn drop(&mut self) {
         self.reader.abort();
     }
 }
 
-/// Reads a frame, and answers it if it is a ping.
-async fn answer(read: &mut ReadHalf<TlsStream<TcpStream>>, write: &Mutex<Write>) -> std::io::Result<()> {
+/// Reads one frame, and acks it if it is a PING.
+async fn ack_ping(read: &mut ReadHalf<TlsStream<TcpStream>>, write: &Mutex<Write>) -> std::io::Result<()> {
     let mut head = [0; 9];
     read.read_exact(&mut head).await?;
     let mut payload = vec![0; usize::try_from(u32::from_be_bytes([0, head[0], head[1], head[2]])).unwrap()];
@@ -64,20 +64,20 @@ async fn answer(read: &mut ReadHalf<TlsStream<TcpStream>>, write: &Mutex<Write>)
     Ok(())
 }
 
-/// The header block of a call that has a right to be made.
+/// The header block of an authenticated call.
 fn call(server: &Server, path: &str) -> Vec<u8> {
     let token = format!("Bearer {}", server.profile().token.unwrap());
     hpack(&[frames::fields(path), vec![("authorization", token.as_str())]].concat())
 }
 
-/// So many streams of one connection.
+/// The first `count` client-initiated stream ids.
 fn streams(count: usize) -> impl Iterator<Item = u32> {
     (1..).step_by(2).take(count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_never_read_over_http_2_hold_up_nobody() {
-    attack("readers that never read, HTTP/2", &IMPATIENT, async |server: &Server| {
+async fn http_2_peers_that_never_read_do_not_block_other_clients() {
+    attack("readers that never read, HTTP/2", &SHORT_KEEP_ALIVE, async |server: &Server| {
         let client = server.client_over(Transport::Http3).await;
         client.create_queue("large", QueueSettings::default()).await.unwrap();
         for _ in 0..64 {
@@ -91,11 +91,11 @@ async fn readers_that_never_read_over_http_2_hold_up_nobody() {
                 [frame(HEADERS, END_HEADERS, stream, &block), frame(DATA, END_STREAM, stream, &body)].concat()
             })
             .collect();
-        let (mut attentive, mut silent) = (Vec::new(), Vec::new());
+        let (mut responsive, mut silent) = (Vec::new(), Vec::new());
         for _ in 0..2 {
-            let peer = Attentive::connect(server).await;
+            let peer = PingResponder::connect(server).await;
             peer.send(&subscribe).await;
-            attentive.push(peer);
+            responsive.push(peer);
             let mut peer = connect(server).await;
             peer.write_all(&subscribe).await.unwrap();
             silent.push(peer);
@@ -107,10 +107,10 @@ async fn readers_that_never_read_over_http_2_hold_up_nobody() {
             })
             .await;
         };
-        // Whoever does not even answer pings is gone, and what it held is with the others.
+        // The peers that don't ack PINGs are disconnected, and their messages go to the others.
         consumers(2 * each).await;
         server.until_counts("large", 0, 64).await;
-        drop(attentive);
+        drop(responsive);
         consumers(0).await;
         server.until_counts("large", 64, 0).await;
         drop(silent);
@@ -119,11 +119,11 @@ async fn readers_that_never_read_over_http_2_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writers_of_a_byte_a_second_over_http_2_end_their_headers_in_time_or_are_cut() {
-    attack("writers of one byte a second, HTTP/2", &IMPATIENT, async |server: &Server| {
+async fn slow_http_2_headers_time_out_but_slow_uploads_succeed() {
+    attack("writers of one byte a second, HTTP/2", &SHORT_KEEP_ALIVE, async |server: &Server| {
         server.client().await.create_queue("slow", QueueSettings::default()).await.unwrap();
         let (block, body) = (call(server, PUBLISH), publish_to("slow"));
-        // Headers that never end take their whole connection, on which no ping can be answered meanwhile.
+        // An unfinished header block blocks its whole connection, so the peer can't ack PINGs.
         let mut headers = Vec::new();
         for _ in 0..20 * scale() {
             let (mut read, mut write) = tokio::io::split(connect(server).await);
@@ -141,7 +141,7 @@ async fn writers_of_a_byte_a_second_over_http_2_end_their_headers_in_time_or_are
             }));
         }
         let uploads = 100 * scale().min(5);
-        let peer = Attentive::connect(server).await;
+        let peer = PingResponder::connect(server).await;
         for stream in streams(uploads) {
             peer.send(&frame(HEADERS, END_HEADERS, stream, &block)).await;
         }
@@ -157,7 +157,7 @@ async fn writers_of_a_byte_a_second_over_http_2_end_their_headers_in_time_or_are
         for stream in streams(uploads) {
             peer.send(&frame(DATA, END_STREAM, stream, &body[4..])).await;
         }
-        // An upload may take its time.
+        // Slow uploads are allowed.
         server.until_counts("slow", u64::try_from(uploads).unwrap(), 0).await;
     })
     .await;

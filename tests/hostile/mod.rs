@@ -1,47 +1,46 @@
-//! Peers that mean harm, against the real server: while each does its worst, a client that behaves is served, the server stays
-//! small, and whoever asks for too much is cut off.
+//! Attacks on a real server. During each, a well-behaved client must be served and memory must stay bounded.
 //!
-//! `BBQ_HOSTILE=full` (`make hostile`) multiplies the attacks by ten. One attack runs at a time: each has a server of its own,
-//! and what it does to a client's latency is printed beside that client's latency in peace. `BINARY=...` names another
-//! build's binary to attack, such as one without a fix.
+//! Attacks run one at a time, each against its own server, and print that client's latency next to its
+//! baseline. `BBQ_HOSTILE=full` (`make hostile`) scales them up tenfold. `BINARY=...` selects another build
+//! to attack, for example one without a fix.
 
 mod callers;
-mod calls;
 mod cancel_storm;
 mod consumers;
 mod descriptors;
 mod followers;
-mod forgers;
+mod forged_tokens;
 mod garbage;
 mod h2;
 mod h2_streams;
+mod h3_streams;
 mod handshakes;
-mod meter;
+mod malformed;
 mod operations;
+mod probe;
 mod publishers;
 mod shares;
-mod streams;
 
 use std::sync::LazyLock;
 
 use bbq_client::proto::{Grant, Permission, QueueSettings};
-use meter::Meter;
+use probe::Probe;
 use tokio::sync::Mutex;
 
 use crate::support::raw::Raw;
 use crate::support::vitals::Vitals;
 use crate::support::{Server, Setup, eventually};
 
-/// One attack at a time: they would measure one another.
-static ALONE: LazyLock<Mutex<()>> = LazyLock::new(|| Mutex::new(()));
+/// Serializes the attacks, which would otherwise distort each other's measurements.
+static EXCLUSIVE: LazyLock<Mutex<()>> = LazyLock::new(|| Mutex::new(()));
 
-/// The server's resident memory must stay below this, whatever is done to it. It is 60 to 90 MiB in peace. The long run has a million
-/// messages leased at once, and those are allowed: they take 330 MiB.
+/// The limit on the server's resident memory during any attack. The baseline is 60 to 90 MiB. The long run
+/// legitimately leases a million messages at once, which takes 330 MiB.
 pub fn resident_max_kib() -> u64 {
     if scale() == 1 { 512 << 10 } else { 1 << 20 }
 }
 
-/// How many times as much the long run does.
+/// The factor by which attacks are scaled: 10 in the long run, otherwise 1.
 pub fn scale() -> usize {
     match std::env::var("BBQ_HOSTILE").as_deref() {
         Ok("full") => 10,
@@ -49,64 +48,65 @@ pub fn scale() -> usize {
     }
 }
 
-/// Runs an attack against a server of its own while a client uses it as it should. What `harm` returns goes on until that client
-/// has been served for a while more.
-pub async fn attack<T>(name: &str, args: &[&str], harm: impl AsyncFnOnce(&Server) -> T) {
-    attack_on(Setup::new().args(args), name, harm).await;
+/// Runs `attacker` against a new server while the probe uses it. The value that `attacker` returns, such as
+/// open connections, is kept alive for ten more rounds of the probe.
+pub async fn attack<T>(name: &str, args: &[&str], attacker: impl AsyncFnOnce(&Server) -> T) {
+    attack_on(Setup::new().args(args), name, attacker).await;
 }
 
-/// The same against a server that is started in a way of its own.
-pub async fn attack_on<T>(setup: Setup, name: &str, harm: impl AsyncFnOnce(&Server) -> T) {
-    let _alone = ALONE.lock().await;
-    // Of these processes, this one has the most connections open.
+/// Like `attack`, with a custom server setup.
+pub async fn attack_on<T>(setup: Setup, name: &str, attacker: impl AsyncFnOnce(&Server) -> T) {
+    let _exclusive = EXCLUSIVE.lock().await;
+    // The attacker opens more connections than the server keeps.
     let _ = bbq::transport::descriptors::raise_limit();
     let mut server = setup.start().await;
-    let peace = Meter::start(&server).await;
-    peace.rounds(60).await;
-    let peace = peace.finish().await;
-    let meter = Meter::start(&server).await;
-    let held = harm(&server).await;
-    meter.rounds(10).await;
+    let baseline = Probe::start(&server).await;
+    baseline.rounds(60).await;
+    let baseline = baseline.finish().await;
+    let probe = Probe::start(&server).await;
+    let held = attacker(&server).await;
+    probe.rounds(10).await;
     drop(held);
-    let seen = meter.finish().await;
+    let measured = probe.finish().await;
     println!(
-        "{name}: p99 {:.1} ms (in peace {:.1} ms, {:.1} times), longest {:.1} ms, {} calls; resident {} MiB at most",
-        seen.p99(),
-        peace.p99(),
-        seen.p99() / peace.p99(),
-        seen.longest(),
-        seen.calls(),
-        seen.resident_kib >> 10,
+        "{name}: p99 {:.1} ms (baseline {:.1} ms, {:.1}x), max {:.1} ms, {} calls; peak RSS {} MiB",
+        measured.p99(),
+        baseline.p99(),
+        measured.p99() / baseline.p99(),
+        measured.longest(),
+        measured.calls(),
+        measured.resident_kib >> 10,
     );
     assert!(
-        seen.resident_kib < resident_max_kib(),
+        measured.resident_kib < resident_max_kib(),
         "{name}: the server grew to {} MiB, the bound is {} MiB",
-        seen.resident_kib >> 10,
+        measured.resident_kib >> 10,
         resident_max_kib() >> 10
     );
-    assert!(server.stop().await.success(), "{name}: it ends in order: {}", server.log());
+    assert!(server.stop().await.success(), "{name}: unclean shutdown: {}", server.log());
 }
 
-/// What the store's cache may still take after two rounds of a small attack.
+/// How much the store's cache may still grow after two rounds of a small attack.
 const CACHE_KIB: u64 = 16 << 10;
 
-/// Does the same ten times, after which the server must weigh no more than 10 % above what it weighed after the second time.
+/// Runs `round` ten times. Resident memory must then settle within 10 % (or `CACHE_KIB`, if that is more) of
+/// its value after the second round.
 pub async fn rounds(server: &Server, round: impl AsyncFn()) {
-    let weigh = async || Vitals::of(server.process.pid(), &server.data()).await.resident_kib;
+    let resident_kib = async || Vitals::of(server.process.pid(), &server.data()).await.resident_kib;
     round().await;
     round().await;
-    let second = weigh().await;
+    let second = resident_kib().await;
     for _ in 3..=10 {
         round().await;
     }
-    println!("resident after two rounds: {second} KiB, after ten: {} KiB", weigh().await);
-    let most = second + (second / 10).max(CACHE_KIB);
-    let what = format!("it weighs no more than {most} KiB, after {second} KiB in the second round");
-    eventually(&what, async || (weigh().await <= most).then_some(())).await;
+    println!("resident after two rounds: {second} KiB, after ten: {} KiB", resident_kib().await);
+    let limit = second + (second / 10).max(CACHE_KIB);
+    let what = format!("resident memory is at most {limit} KiB, after {second} KiB in round two");
+    eventually(&what, async || (resident_kib().await <= limit).then_some(())).await;
 }
 
-/// Somebody else's queue, with calls that carry a token for queues whose names begin like it; and that token.
-pub async fn stranger(server: &Server, queue: &str) -> (Raw, String) {
+/// Creates `queue` and a token for all queues with that prefix. Returns a client and the token's secret.
+pub async fn tenant(server: &Server, queue: &str) -> (Raw, String) {
     let admin = server.client().await;
     admin.create_queue(queue, QueueSettings::default()).await.unwrap();
     let grant =

@@ -1,4 +1,6 @@
-//! The operations listener: whoever reaches it can neither stay nor keep operators out.
+//! Attacks on the operations listener, which has no authentication.
+//!
+//! No peer may hold a connection indefinitely, or lock out health checks and metrics scrapes.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -8,22 +10,22 @@ use tokio::net::TcpStream;
 use super::{attack, attack_on, scale};
 use crate::support::{Server, Setup, within};
 
-/// Short, so that the test is.
-const QUICK: [&str; 4] =
+/// Short timeouts keep the test short.
+const SHORT_TIMEOUTS: [&str; 4] =
     ["--set", "operations.header_timeout_ms=1000", "--set", "operations.connection_timeout_ms=3000"];
 
 async fn connect(server: &Server) -> TcpStream {
     within("a connection", TcpStream::connect(server.operations)).await.unwrap()
 }
 
-/// Reads until the server lets go, by a close or a reset.
-async fn let_go(mut tcp: TcpStream) -> Vec<u8> {
+/// Reads until the server closes or resets the connection.
+async fn read_until_closed(mut tcp: TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
-    let _ = within("the server lets go", tcp.read_to_end(&mut all)).await;
+    let _ = within("the server closes the connection", tcp.read_to_end(&mut all)).await;
     all
 }
 
-async fn operators_are_served(server: &Server) {
+async fn assert_endpoints_respond(server: &Server) {
     for (path, expected) in [("/healthz", "ok\n"), ("/readyz", "ready\n")] {
         assert_eq!(server.get(path).await, (200, expected.to_owned()));
     }
@@ -31,9 +33,9 @@ async fn operators_are_served(server: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operators_are_served_whatever_is_done_to_their_listener() {
-    attack_on(Setup::new().args(&QUICK), "operations listener", async |server: &Server| {
-        // More than there are places for, silent or within their headers, one byte now and then.
+async fn operations_listener_survives_slow_and_malformed_requests() {
+    attack_on(Setup::new().args(&SHORT_TIMEOUTS), "operations listener", async |server: &Server| {
+        // More connections than the listener has slots: silent, or trickling their headers.
         let mut slow = Vec::new();
         for n in 0..500 * scale() {
             let mut tcp = connect(server).await;
@@ -42,20 +44,20 @@ async fn operators_are_served_whatever_is_done_to_their_listener() {
             }
             slow.push(tcp);
             if n % 50 == 0 {
-                operators_are_served(server).await;
+                assert_endpoints_respond(server).await;
             }
         }
         for _ in 0..10 {
             for tcp in &mut slow {
                 let _ = tcp.try_write(b"b");
             }
-            operators_are_served(server).await;
+            assert_endpoints_respond(server).await;
         }
         for tcp in slow {
-            let_go(tcp).await;
+            read_until_closed(tcp).await;
         }
         garbage(server).await;
-        operators_are_served(server).await;
+        assert_endpoints_respond(server).await;
     })
     .await;
 }
@@ -72,24 +74,24 @@ async fn garbage(server: &Server) {
         };
         let _ = tcp.write_all(&bytes).await;
         let _ = tcp.shutdown().await;
-        let_go(tcp).await;
+        read_until_closed(tcp).await;
     }
 }
 
-/// Whoever asks all the time and never reads: each connection costs one answer, and is over.
+/// The peers pipeline requests and never read. Each connection gets one response and is closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_asks_all_the_time_is_answered_once() {
-    attack("metrics asked for all the time", &[], async |server: &Server| {
-        let mut askers = tokio::task::JoinSet::new();
+async fn pipelined_requests_get_one_response_per_connection() {
+    attack("pipelined metrics requests", &[], async |server: &Server| {
+        let mut peers = tokio::task::JoinSet::new();
         for _ in 0..16 * scale() {
             let mut tcp = connect(server).await;
-            askers.spawn(async move {
-                let asked = b"GET /metrics HTTP/1.1\r\nhost: b\r\n\r\n".repeat(100);
-                while tcp.write_all(&asked).await.is_ok() {}
+            peers.spawn(async move {
+                let requests = b"GET /metrics HTTP/1.1\r\nhost: b\r\n\r\n".repeat(100);
+                while tcp.write_all(&requests).await.is_ok() {}
             });
         }
-        operators_are_served(server).await;
-        within("each is over", async { while askers.join_next().await.is_some() {} }).await;
+        assert_endpoints_respond(server).await;
+        within("all connections are closed", async { while peers.join_next().await.is_some() {} }).await;
     })
     .await;
 }

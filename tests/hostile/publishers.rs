@@ -1,9 +1,9 @@
-//! Publishers that use up what others need to be remembered.
+//! Publishers that try to evict other callers' transaction ids from the server's idempotency records.
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
 
-use super::{attack, stranger};
+use super::{attack, tenant};
 use crate::support::Server;
 use crate::support::bulk::{all, message, stats};
 
@@ -12,13 +12,13 @@ fn publish(queue: &str) -> proto::PublishRequest {
     proto::PublishRequest { target, messages: vec![message("x")], ..proto::PublishRequest::default() }
 }
 
-/// A payment got no answer and is made again, after others have made more transactions than the server remembers.
+/// A payment is retried after another caller has made more transactions than the server can remember.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_of_strangers_make_nobody_pay_twice() {
+async fn other_callers_cannot_evict_a_transaction_id() {
     const TRANSACTIONS: usize = 260;
     const PUBLISHES: usize = 1000;
-    attack("transactions of strangers", &[], async |server: &Server| {
-        let (payer, _) = stranger(server, "payments").await;
+    attack("transactions of another caller", &[], async |server: &Server| {
+        let (payer, _) = tenant(server, "payments").await;
         let pay = async || {
             let publishes = vec![publish("payments")];
             let transaction_id = "payment 1".to_owned();
@@ -27,9 +27,9 @@ async fn transactions_of_strangers_make_nobody_pay_twice() {
         };
         let paid = pay().await;
 
-        let (greedy, _) = stranger(server, "greedy").await;
+        let (greedy, _) = tenant(server, "greedy").await;
         server.client().await.create_queue("greedy-2", QueueSettings::default()).await.unwrap();
-        // Messages that go to one queue in a row are remembered as one.
+        // Alternate the queues, because consecutive messages for one queue share one record.
         let publishes: Vec<_> = (0..PUBLISHES).map(|n| publish(["greedy", "greedy-2"][n % 2])).collect();
         let transactions = (0..TRANSACTIONS).map(async |number| {
             let (publishes, transaction_id) = (publishes.clone(), number.to_string());
@@ -39,7 +39,7 @@ async fn transactions_of_strangers_make_nobody_pay_twice() {
         all(8, transactions).await;
 
         assert_eq!(pay().await, paid);
-        assert_eq!(stats(&payer, "payments").await.ready, 1, "it is paid once");
+        assert_eq!(stats(&payer, "the payment must be stored once").await.ready, 1, "it is paid once");
     })
     .await;
 }

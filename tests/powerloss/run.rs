@@ -98,7 +98,7 @@ impl Run {
         mounted.slow(Duration::ZERO);
         server.kill().await;
         rig::end(tasks).await;
-        self.rig.workload.witness.record(Event::Down);
+        self.rig.workload.history.record(Event::Down);
         self.rig.compare(&server.log());
         self.rig.check(&mut self.rng).await;
         drop(mounted);
@@ -150,7 +150,7 @@ impl Run {
         mounted.release_blocked();
         process.ended().await;
         rig::end(tasks).await;
-        self.rig.workload.witness.record(Event::PowerCut);
+        self.rig.workload.history.record(Event::PowerCut);
         self.rig.compare(&process.stderr.now());
         self.disk = Some(mounted.after_power_cut(&mut self.rng));
     }
@@ -165,7 +165,7 @@ impl Run {
         mounted.disk().faults.push(fault);
         assert_eq!(server.process.ended().await.code(), Some(1), "{}", server.log());
         rig::end(tasks).await;
-        self.rig.workload.witness.record(Event::Down);
+        self.rig.workload.history.record(Event::Down);
         let log = server.log();
         let message = log.lines().last().unwrap();
         assert!(!has_panicked(&log), "{log}");
@@ -184,7 +184,7 @@ impl Run {
             rig::end(tasks).await;
             self.rig.compare(&again.log());
         }
-        self.rig.workload.witness.record(Event::PowerCut);
+        self.rig.workload.history.record(Event::PowerCut);
         self.disk = Some(mounted.after_power_cut(&mut self.rng));
     }
 
@@ -212,7 +212,7 @@ impl Run {
         }
         self.rig.compare(&log);
         mounted.disk().faults.clear();
-        self.rig.workload.witness.record(Event::PowerCut);
+        self.rig.workload.history.record(Event::PowerCut);
         self.disk = Some(mounted.after_power_cut(&mut self.rng));
         triggered
     }

@@ -13,8 +13,8 @@ use rand::RngExt as _;
 
 use super::clocks::Clocks;
 use super::scheduler::Scheduler;
-use crate::history::{Found, Queue};
-use crate::workload::link::Answer;
+use crate::history::{Queue, RestoredMessage};
+use crate::workload::link::CallResult;
 use crate::workload::{self, Actor, Pace, Workload};
 
 /// The number of clients that check when leases expire.
@@ -111,7 +111,7 @@ impl Client {
             self.sync_clock().await?;
             self.start_lease_checkers();
             workload::drain(&self.uncancelled()).await?;
-            if let Some(queue) = workload::deleted_but_there(&self.uncancelled()).await? {
+            if let Some(queue) = workload::find_resurrected_queue(&self.uncancelled()).await? {
                 self.report_violation(format!("{queue} exists although it was deleted"));
             }
             Ok(())
@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// Reads all messages into `found`, then stops the broker.
-    pub async fn collect(self, found: Arc<Mutex<Vec<Found>>>, done: Arc<AtomicU64>) {
+    pub async fn collect(self, found: Arc<Mutex<Vec<RestoredMessage>>>, done: Arc<AtomicU64>) {
         let collected = workload::find_all(&self.uncancelled()).await.map(|all| *found.lock().unwrap() = all);
         self.finish(collected, &done).await;
     }
@@ -129,7 +129,7 @@ impl Client {
         self.shared.workload.over(Self { no_cancel: true, ..self.clone() })
     }
 
-    async fn finish(&self, outcome: Answer<()>, done: &AtomicU64) {
+    async fn finish(&self, outcome: CallResult<()>, done: &AtomicU64) {
         if let Err(reason) = outcome {
             self.report_violation(format!("a call failed in the last incarnation: {reason}"));
         }

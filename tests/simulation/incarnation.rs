@@ -17,7 +17,7 @@ use super::clients::{Client, SharedState};
 use super::clocks::Clocks;
 use super::disk::{BODIES, JOURNAL, SimDisk};
 use super::scheduler::Scheduler;
-use crate::history::Found;
+use crate::history::RestoredMessage;
 
 /// The simulated time limit. An incarnation that reaches it is stuck.
 const TIME_LIMIT_SECONDS: u64 = 600;
@@ -36,7 +36,7 @@ pub enum Phase {
     /// All remaining messages are consumed.
     Drain,
     /// All messages are read into the vector.
-    Inspect(Arc<Mutex<Vec<Found>>>),
+    Inspect(Arc<Mutex<Vec<RestoredMessage>>>),
 }
 
 /// The parameters of an incarnation.

@@ -21,7 +21,7 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::clients::{Client, consumer_options};
-use crate::workload::link::{Answer, Failure, Granted, Link, Settle, Taken};
+use crate::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
 use crate::workload::queues::name;
 
 impl From<BrokerError> for Failure {
@@ -37,7 +37,7 @@ impl From<BrokerError> for Failure {
 }
 
 impl Client {
-    async fn call<T>(&self, call: impl Future<Output = T>) -> Answer<T> {
+    async fn call<T>(&self, call: impl Future<Output = T>) -> CallResult<T> {
         if self.no_cancel {
             return Ok(call.await);
         }
@@ -45,7 +45,7 @@ impl Client {
     }
 
     /// Retries a cancelled submission if it has an idempotency key, as the real clients do.
-    async fn submit(&self, submission: Submission) -> Answer<Vec<PartResult>> {
+    async fn submit(&self, submission: Submission) -> CallResult<Vec<PartResult>> {
         let mut done = self.call(self.handle.submit(submission.clone())).await;
         let is_first = done.is_ok();
         while done.is_err() && submission.id.is_some() {
@@ -74,19 +74,19 @@ impl Client {
         sequences
     }
 
-    fn received(&self, deliveries: Vec<Delivery>) -> Vec<Taken<Receipt>> {
+    fn received(&self, deliveries: Vec<Delivery>) -> Vec<Received<Receipt>> {
         let received = |Delivery { receipt, lease_expires_at, message, .. }| {
             let (sequence, attempt) = (message.sequence.0, receipt.attempt.0);
             self.trace(sequence << 8 | u64::from(attempt));
             self.clocks.record_reported(message.published_at.0);
             let lease =
-                lease_expires_at.map(|until| Granted { receipt, epoch: receipt.epoch.0, until: until.0 });
-            Taken { message: decode(&message.content), sequence, attempt, lease }
+                lease_expires_at.map(|until| LeaseInfo { receipt, epoch: receipt.epoch.0, until: until.0 });
+            Received { message: decode(&message.content), sequence, attempt, lease }
         };
         deliveries.into_iter().map(received).collect()
     }
 
-    async fn is_accepted(&self, queue: &str, receipt: Receipt, settlement: Settlement) -> Answer<bool> {
+    async fn is_accepted(&self, queue: &str, receipt: Receipt, settlement: Settlement) -> CallResult<bool> {
         let rejected = self.call(self.handle.settle(name(queue), vec![Ok(receipt)], settlement)).await??;
         self.trace(rejected.len() as u64);
         Ok(rejected.is_empty())
@@ -111,37 +111,37 @@ impl Link for Client {
         self.scheduler.draw(draw)
     }
 
-    async fn create(&self, queue: &str, settings: QueueSettings) -> Answer<()> {
+    async fn create(&self, queue: &str, settings: QueueSettings) -> CallResult<()> {
         match self.handle.create(name(queue), settings).await {
             Ok(_) | Err(BrokerError::SettingsConflict(..)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn delete(&self, queue: &str) -> Answer<()> {
+    async fn delete(&self, queue: &str) -> CallResult<()> {
         self.trace(self.call(self.handle.delete(name(queue))).await??);
         Ok(())
     }
 
-    async fn purge(&self, queue: &str) -> Answer<()> {
+    async fn purge(&self, queue: &str) -> CallResult<()> {
         self.trace(self.call(self.handle.purge(name(queue))).await??);
         Ok(())
     }
 
-    async fn set_paused(&self, queue: &str, paused: bool) -> Answer<()> {
+    async fn set_paused(&self, queue: &str, paused: bool) -> CallResult<()> {
         let settings = QueueSettings { paused, ..QueueSettings::default() };
         self.handle.update(name(queue), Patch { fields: vec![SettingsField::Paused], settings }).await?;
         Ok(())
     }
 
-    async fn depth(&self, queue: &str) -> Answer<Option<u64>> {
+    async fn depth(&self, queue: &str) -> CallResult<Option<u64>> {
         match self.handle.show(name(queue)).await {
             Err(BrokerError::NoQueue(_)) => Ok(None),
             view => Ok(Some(view?.depth.messages())),
         }
     }
 
-    async fn peek(&self, queue: &str) -> Answer<Vec<(u64, Message)>> {
+    async fn peek(&self, queue: &str) -> CallResult<Vec<(u64, Message)>> {
         let (mut found, mut next) = (Vec::new(), Some(Sequence(0)));
         while let Some(from) = next {
             let page = self.handle.peek(name(queue), PageRequest { from, count: 50 }, None, 100_000).await?;
@@ -151,18 +151,18 @@ impl Link for Client {
         Ok(found)
     }
 
-    async fn bind(&self, topic: &str, queue: &str) -> Answer<()> {
+    async fn bind(&self, topic: &str, queue: &str) -> CallResult<()> {
         self.handle.create_topic(topic.parse().unwrap()).await?;
         let binding =
             NamedBinding { queue: name(queue), pattern: "#".parse().unwrap(), attributes: Attributes::new() };
         Ok(self.handle.bind(topic.parse().unwrap(), binding).await?)
     }
 
-    async fn delete_topic(&self, topic: &str) -> Answer<()> {
+    async fn delete_topic(&self, topic: &str) -> CallResult<()> {
         Ok(self.call(self.handle.delete_topic(topic.parse().unwrap())).await??)
     }
 
-    async fn redrive(&self, from: &str, to: &str, max: u32) -> Answer<()> {
+    async fn redrive(&self, from: &str, to: &str, max: u32) -> CallResult<()> {
         let window = PageRequest { from: Sequence(0), count: max as usize };
         let page = self.handle.peek(name(from), window, Some(MessageState::Ready), 100_000).await?;
         let moved = |PeekedMessage { message, sub_queue, .. }| MessageMove {
@@ -177,7 +177,7 @@ impl Link for Client {
     }
 
     /// Reads slowly, so that checkpoints run meanwhile, and abandons some backups.
-    async fn backup(&self) -> Answer<Vec<u8>> {
+    async fn backup(&self) -> CallResult<Vec<u8>> {
         let begun = self.call(self.handle.backup()).await;
         let may_run = self.backup_may_run.fetch_or(begun.is_err(), Ordering::Relaxed);
         let mut backup = match begun? {
@@ -202,7 +202,7 @@ impl Link for Client {
     }
 
     /// Some publishes are idempotent, each as the only request of a new producer.
-    async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<Answer<u64>> {
+    async fn publish(&self, queue: &str, messages: Vec<Message>) -> Vec<CallResult<u64>> {
         let count = messages.len();
         let id = self.draw(|rng| rng.random_ratio(1, 4)).then(|| {
             let producer = ProducerName {
@@ -223,7 +223,7 @@ impl Link for Client {
         }
     }
 
-    async fn publish_to_topic(&self, topic: &str, message: Message) -> Answer<Vec<(String, u64)>> {
+    async fn publish_to_topic(&self, topic: &str, message: Message) -> CallResult<Vec<(String, u64)>> {
         let parts =
             [part(Target::Topic(topic.parse().unwrap(), RoutingKey::default()), vec![message])].into();
         let result = self.submit(Submission { parts, ..Submission::default() }).await?.remove(0);
@@ -236,7 +236,7 @@ impl Link for Client {
         id: Option<String>,
         (from, receipts): (&str, &[Receipt]),
         (queues, message): (&[&str], Message),
-    ) -> Answer<Vec<u64>> {
+    ) -> CallResult<Vec<u64>> {
         let id = id.map(|id| TransactionName { namespace: String::new(), owner: "worker".to_owned(), id });
         let submission = Submission {
             id: id.map(|name| {
@@ -251,15 +251,21 @@ impl Link for Client {
         Ok(self.sequences(self.submit(submission).await?, 1))
     }
 
-    async fn subscribe(&self, queue: &str, credit: u32, lease: u64) -> Answer<Subscription> {
+    async fn subscribe(&self, queue: &str, credit: u32, lease: u64) -> CallResult<Subscription> {
         Ok(self.call(self.handle.subscribe(name(queue), consumer_options(credit, lease))).await??)
     }
 
-    async fn next(&self, stream: &mut Subscription) -> Option<Vec<Taken<Receipt>>> {
+    async fn next(&self, stream: &mut Subscription) -> Option<Vec<Received<Receipt>>> {
         Some(self.received(stream.next().await?.ok()?))
     }
 
-    async fn receive(&self, queue: &str, max: u32, wait: u64, lease: u64) -> Answer<Vec<Taken<Receipt>>> {
+    async fn receive(
+        &self,
+        queue: &str,
+        max: u32,
+        wait: u64,
+        lease: u64,
+    ) -> CallResult<Vec<Received<Receipt>>> {
         let deadline = tokio::time::sleep(Duration::from_millis(wait));
         let (received, handout) =
             self.call(self.handle.receive(name(queue), consumer_options(max, lease), deadline)).await??;
@@ -267,7 +273,7 @@ impl Link for Client {
         Ok(self.received(received))
     }
 
-    async fn settle(&self, queue: &str, receipt: Receipt, how: Settle) -> Answer<bool> {
+    async fn settle(&self, queue: &str, receipt: Receipt, how: Settle) -> CallResult<bool> {
         let settlement = match how {
             Settle::Ack => Settlement::Ack,
             Settle::Nack => Settlement::Nack { retry: Retry::Backoff, reason: "".into() },
@@ -276,7 +282,7 @@ impl Link for Client {
         self.is_accepted(queue, receipt, settlement).await
     }
 
-    async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> Answer<bool> {
+    async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> CallResult<bool> {
         self.is_accepted(queue, *receipt, Settlement::Extend(Some(bbq_types::Duration(lease)))).await
     }
 }

@@ -18,7 +18,7 @@ use super::disk::{Bug, Crash, CrashPoint, Image, Op, SimDisk};
 use super::faults::FaultPlan;
 use super::incarnation::{Incarnation, Phase, host};
 use super::scheduler::Scheduler;
-use crate::history::{Event, Found, Violation};
+use crate::history::{Event, RestoredMessage, Violation};
 use crate::support::state_hashes::StateHashes;
 use crate::workload::{self, queues};
 
@@ -112,7 +112,7 @@ impl World {
         for incarnation in 0..=incarnations {
             self.next_incarnation(incarnation == incarnations)?;
         }
-        self.expect_none(&self.shared.workload.witness.check())?;
+        self.expect_none(&self.shared.workload.history.check())?;
         self.restore()?;
         self.count_events();
         Ok(self.stats)
@@ -137,26 +137,26 @@ impl World {
         store::restore_with_env(&host(&disk, &scheduler), &file, &options)
             .map_err(|error| format!("cannot restore backup {backup_id}: {error}"))?;
         let disk = SimDisk::new(self.rng.random(), disk.end(Crash::PowerCut), None);
-        let found: Arc<Mutex<Vec<Found>>> = Arc::default();
+        let found: Arc<Mutex<Vec<RestoredMessage>>> = Arc::default();
         let settings = BrokerSettings { state_hashes: None, ..settings };
         let phase = Phase::Inspect(Arc::clone(&found));
         let incarnation = Incarnation { scheduler, disk, options, settings, steps: DRAIN_STEPS, phase };
         self.run_incarnation(incarnation, Vec::new())?;
         self.stats.restored += 1;
         let found = found.lock().unwrap();
-        self.expect_none(&self.shared.workload.witness.check_copied(backup_id, &found))
+        self.expect_none(&self.shared.workload.history.check_backup(backup_id, &found))
             .map_err(|reason| format!("backup {backup_id}: {reason}"))
     }
 
     /// Fails with an explanation if there are any violations.
     fn expect_none(&self, found: &[Violation]) -> Result<(), String> {
-        if found.is_empty() { Ok(()) } else { Err(self.shared.workload.witness.explain(found)) }
+        if found.is_empty() { Ok(()) } else { Err(self.shared.workload.history.explain(found)) }
     }
 
     /// Counts the dead letters and transactions in the history.
     fn count_events(&mut self) {
         let mut done = workload::Tally::default();
-        done.add_events(&self.shared.workload.witness.events());
+        done.add_events(&self.shared.workload.history.events());
         (self.stats.dead_letters, self.stats.transactions) =
             (done.count("dead letters"), done.count("transactions"));
     }
@@ -242,7 +242,7 @@ impl World {
         let cut = self.crash == Crash::PowerCut;
         // After a failed sync, data may be lost even without a power cut.
         let lossy = !last && (cut || failed_op);
-        self.shared.workload.witness.record(if lossy { Event::PowerCut } else { Event::Down });
+        self.shared.workload.history.record(if lossy { Event::PowerCut } else { Event::Down });
         let crash = if failed_op && self.faults.exits_without_power_cut() { Crash::Kill } else { self.crash };
         self.image = disk.end(crash);
     }

@@ -1,9 +1,9 @@
-//! A server under churn for a long time takes no more of its machine than after a short one.
+//! The soak test: under sustained churn, the server's memory, descriptors, threads and disk use level off.
 //!
-//! `BBQ_SOAK_MINUTES` is how long; without it, about 20 seconds. `BBQ_SOAK_CHART` names a file for a chart of what was measured.
-//! At the end the queues are drained, and connections and streams must be gone.
+//! `BBQ_SOAK_MINUTES` sets the duration (default: about 20 seconds). `BBQ_SOAK_CHART` names a file for a
+//! chart of the samples. At the end the queues are drained, and no connection or stream may remain.
 
-mod lines;
+mod chart;
 mod plateau;
 
 use std::num::NonZeroUsize;
@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Transport};
-use lines::Panel;
-use plateau::{Allowance, Trend, trend};
+use chart::Panel;
+use plateau::{Tolerance, Trend, trend};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use crate::support::vitals::Vitals;
 use crate::support::{LONG, Server, Setup, eventually, variable};
 use crate::workload::{self, Actor, Pace, Remote, Tally, Wave, Workload};
 
-/// A run: how long, under what churn, and what counts as growth.
+/// The parameters of a run.
 struct Soak {
     length: Duration,
     wave: Duration,
@@ -29,28 +29,28 @@ struct Soak {
     workloads: u32,
     pace: Pace,
     args: &'static [&'static str],
-    /// Slack for what is noise in a run of this length, in KiB: resident memory, journal, state files.
+    /// The growth that counts as noise, in KiB: resident memory, journal, state files.
     slack_kib: [f64; 3],
 }
 
-/// A look, and when.
+/// One measurement of the server.
 struct Sample {
     minutes: f64,
     vitals: Vitals,
-    /// What clients have stored: messages and KiB.
+    /// The backlog over all queues.
     messages: u64,
     stored_kib: u64,
     streams: u64,
 }
 
-/// The most threads that the server has for what blocks, beside one worker for each processor.
+/// The limit on tokio's blocking threads, which come on top of one worker per CPU.
 const BLOCKING_THREADS_MAX: u64 = 16;
 
-/// Without all of these, it was no churn.
+/// Events that a run must have produced to count as churn.
 const CHURN: [&str; 8] =
     ["confirmed", "acked", "nacked", "streams", "pauses", "transactions", "dead letters", "backups"];
 
-/// A name, a unit, and where it is.
+/// A series' name, unit and accessor.
 type Series = (&'static str, &'static str, fn(&Sample) -> u64);
 
 const SERIES: [Series; 5] = [
@@ -101,8 +101,8 @@ impl Soak {
             (0..self.workloads).zip([Transport::Http3, Transport::Http2].into_iter().cycle())
         {
             // Some backlogs rise while others fall.
-            let wave = Some(Wave { begun: Instant::now() + self.wave / 8 * number, length: self.wave });
-            // With a long window, remembered ids would look like a leak.
+            let wave = Some(Wave { started: Instant::now() + self.wave / 8 * number, length: self.wave });
+            // With a long window, the stored deduplication ids would look like a leak.
             let pace = Pace { wave, deduplication_window_ms: 30_000, ..self.pace };
             let link =
                 Remote::new(&server.profile(), transport, number.into()).prefixed(&format!("w{number}-"));
@@ -115,29 +115,29 @@ impl Soak {
         (actors, tasks.into_iter().collect())
     }
 
-    fn allowed(&self, name: &str) -> Allowance {
+    fn tolerance(&self, name: &str) -> Tolerance {
         let [memory, journal, state] = self.slack_kib.map(|kib| kib / 1024.0);
-        let (share, least) = match name {
+        let (relative, absolute) = match name {
             "resident memory" => (0.2, memory),
             "journal on disk" => (0.2, journal),
             "state files on disk" => (0.2, state),
-            // Connections and blocking threads come and go. The end of the run checks descriptors closely.
+            // Connections and blocking threads fluctuate. The end of the test checks descriptors strictly.
             _ => (0.1, 24.0),
         };
-        Allowance { share, least }
+        Tolerance { relative, absolute }
     }
 }
 
-async fn look(server: &Server, client: &Client, started: Instant) -> Sample {
+async fn take_sample(server: &Server, client: &Client, started: Instant) -> Sample {
     let queues = client.all_queues("").await.expect("the server answers");
-    let sum = |of: fn(&bbq_client::proto::QueueStats) -> u64| {
-        queues.iter().filter_map(|queue| queue.stats.as_ref()).map(of).sum()
+    let sum = |value_of: fn(&bbq_client::proto::QueueStats) -> u64| {
+        queues.iter().filter_map(|queue| queue.stats.as_ref()).map(value_of).sum()
     };
     let vitals = Vitals::of(server.process.pid(), &server.data()).await;
-    assert_eq!(vitals.blobs, 0, "nothing spills into blobs");
+    assert_eq!(vitals.blobs, 0, "sled must not create blobs of its own");
     let workers = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let bound = u64::try_from(workers).expect("a few") + BLOCKING_THREADS_MAX;
-    assert!(vitals.tokio_threads <= bound, "{} threads of tokio's, not {bound}", vitals.tokio_threads);
+    let bound = u64::try_from(workers).expect("few CPUs") + BLOCKING_THREADS_MAX;
+    assert!(vitals.tokio_threads <= bound, "{} tokio threads, limit {bound}", vitals.tokio_threads);
     Sample {
         minutes: started.elapsed().as_secs_f64() / 60.0,
         vitals,
@@ -153,22 +153,22 @@ async fn a_server_under_churn_levels_off() {
     let mut server = Setup::new().args(soak.args).start().await;
     let client = server.client_over(Transport::Http2).await;
     let started = Instant::now();
-    let mut samples = vec![look(&server, &client, started).await];
+    let mut samples = vec![take_sample(&server, &client, started).await];
     let (actors, tasks) = soak.start(&server).await;
-    let mut done = Tally::default();
-    let mut looks = tokio::time::interval(soak.wave / 15);
-    // On a busy machine, until everything has happened.
+    let mut tally = Tally::default();
+    let mut ticks = tokio::time::interval(soak.wave / 15);
+    // A busy machine may need extra time until every kind of event has occurred.
     while started.elapsed() < soak.length
-        || started.elapsed() < soak.length + LONG && done.missing(&CHURN).is_some()
+        || started.elapsed() < soak.length + LONG && tally.missing(&CHURN).is_some()
     {
-        looks.tick().await;
-        actors.iter().for_each(|actor| done.add_events(&actor.workload.witness.take_events()));
-        samples.push(look(&server, &client, started).await);
+        ticks.tick().await;
+        actors.iter().for_each(|actor| tally.add_events(&actor.workload.history.take_events()));
+        samples.push(take_sample(&server, &client, started).await);
     }
     draw(&samples);
-    println!("soak: {done}");
-    assert_eq!(done.missing(&CHURN), None);
-    let broken = report(&soak, &samples);
+    println!("soak: {tally}");
+    assert_eq!(tally.missing(&CHURN), None);
+    let failures = report(&soak, &samples);
 
     rig::end(tasks).await;
     for actor in actors {
@@ -177,61 +177,60 @@ async fn a_server_under_churn_levels_off() {
     }
     let before = samples[0].vitals.descriptors;
     eventually("connections, streams and consumers are gone", async || {
-        let sample = look(&server, &client, started).await;
+        let sample = take_sample(&server, &client, started).await;
         (sample.streams == 0 && sample.vitals.descriptors <= before + 4).then_some(())
     })
     .await;
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(server.stop().await.success());
 }
 
-/// Prints what was measured; what of it still grows.
+/// Prints the trend of each series, and returns a message for each that is still growing.
 fn report(soak: &Soak, samples: &[Sample]) -> Vec<String> {
-    let mut broken = Vec::new();
-    for (name, unit, of) in SERIES {
-        let series: Vec<_> = samples.iter().map(|sample| (sample.minutes, float(of(sample)))).collect();
+    let mut failures = Vec::new();
+    for (name, unit, value_of) in SERIES {
+        let series: Vec<_> = samples.iter().map(|sample| (sample.minutes, float(value_of(sample)))).collect();
         let trend = trend(&series, soak.wave.as_secs_f64() / 60.0);
         let Trend { level, growth, highest } = trend;
         let line =
             format!("{name}: peaks of {level:.0} {unit}, {growth:+.1} in the run, {highest:.0} at most");
         println!("soak: {line}");
-        if !trend.is_plateau(soak.allowed(name)) {
-            broken.push(format!("it keeps growing: {line}"));
+        if !trend.is_plateau(soak.tolerance(name)) {
+            failures.push(format!("still growing: {line}"));
         }
     }
-    broken
+    failures
 }
 
 fn draw(samples: &[Sample]) {
     let Some(path) = std::env::var_os("BBQ_SOAK_CHART") else { return };
     let stored: [Series; 2] =
         [("messages", "", |sample| sample.messages), ("stored", "MiB", |sample| sample.stored_kib / 1024)];
-    let panel = |(name, unit, of): Series| Panel {
+    let panel = |(name, unit, value_of): Series| Panel {
         title: format!("{name} {unit}"),
-        samples: samples.iter().map(|sample| (sample.minutes, float(of(sample)))).collect(),
+        samples: samples.iter().map(|sample| (sample.minutes, float(value_of(sample)))).collect(),
     };
     let panels: Vec<_> = stored.into_iter().chain(SERIES).map(panel).collect();
-    std::fs::write(&path, lines::draw(&panels)).expect("BBQ_SOAK_CHART names a file that can be written");
+    std::fs::write(&path, chart::draw(&panels)).expect("BBQ_SOAK_CHART names a file that can be written");
 }
 
 fn float(value: u64) -> f64 {
     f64::from(u32::try_from(value).unwrap_or(u32::MAX))
 }
 
-/// What the soak test would say of a server that does this.
 #[test]
-fn growth_is_told_from_waves_and_noise() {
-    let allowed = Allowance { share: 0.2, least: 10.0 };
+fn trend_distinguishes_leaks_from_waves_and_noise() {
+    let tolerance = Tolerance { relative: 0.2, absolute: 10.0 };
     let series = |value: &dyn Fn(f64) -> f64| {
         (0..600).map(f64::from).map(|t| (t / 20.0, value(t / 20.0))).collect::<Vec<_>>()
     };
     let wave = |t: f64| 100.0 + 80.0 * (t * std::f64::consts::TAU / 1.5).sin() + (t * 977.0).sin() * 15.0;
-    let verdict = |value: &dyn Fn(f64) -> f64| trend(&series(value), 1.5).is_plateau(allowed);
-    assert!(verdict(&wave), "waves and noise");
-    assert!(verdict(&|t| wave(t) * (1.0 - (-t).exp())), "a start from nothing");
-    assert!(verdict(&|t| if (20.0..20.5).contains(&t) { 1000.0 } else { wave(t) }), "one odd moment");
-    assert!(verdict(&|t| wave(t) - t), "what shrinks");
-    assert!(!verdict(&|t| wave(t) + 4.0 * t), "a leak");
-    assert!(!verdict(&|t| wave(t) + 15.0 * (t / 3.0).floor()), "a leak in steps");
-    assert!(!verdict(&|t| wave(t) * 1.02_f64.powf(t)), "a leak that grows");
+    let is_plateau = |value: &dyn Fn(f64) -> f64| trend(&series(value), 1.5).is_plateau(tolerance);
+    assert!(is_plateau(&wave), "waves and noise");
+    assert!(is_plateau(&|t| wave(t) * (1.0 - (-t).exp())), "warm-up from zero");
+    assert!(is_plateau(&|t| if (20.0..20.5).contains(&t) { 1000.0 } else { wave(t) }), "one outlier");
+    assert!(is_plateau(&|t| wave(t) - t), "a decline");
+    assert!(!is_plateau(&|t| wave(t) + 4.0 * t), "a leak");
+    assert!(!is_plateau(&|t| wave(t) + 15.0 * (t / 3.0).floor()), "a leak in steps");
+    assert!(!is_plateau(&|t| wave(t) * 1.02_f64.powf(t)), "an exponential leak");
 }

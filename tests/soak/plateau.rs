@@ -1,34 +1,35 @@
-//! Whether what was measured under churn has levelled off.
+//! Decides whether a series measured under churn has levelled off.
 //!
-//! The load comes in waves, so only peaks are compared: the first third of a run is for warming up, the rest is cut into waves, and
-//! the peak of each is taken. The growth is the median slope between any two peaks (Theil and Sen's), so that neither one odd wave
-//! nor where the run happens to end decides.
+//! The load comes in waves, so only peaks are compared. The first third of a run is warm-up; the rest is
+//! split into waves. Growth is based on the median slope between all pairs of peaks (the Theil-Sen
+//! estimator), so neither one outlier nor the phase at which the run ends decides the result.
 
-/// How much growth is none.
+/// The growth that still counts as a plateau: the larger of the two bounds.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowance {
-    /// As a share of the median peak.
-    pub share: f64,
-    /// In the unit of what was measured. The larger of the two counts.
-    pub least: f64,
+pub struct Tolerance {
+    /// As a fraction of the median peak.
+    pub relative: f64,
+    /// In the unit of the series.
+    pub absolute: f64,
 }
 
-/// What became of a series.
+/// The summary of a series.
 #[derive(Clone, Copy, Debug)]
 pub struct Trend {
     /// The median of the peaks.
     pub level: f64,
-    /// By how much the peaks rose from the first to the last wave.
+    /// The estimated rise of the peaks from the first wave to the last.
     pub growth: f64,
     /// The highest value of the whole series.
     pub highest: f64,
 }
 
-/// The trend of samples, each a time and a value, under waves of length `wave`. At least two whole waves must be left after the warm-up.
+/// Computes the trend of `(time, value)` samples for waves of length `wave`. Panics if fewer than two whole
+/// waves follow the warm-up.
 pub fn trend(samples: &[(f64, f64)], wave: f64) -> Trend {
     let end = samples.last().expect("samples").0;
     let peaks = peaks(samples, end / 3.0, end, wave);
-    assert!(peaks.len() >= 2, "{} waves are too few to tell", peaks.len());
+    assert!(peaks.len() >= 2, "a trend needs two waves, found {}", peaks.len());
     let mut slopes = Vec::new();
     for (at, (t, v)) in peaks.iter().enumerate() {
         slopes.extend(peaks[at + 1..].iter().map(|(later, value)| (value - v) / (later - t)));
@@ -42,13 +43,12 @@ pub fn trend(samples: &[(f64, f64)], wave: f64) -> Trend {
 }
 
 impl Trend {
-    /// Whether it has levelled off.
-    pub fn is_plateau(&self, allowed: Allowance) -> bool {
-        self.growth <= (self.level * allowed.share).max(allowed.least)
+    pub fn is_plateau(&self, tolerance: Tolerance) -> bool {
+        self.growth <= (self.level * tolerance.relative).max(tolerance.absolute)
     }
 }
 
-/// The middle and the highest value of each whole wave, counted back from the end.
+/// The midpoint in time and the maximum of each whole wave. Waves are aligned to `end`.
 fn peaks(samples: &[(f64, f64)], from: f64, end: f64, wave: f64) -> Vec<(f64, f64)> {
     let mut peaks = Vec::new();
     let mut until = end;

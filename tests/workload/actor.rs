@@ -1,4 +1,7 @@
-//! An actor is one producer, consumer or admin. All actors of a process share a [`Workload`], also across restarts of the server.
+//! The state that actors share, and their helpers for randomness and pacing.
+//!
+//! An actor is one producer, consumer or admin. All actors of a process share one [`Workload`], which
+//! outlives restarts of the server.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -15,44 +18,44 @@ use super::link::Link;
 use super::messages;
 use super::pace::Pace;
 use super::queues::QUEUES;
-use crate::history::{Event, Id, Queue, Witness, first_of};
+use crate::history::{Event, History, Id, Queue, first_id};
 
 pub(super) type Batch = Vec<(Id, Message)>;
 
 pub struct Workload {
-    pub witness: Witness,
-    /// The number and the bytes of the latest complete backup.
+    pub history: History,
+    /// The id and the bytes of the latest complete backup.
     pub backup: Mutex<Option<(u64, Vec<u8>)>>,
     pub(super) pace: Pace,
-    /// Publishes that have deduplication ids and no answer yet.
-    pub(super) unanswered: Mutex<Vec<(Queue, Batch)>>,
+    /// Unconfirmed publishes that have deduplication ids, and so are safe to retry.
+    pub(super) unconfirmed: Mutex<Vec<(Queue, Batch)>>,
     /// Queues whose deletion was confirmed.
     pub(super) deleted: Mutex<Vec<String>>,
-    /// On a cluster: the latest epoch of a delivery. Nothing else tells that the leader has changed.
+    /// In a cluster, the highest epoch of any delivery: a client's only sign of a leader change.
     pub(super) epoch: Option<Mutex<u32>>,
     queues: BTreeSet<Queue>,
-    numbers: AtomicU64,
+    next_id: AtomicU64,
 }
 
 impl Workload {
     /// Uses all queues, and records in memory.
     pub fn new(pace: Pace) -> Self {
         Self {
-            witness: Witness::new(QUEUES),
+            history: History::new(QUEUES),
             backup: Mutex::default(),
             pace,
-            unanswered: Mutex::default(),
+            unconfirmed: Mutex::default(),
             deleted: Mutex::default(),
             epoch: None,
             queues: QUEUES.map(|(queue, _)| queue).into(),
-            numbers: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
         }
     }
 
-    /// Records in a directory that it shares with other processes.
+    /// Records in a file in `directory`, which other processes share.
     pub fn of_process(directory: &Path, process: u32) -> Self {
-        let witness = Witness::beside(QUEUES, process, &directory.join("history"));
-        Self { witness, numbers: first_of(process).into(), ..Self::new(Pace::FULL) }
+        let history = History::shared(QUEUES, process, &directory.join("history"));
+        Self { history, next_id: first_id(process).into(), ..Self::new(Pace::FULL) }
     }
 
     pub fn only(self, queues: BTreeSet<Queue>) -> Self {
@@ -67,12 +70,12 @@ impl Workload {
         Actor { workload: Arc::clone(self), link }
     }
 
-    /// A number that no actor had before.
+    /// Returns an id that is unique among all actors.
     pub fn number(&self) -> u64 {
-        self.numbers.fetch_add(1, Ordering::Relaxed)
+        self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// In the order of [`QUEUES`].
+    /// The queues in use, in the order of [`QUEUES`].
     pub(super) fn queues(&self) -> std::vec::IntoIter<Queue> {
         let all = QUEUES.into_iter().map(|(queue, _)| queue);
         all.filter(|queue| self.queues.contains(queue)).collect::<Vec<_>>().into_iter()
@@ -87,24 +90,24 @@ pub struct Actor<L> {
 
 impl<L: Link> Actor<L> {
     pub(super) fn record(&self, event: Event) {
-        self.workload.witness.record(event);
+        self.workload.history.record(event);
     }
 
-    pub(super) fn between<T: SampleUniform + PartialOrd>(&self, range: RangeInclusive<T>) -> T {
+    pub(super) fn random_in<T: SampleUniform + PartialOrd>(&self, range: RangeInclusive<T>) -> T {
         self.link.draw(|rng| rng.random_range(range))
     }
 
     pub(super) fn one_in(&self, times: u32) -> bool {
-        self.between(1..=times) == 1
+        self.random_in(1..=times) == 1
     }
 
-    pub(super) async fn sleep(&self, most_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.between(0..=most_ms))).await;
+    pub(super) async fn sleep(&self, max_ms: u64) {
+        tokio::time::sleep(Duration::from_millis(self.random_in(0..=max_ms))).await;
     }
 
-    /// Unlike a sleep, it follows the pace.
-    pub(super) async fn pause(&self, most_ms: u64) {
-        self.sleep(most_ms * self.workload.pace.slowdown).await;
+    /// Like `sleep`, but scaled by [`Pace::slowdown`].
+    pub(super) async fn pause(&self, max_ms: u64) {
+        self.sleep(max_ms * self.workload.pace.slowdown).await;
     }
 
     pub(super) fn message(&self, queue: Queue) -> (Id, Message) {
@@ -112,21 +115,21 @@ impl<L: Link> Actor<L> {
         (id, self.link.draw(|rng| messages::new(rng, queue, id)))
     }
 
-    /// Producers wait for this.
-    pub(super) async fn until_room(&self, queue: Queue) {
+    /// Waits until the backlog is small enough for a producer to publish.
+    pub(super) async fn wait_for_capacity(&self, queue: Queue) {
         let pace = self.workload.pace;
-        self.until_depth(queue, |depth| depth <= pace.height().unwrap_or(pace.backlog)).await;
+        self.wait_for_depth(queue, |depth| depth <= pace.target_depth().unwrap_or(pace.backlog)).await;
     }
 
-    /// Consumers wait for this.
-    pub(super) async fn until_above_the_wave(&self, queue: Queue) {
+    /// Waits until the backlog is large enough for a consumer to receive, if the load has waves.
+    pub(super) async fn wait_for_backlog(&self, queue: Queue) {
         let pace = self.workload.pace;
         if pace.wave.is_some() {
-            self.until_depth(queue, |depth| Some(depth) >= pace.height()).await;
+            self.wait_for_depth(queue, |depth| Some(depth) >= pace.target_depth()).await;
         }
     }
 
-    async fn until_depth(&self, queue: Queue, wanted: impl Fn(u64) -> bool) {
+    async fn wait_for_depth(&self, queue: Queue, wanted: impl Fn(u64) -> bool) {
         while !self.link.depth(queue).await.ok().flatten().is_some_and(&wanted) {
             self.pause(50).await;
         }

@@ -4,13 +4,13 @@ use bbq_client::Message;
 use bbq_types::{Duration, QueueSettings};
 
 use super::actor::Actor;
-use super::link::{Answer, Link};
+use super::link::{CallResult, Link};
 use super::messages;
-use super::queues::{DEAD, PAUSED, PURGED, REVIVED, settings};
-use crate::history::{Event, Found};
+use super::queues::{DEAD, PAUSED, PURGED, REDRIVEN, settings};
+use crate::history::{Event, RestoredMessage};
 
-/// Safe to repeat.
-pub async fn create_queues(actor: &Actor<impl Link>) -> Answer<()> {
+/// Creates the workload's queues. Idempotent.
+pub async fn create_queues(actor: &Actor<impl Link>) -> CallResult<()> {
     let deduplication_window = Duration(actor.workload.pace.deduplication_window_ms);
     // Dead-letter queues first.
     for queue in actor.workload.queues().rev() {
@@ -19,8 +19,8 @@ pub async fn create_queues(actor: &Actor<impl Link>) -> Answer<()> {
     Ok(())
 }
 
-/// All messages that the server has, to compare a restored backup.
-pub async fn find_all(actor: &Actor<impl Link>) -> Answer<Vec<Found>> {
+/// Lists all messages on the server, to compare a restored backup with the history.
+pub async fn find_all(actor: &Actor<impl Link>) -> CallResult<Vec<RestoredMessage>> {
     let mut found = Vec::new();
     for queue in actor.workload.queues() {
         // The backup may be older than the queue.
@@ -28,7 +28,7 @@ pub async fn find_all(actor: &Actor<impl Link>) -> Answer<Vec<Found>> {
             continue;
         }
         for (sequence, message) in actor.link.peek(queue).await? {
-            found.push(Found {
+            found.push(RestoredMessage {
                 queue,
                 sequence,
                 id: messages::id(&message),
@@ -39,8 +39,8 @@ pub async fn find_all(actor: &Actor<impl Link>) -> Answer<Vec<Found>> {
     Ok(found)
 }
 
-/// A queue that exists although its deletion was confirmed.
-pub async fn deleted_but_there(actor: &Actor<impl Link>) -> Answer<Option<String>> {
+/// Returns a queue that exists although its deletion was confirmed, if there is one.
+pub async fn find_resurrected_queue(actor: &Actor<impl Link>) -> CallResult<Option<String>> {
     let deleted = actor.workload.deleted.lock().unwrap().clone();
     for queue in deleted {
         if actor.link.depth(&queue).await?.is_some() {
@@ -52,7 +52,7 @@ pub async fn deleted_but_there(actor: &Actor<impl Link>) -> Answer<Option<String
 
 pub async fn create_and_delete(actor: Actor<impl Link>) {
     let Actor { workload, link } = &actor;
-    // Enough that their removal goes on after a checkpoint.
+    // Enough messages that their removal continues after a checkpoint.
     let messages = || (0..8 * workload.pace.batch).map(|_| Message::new(vec![0; 200])).collect();
     loop {
         actor.pause(100).await;
@@ -96,12 +96,12 @@ pub async fn pause(actor: Actor<impl Link>) {
                 actor.record(Event::Paused { queue: PAUSED, at: actor.link.now() });
             }
         }
-        // Longer than the clocks may differ, so that a delivery meanwhile is noticed.
+        // Longer than the clock slack, or the checker could not detect a delivery during the pause.
         actor.sleep(1200).await;
     }
 }
 
-pub async fn resume(actor: &Actor<impl Link>) -> Answer<()> {
+pub async fn resume(actor: &Actor<impl Link>) -> CallResult<()> {
     actor.record(Event::Resuming { queue: PAUSED, at: actor.link.now() });
     actor.link.set_paused(PAUSED, false).await
 }
@@ -109,18 +109,18 @@ pub async fn resume(actor: &Actor<impl Link>) -> Answer<()> {
 pub async fn redrive(actor: Actor<impl Link>) {
     loop {
         actor.pause(150).await;
-        _ = actor.link.redrive(DEAD, REVIVED, actor.between(1..=actor.workload.pace.batch)).await;
+        _ = actor.link.redrive(DEAD, REDRIVEN, actor.random_in(1..=actor.workload.pace.batch)).await;
     }
 }
 
 pub async fn back_up(actor: Actor<impl Link>) {
     loop {
         actor.pause(400).await;
-        let copy = actor.workload.number();
-        actor.record(Event::Copying { copy });
+        let backup_id = actor.workload.number();
+        actor.record(Event::BackingUp { backup_id });
         if let Ok(bytes) = actor.link.backup().await {
-            actor.record(Event::Copied { copy });
-            *actor.workload.backup.lock().unwrap() = Some((copy, bytes));
+            actor.record(Event::BackedUp { backup_id });
+            *actor.workload.backup.lock().unwrap() = Some((backup_id, bytes));
         }
     }
 }

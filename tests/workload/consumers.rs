@@ -1,4 +1,5 @@
-//! Consumers ack most messages. They also nack, extend, stop reading, let leases expire and cancel their calls.
+//! Consumers ack most messages. They also nack, extend, stop reading, let leases expire and cancel their
+//! calls.
 
 use std::time::Duration;
 
@@ -8,25 +9,25 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use super::actor::Actor;
-use super::link::{Answer, Link, Settle, Taken};
-use super::queues::{PAUSED, dead_letters};
+use super::link::{CallResult, Link, Received, Settle};
+use super::queues::{PAUSED, dead_letter_queue};
 use super::{admins, messages};
-use crate::history::{Call, Delivered, Event, Kind, Lease, Outcome, Queue, Verdict};
+use crate::history::{CallId, CallKind, Delivered, Event, Lease, Outcome, Queue, Verdict};
 
 /// Longer than the first lease of a message.
-pub(super) const TOO_LATE_MS: u64 = 1800;
+pub(super) const PAST_LEASE_MS: u64 = 1800;
 const DRAIN_LEASE_MS: u64 = 30_000;
 
-type Held<L> = Vec<(Lease, <L as Link>::Receipt)>;
+type Leases<L> = Vec<(Lease, <L as Link>::Receipt)>;
 
-/// A consumer's work on its messages. It goes on while the consumer waits for more.
+/// A consumer's running handlers. `during` polls them while the consumer waits for something else.
 #[derive(Default)]
-struct Work<'a>(FuturesUnordered<BoxFuture<'a, ()>>);
+struct Handlers<'a>(FuturesUnordered<BoxFuture<'a, ()>>);
 
-impl<'a> Work<'a> {
-    fn add<L: Link>(&mut self, actor: &'a Actor<L>, held: Held<L>) {
+impl<'a> Handlers<'a> {
+    fn add<L: Link>(&mut self, actor: &'a Actor<L>, held: Leases<L>) {
         for (lease, receipt) in held {
-            self.0.push(Box::pin(work_on(actor, lease, receipt)));
+            self.0.push(Box::pin(handle(actor, lease, receipt)));
         }
     }
 
@@ -34,7 +35,7 @@ impl<'a> Work<'a> {
         let mut future = std::pin::pin!(future);
         loop {
             tokio::select! {
-                // Otherwise tokio draws a random number, and a seed would not repeat.
+                // An unbiased select uses tokio's own RNG, so a seed would not reproduce the run.
                 biased;
                 Some(()) = self.0.next() => {}
                 done = &mut future => return done,
@@ -44,56 +45,58 @@ impl<'a> Work<'a> {
 }
 
 pub async fn subscribe(actor: Actor<impl Link>, queue: Queue) {
-    let mut work = Work::default();
+    let mut handlers = Handlers::default();
     loop {
-        work.during(actor.pause(20)).await;
-        work.during(actor.until_above_the_wave(queue)).await;
-        read_stream(&actor, queue, &mut work).await;
+        handlers.during(actor.pause(20)).await;
+        handlers.during(actor.wait_for_backlog(queue)).await;
+        read_stream(&actor, queue, &mut handlers).await;
     }
 }
 
-async fn read_stream<'a>(actor: &'a Actor<impl Link>, queue: Queue, work: &mut Work<'a>) {
-    let (lease, batch) = (actor.between(1000..=1500), actor.workload.pace.batch);
-    let call = actor.workload.witness.open(queue, Kind::Stream, lease);
+async fn read_stream<'a>(actor: &'a Actor<impl Link>, queue: Queue, handlers: &mut Handlers<'a>) {
+    let (lease, batch) = (actor.random_in(1000..=1500), actor.workload.pace.batch);
+    let call = actor.workload.history.open(queue, CallKind::Stream, lease);
     if actor.workload.epoch.is_some() {
         // The connection between two nodes may break, and the stream with it.
         actor.record(Event::Ended { call });
     }
-    let subscribing = actor.link.subscribe(queue, actor.between(1..=2 * batch), lease);
-    let Ok(mut stream) = work.during(subscribing).await else { return };
-    for _ in 0..actor.between(1..=4 * batch) {
-        let patience = Duration::from_millis(actor.between(1..=300));
-        let Ok(Some(taken)) = work.during(timeout(patience, actor.link.next(&mut stream))).await else {
+    let subscribing = actor.link.subscribe(queue, actor.random_in(1..=2 * batch), lease);
+    let Ok(mut stream) = handlers.during(subscribing).await else { return };
+    for _ in 0..actor.random_in(1..=4 * batch) {
+        let max_wait = Duration::from_millis(actor.random_in(1..=300));
+        let Ok(Some(received)) = handlers.during(timeout(max_wait, actor.link.next(&mut stream))).await
+        else {
             break;
         };
-        work.add(actor, delivered(actor, queue, call, taken));
+        handlers.add(actor, delivered(actor, queue, call, received));
         if actor.one_in(4 * batch) {
-            work.during(actor.sleep(TOO_LATE_MS)).await;
+            handlers.during(actor.sleep(PAST_LEASE_MS)).await;
         }
     }
-    // Otherwise acks race with the end of the stream.
+    // Half of the time, let the acks finish instead of racing with the end of the stream.
     if actor.one_in(2) {
-        work.during(actor.sleep(100)).await;
+        handlers.during(actor.sleep(100)).await;
     }
     actor.record(Event::Ended { call });
 }
 
 pub async fn receive(actor: Actor<impl Link>, queue: Queue) {
-    let mut work = Work::default();
+    let mut handlers = Handlers::default();
     loop {
-        work.during(actor.pause(30)).await;
-        work.during(actor.until_above_the_wave(queue)).await;
-        let most = actor.between(1..=actor.workload.pace.batch);
-        let taking = take(&actor, queue, most, actor.between(0..=200), actor.between(1000..=1500));
-        let patience = if actor.one_in(4) { actor.between(1..=200) } else { 20_000 };
-        if let Ok(Ok(held)) = work.during(timeout(Duration::from_millis(patience), taking)).await {
-            work.add(&actor, held);
+        handlers.during(actor.pause(30)).await;
+        handlers.during(actor.wait_for_backlog(queue)).await;
+        let max = actor.random_in(1..=actor.workload.pace.batch);
+        let receiving =
+            receive_once(&actor, queue, max, actor.random_in(0..=200), actor.random_in(1000..=1500));
+        let max_wait = if actor.one_in(4) { actor.random_in(1..=200) } else { 20_000 };
+        if let Ok(Ok(held)) = handlers.during(timeout(Duration::from_millis(max_wait), receiving)).await {
+            handlers.add(&actor, held);
         }
     }
 }
 
-/// Takes and acks all that is left. No other actor may run.
-pub async fn drain(actor: &Actor<impl Link>) -> Answer<()> {
+/// Receives and acks all remaining messages. No other actor may be running.
+pub async fn drain(actor: &Actor<impl Link>) -> CallResult<()> {
     for queue in actor.workload.queues() {
         let mut depth = actor.link.depth(queue).await?.unwrap_or(0);
         if queue == PAUSED && depth > 0 {
@@ -101,7 +104,7 @@ pub async fn drain(actor: &Actor<impl Link>) -> Answer<()> {
         }
         actor.record(Event::Draining { queue, depth });
         while depth > 0 {
-            let held = match take(actor, queue, 500, 1000, DRAIN_LEASE_MS).await {
+            let held = match receive_once(actor, queue, 500, 1000, DRAIN_LEASE_MS).await {
                 // The leader may have changed. The messages are redelivered when their leases expire.
                 Err(_) if actor.workload.epoch.is_some() => Vec::new(),
                 held => held?,
@@ -110,7 +113,7 @@ pub async fn drain(actor: &Actor<impl Link>) -> Answer<()> {
             for (lease, receipt) in held {
                 acks.push(settle(actor, lease, receipt, Settle::Ack));
             }
-            join_all(acks).await.into_iter().collect::<Answer<()>>()?;
+            join_all(acks).await.into_iter().collect::<CallResult<()>>()?;
             depth = actor.link.depth(queue).await?.unwrap_or(0);
         }
         actor.record(Event::Drained { queue, at: actor.link.now() });
@@ -118,24 +121,29 @@ pub async fn drain(actor: &Actor<impl Link>) -> Answer<()> {
     Ok(())
 }
 
-/// One Receive call.
-pub(super) async fn take<L: Link>(
+/// Makes one Receive call and records it.
+pub(super) async fn receive_once<L: Link>(
     actor: &Actor<L>,
     queue: Queue,
-    most: u32,
+    max: u32,
     wait: u64,
     lease: u64,
-) -> Answer<Held<L>> {
-    let call = actor.workload.witness.open(queue, Kind::Receive, lease);
-    let taken = actor.link.receive(queue, most, wait, lease).await?;
-    actor.record(Event::Answered { call });
-    Ok(delivered(actor, queue, call, taken))
+) -> CallResult<Leases<L>> {
+    let call = actor.workload.history.open(queue, CallKind::Receive, lease);
+    let received = actor.link.receive(queue, max, wait, lease).await?;
+    actor.record(Event::Returned { call });
+    Ok(delivered(actor, queue, call, received))
 }
 
 /// Records deliveries, and returns those that can be settled.
-fn delivered<L: Link>(actor: &Actor<L>, queue: Queue, call: Call, taken: Vec<Taken<L::Receipt>>) -> Held<L> {
+fn delivered<L: Link>(
+    actor: &Actor<L>,
+    queue: Queue,
+    call: CallId,
+    received: Vec<Received<L::Receipt>>,
+) -> Leases<L> {
     let mut held = Vec::new();
-    for Taken { message, sequence, attempt, lease: granted } in taken {
+    for Received { message, sequence, attempt, lease: granted } in received {
         let lease = Lease { queue, sequence, attempt };
         let (epoch, until) = granted.as_ref().map_or((0, 0), |granted| (granted.epoch, granted.until));
         if let Some(mut known) = actor.workload.epoch.as_ref().map(|known| known.lock().unwrap())
@@ -145,16 +153,16 @@ fn delivered<L: Link>(actor: &Actor<L>, queue: Queue, call: Call, taken: Vec<Tak
             actor.record(Event::LeaderChanged);
         }
         let (id, content) = (messages::id(&message), messages::content(&message));
-        let (letter, at) = (messages::letter(&message), actor.link.now());
-        actor.record(Event::Delivered(Delivered { lease, letter, epoch, call, id, content, until, at }));
+        let (dead_letter, at) = (messages::dead_letter(&message), actor.link.now());
+        actor.record(Event::Delivered(Delivered { lease, dead_letter, epoch, call, id, content, until, at }));
         held.extend(granted.map(|granted| (lease, granted.receipt)));
     }
     held
 }
 
-async fn work_on<L: Link>(actor: &Actor<L>, lease: Lease, receipt: L::Receipt) {
+async fn handle<L: Link>(actor: &Actor<L>, lease: Lease, receipt: L::Receipt) {
     if actor.one_in(25) {
-        let longer = actor.between(1000..=2000);
+        let longer = actor.random_in(1000..=2000);
         let until = actor.link.now() + longer;
         actor.record(Event::Extending { lease, until });
         if let Ok(true) = actor.link.extend(lease.queue, &receipt, longer).await {
@@ -162,25 +170,30 @@ async fn work_on<L: Link>(actor: &Actor<L>, lease: Lease, receipt: L::Receipt) {
             actor.sleep(1500).await;
         }
     }
-    let has_dead_letters = dead_letters(lease.queue).is_some();
-    let how = match actor.between(1..=100) {
+    let has_dead_letters = dead_letter_queue(lease.queue).is_some();
+    let action = match actor.random_in(1..=100) {
         1..=5 if has_dead_letters => Settle::DeadLetter,
         6..=35 if has_dead_letters => Settle::Nack,
         1..=84 => Settle::Ack,
         85..=96 => Settle::Nack,
         _ => return,
     };
-    _ = settle(actor, lease, receipt, how).await;
+    _ = settle(actor, lease, receipt, action).await;
 }
 
-async fn settle<L: Link>(actor: &Actor<L>, lease: Lease, receipt: L::Receipt, how: Settle) -> Answer<()> {
-    let verdict = match how {
+async fn settle<L: Link>(
+    actor: &Actor<L>,
+    lease: Lease,
+    receipt: L::Receipt,
+    action: Settle,
+) -> CallResult<()> {
+    let verdict = match action {
         Settle::Ack => Verdict::Ack,
         Settle::Nack | Settle::DeadLetter => Verdict::Nack,
     };
     actor.record(Event::Settling { lease, verdict });
-    let is_accepted = actor.link.settle(lease.queue, receipt, how).await?;
-    let outcome = if is_accepted { Outcome::Done } else { Outcome::Refused };
+    let is_accepted = actor.link.settle(lease.queue, receipt, action).await?;
+    let outcome = if is_accepted { Outcome::Ok } else { Outcome::Fail };
     actor.record(Event::Settled { lease, verdict, outcome, at: actor.link.now() });
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! The workload of all long tests: simulation, kills, power cuts, cluster faults and churn.
 //!
-//! Producers, consumers and admins use every kind of queue, and record what they are told. `history` checks the records.
-//! They reach the server through a [`Link`], which also gives them the time and random numbers. So a simulation repeats by its seed.
-//! They end when they are dropped. A call without a recorded answer may have happened or not.
+//! Producers, consumers and admins use every kind of queue and record their operations for the checker in
+//! `history`. They reach the server through a [`Link`]. Actors run until they are dropped; a call that is in
+//! flight then stays indeterminate in the history.
 
 mod actor;
 mod admins;
@@ -17,24 +17,24 @@ mod tally;
 mod transactions;
 
 pub use actor::{Actor, Workload};
-pub use admins::{create_queues, deleted_but_there, find_all};
+pub use admins::{create_queues, find_all, find_resurrected_queue};
 pub use consumers::drain;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use link::Link;
 pub use pace::{Pace, Wave};
-use queues::{DEAD, ORDERS, PAUSED, PURGED, is_fed};
+use queues::{DEAD, ORDERS, PAUSED, PURGED, has_producer};
 pub use remote::{Remote, depth};
 pub use tally::Tally;
 
-/// It never ends by itself.
+/// An actor's endless loop.
 pub type Task = BoxFuture<'static, ()>;
 
 /// Producers and consumers. Several sets may run at once.
 pub fn clients(actor: &Actor<impl Link>) -> Vec<Task> {
     let mut tasks = Vec::new();
     for queue in actor.workload.queues() {
-        if is_fed(queue) {
+        if has_producer(queue) {
             tasks.push(producers::produce(actor.clone(), queue).boxed());
         }
         tasks.push(consumers::subscribe(actor.clone(), queue).boxed());
@@ -48,7 +48,7 @@ pub fn clients(actor: &Actor<impl Link>) -> Vec<Task> {
     tasks
 }
 
-/// Only one set may run: the checker expects pauses and purges one after the other.
+/// Only one set may run at a time: the checker assumes that pauses and purges are sequential.
 pub fn admins(actor: &Actor<impl Link>) -> Vec<Task> {
     let of_queues = actor.workload.queues().filter_map(|queue| match queue {
         DEAD => Some(admins::redrive(actor.clone()).boxed()),
@@ -59,7 +59,7 @@ pub fn admins(actor: &Actor<impl Link>) -> Vec<Task> {
     of_queues.chain([admins::create_and_delete(actor.clone()).boxed()]).collect()
 }
 
-/// A server makes one backup at a time.
+/// Takes backups in a loop. A server allows only one at a time.
 pub fn backups(actor: &Actor<impl Link>) -> Task {
     admins::back_up(actor.clone()).boxed()
 }

@@ -1,4 +1,4 @@
-//! How much load a workload makes.
+//! How much load a workload generates: call rate, batch size and backlog.
 
 use std::time::Duration;
 
@@ -8,34 +8,34 @@ use tokio::time::Instant;
 pub struct Pace {
     /// Multiplies the pauses between calls.
     pub slowdown: u64,
-    /// The most messages of a call.
+    /// The maximum number of messages per call.
     pub batch: u32,
-    /// Producers wait while a queue has more messages, so that a drain ends.
+    /// Producers wait while a queue is deeper than this, which keeps the final drain short.
     pub backlog: u64,
-    /// Without it, consumers take all they can.
+    /// With `None`, consumers receive as fast as they can.
     pub wave: Option<Wave>,
     pub deduplication_window_ms: u64,
 }
 
-/// Backlogs rise and fall. After each wave the server stores as much as before, so any growth is a leak.
+/// Makes backlogs rise and fall. The server stores the same after each wave, so any growth is a leak.
 #[derive(Clone, Copy, Debug)]
 pub struct Wave {
-    pub begun: Instant,
+    pub started: Instant,
     pub length: Duration,
 }
 
 impl Pace {
-    /// Producers repeat a publish after hours, if the wall clock jumps.
+    /// The deduplication window is long, because a wall-clock jump can delay a retry by hours.
     pub const FULL: Self =
         Self { slowdown: 2, batch: 40, backlog: 200, wave: None, deduplication_window_ms: 24 * 3_600_000 };
-    /// Small calls: a simulation has few steps.
+    /// Small batches, because a simulation has few steps.
     pub const SIMULATED: Self = Self { slowdown: 1, batch: 12, backlog: 150, ..Self::FULL };
 
-    /// How many messages each queue should have now, if there are waves.
-    pub(super) fn height(&self) -> Option<u64> {
-        let Wave { begun, length } = self.wave?;
+    /// The depth that each queue should have now, if there are waves.
+    pub(super) fn target_depth(&self) -> Option<u64> {
+        let Wave { started, length } = self.wave?;
         let length = length.as_millis();
-        let passed = begun.elapsed().as_millis() % length;
+        let passed = started.elapsed().as_millis() % length;
         u64::try_from(u128::from(self.backlog) * 2 * passed.min(length - passed) / length).ok()
     }
 }

@@ -1,4 +1,4 @@
-//! The queues of the workload, and what each promises.
+//! The workload's queues: their names, their models for the checker, and the matching settings.
 
 use std::collections::BTreeSet;
 
@@ -6,154 +6,159 @@ use bbq_types::{self as types, DeliveryMode, Ordering, Overflow, QueueName, Queu
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
-use crate::history::{Durability, Mode, Order, Promise, Queue};
+use crate::history::{Durability, Mode, Order, Queue, QueueModel};
 
-/// Queues whose messages are accounted for, and what each promises. What gets messages of others comes after these, so that a drain
-/// finds everything.
-pub const QUEUES: [(Queue, Promise); 27] = [
-    (ORDERS, Promise::PLAIN),
-    ("left", Promise::PLAIN),
-    ("right", Promise::PLAIN),
-    ("clicks", Promise { durability: Durability::Buffered, ..Promise::PLAIN }),
-    ("ticks", Promise { mode: Mode::AtMostOnce, ..Promise::PLAIN }),
-    ("pings", Promise { mode: Mode::AtMostOnce, durability: Durability::Buffered, ..Promise::PLAIN }),
-    ("lines", Promise { order: Order::Fifo, ..Promise::PLAIN }),
-    ("keyed", Promise { order: Order::ByKey, ..Promise::PLAIN }),
-    (MORTAL, Promise::PLAIN),
-    (FADING, Promise::PLAIN),
-    ("faded", Promise { dead_letters_of: Some(FADING), ..Promise::PLAIN }),
-    (RETRIED, Promise { gives_up_after: Some(2), ..Promise::PLAIN }),
-    (DEAD, Promise { dead_letters_of: Some(RETRIED), ..Promise::PLAIN }),
-    (REVIVED, Promise { redriven_from: Some(DEAD), ..Promise::PLAIN }),
-    ("steps", Promise { order: Order::Fifo, gives_up_after: Some(2), ..Promise::PLAIN }),
-    ("missteps", Promise { dead_letters_of: Some("steps"), ..Promise::PLAIN }),
-    (WILTING, Promise { order: Order::ByKey, ..Promise::PLAIN }),
-    (ERRANDS, Promise { order: Order::ByKey, gives_up_after: Some(2), ..Promise::PLAIN }),
-    ("failures", Promise { dead_letters_of: Some(ERRANDS), ..Promise::PLAIN }),
-    (LATE, Promise::PLAIN),
-    ("capped", Promise { drops_beyond: Some(30), ..Promise::PLAIN }),
-    ("bounded", Promise { refuses_beyond: Some(40), ..Promise::PLAIN }),
-    ("single", Promise { single: true, ..Promise::PLAIN }),
-    ("slowly", Promise { backoff: Some(200), ..Promise::PLAIN }),
-    (RANKED, Promise::PLAIN),
-    (PAUSED, Promise::PLAIN),
-    (PURGED, Promise::PLAIN),
+/// The queues that the history tracks. A queue comes after those that feed it, so that draining in this order
+/// finds every message.
+pub const QUEUES: [(Queue, QueueModel); 27] = [
+    (ORDERS, QueueModel::DEFAULT),
+    ("left", QueueModel::DEFAULT),
+    ("right", QueueModel::DEFAULT),
+    ("buffered", QueueModel { durability: Durability::Buffered, ..QueueModel::DEFAULT }),
+    ("at-most-once", QueueModel { mode: Mode::AtMostOnce, ..QueueModel::DEFAULT }),
+    (
+        "at-most-once-buffered",
+        QueueModel { mode: Mode::AtMostOnce, durability: Durability::Buffered, ..QueueModel::DEFAULT },
+    ),
+    ("fifo", QueueModel { order: Order::Fifo, ..QueueModel::DEFAULT }),
+    ("keyed", QueueModel { order: Order::ByKey, ..QueueModel::DEFAULT }),
+    (EXPIRING, QueueModel::DEFAULT),
+    (QUEUE_TTL, QueueModel::DEFAULT),
+    ("ttl-dead", QueueModel { dead_letters_of: Some(QUEUE_TTL), ..QueueModel::DEFAULT }),
+    (RETRIED, QueueModel { max_attempts: Some(2), ..QueueModel::DEFAULT }),
+    (DEAD, QueueModel { dead_letters_of: Some(RETRIED), ..QueueModel::DEFAULT }),
+    (REDRIVEN, QueueModel { redriven_from: Some(DEAD), ..QueueModel::DEFAULT }),
+    ("fifo-retried", QueueModel { order: Order::Fifo, max_attempts: Some(2), ..QueueModel::DEFAULT }),
+    ("fifo-dead", QueueModel { dead_letters_of: Some("fifo-retried"), ..QueueModel::DEFAULT }),
+    (KEYED_EXPIRING, QueueModel { order: Order::ByKey, ..QueueModel::DEFAULT }),
+    (KEYED_RETRIED, QueueModel { order: Order::ByKey, max_attempts: Some(2), ..QueueModel::DEFAULT }),
+    ("keyed-dead", QueueModel { dead_letters_of: Some(KEYED_RETRIED), ..QueueModel::DEFAULT }),
+    (DELAYED, QueueModel::DEFAULT),
+    ("capped", QueueModel { drop_oldest_at: Some(30), ..QueueModel::DEFAULT }),
+    ("bounded", QueueModel { reject_at: Some(40), ..QueueModel::DEFAULT }),
+    ("single", QueueModel { single_active_consumer: true, ..QueueModel::DEFAULT }),
+    ("backoff", QueueModel { backoff: Some(200), ..QueueModel::DEFAULT }),
+    (PRIORITIZED, QueueModel::DEFAULT),
+    (PAUSED, QueueModel::DEFAULT),
+    (PURGED, QueueModel::DEFAULT),
 ];
 
-/// Those that take part together.
-const KINDS: [&[Queue]; 19] = [
+/// Groups of queues that are enabled together.
+const GROUPS: [&[Queue]; 19] = [
     &[ORDERS, "left", "right"],
-    &["clicks"],
-    &["ticks"],
-    &["pings"],
-    &["lines"],
+    &["buffered"],
+    &["at-most-once"],
+    &["at-most-once-buffered"],
+    &["fifo"],
     &["keyed"],
-    &[MORTAL],
-    &[FADING, "faded"],
-    &[RETRIED, DEAD, REVIVED],
-    &["steps", "missteps"],
-    &[WILTING],
-    &[ERRANDS, "failures"],
-    &[LATE],
+    &[EXPIRING],
+    &[QUEUE_TTL, "ttl-dead"],
+    &[RETRIED, DEAD, REDRIVEN],
+    &["fifo-retried", "fifo-dead"],
+    &[KEYED_EXPIRING],
+    &[KEYED_RETRIED, "keyed-dead"],
+    &[DELAYED],
     &["capped", "bounded"],
     &["single"],
-    &["slowly"],
-    &[RANKED],
+    &["backoff"],
+    &[PRIORITIZED],
     &[PAUSED],
     &[PURGED],
 ];
 
-/// Transactions ack in it.
+/// The queue in which transactions ack.
 pub const ORDERS: Queue = "orders";
-/// They get all messages of the topic and of transactions.
-pub const BOTH: [Queue; 2] = ["left", "right"];
-/// Its messages have a time to live, and are gone after it.
-pub const MORTAL: Queue = "mortal";
-/// Its messages have a time to live, and are dead letters after it: none is ever gone.
-pub const FADING: Queue = "fading";
-/// Messages of theirs have a time to live, which counts for the order of their keys. The second has dead letters, and ends attempts too.
-pub const WILTING: Queue = "wilting";
-pub const ERRANDS: Queue = "errands";
-/// How long the messages live that are dead letters after it, unless they have less.
-pub const FADING_MS: u64 = 1500;
-/// Its messages have two attempts; then they are dead letters, of which some are moved on.
+/// The targets of every topic publish and every transaction.
+pub const TARGETS: [Queue; 2] = ["left", "right"];
+/// Messages have a time to live, and are deleted when they expire.
+pub const EXPIRING: Queue = "expiring";
+/// Messages have a time to live, and are dead-lettered when they expire.
+pub const QUEUE_TTL: Queue = "ttl";
+/// Ordered by key; messages have a time to live.
+pub const KEYED_EXPIRING: Queue = "keyed-expiring";
+/// Ordered by key; messages are dead-lettered when they expire or run out of attempts.
+pub const KEYED_RETRIED: Queue = "keyed-retried";
+/// The queue-level time to live of [`QUEUE_TTL`].
+pub const QUEUE_TTL_MS: u64 = 1500;
+/// Messages get two attempts and then move to [`DEAD`]. Some are redriven from there to [`REDRIVEN`].
 pub const RETRIED: Queue = "retried";
 pub const DEAD: Queue = "dead";
-pub const REVIVED: Queue = "revived";
+pub const REDRIVEN: Queue = "redriven";
 /// Its messages have delays.
-pub const LATE: Queue = "late";
+pub const DELAYED: Queue = "delayed";
 /// Its messages have priorities.
-pub const RANKED: Queue = "ranked";
-/// It is paused now and then, and the other one purged.
+pub const PRIORITIZED: Queue = "prioritized";
+/// Paused at random times.
 pub const PAUSED: Queue = "paused";
+/// Purged at random times.
 pub const PURGED: Queue = "purged";
 
 pub const TOPIC: &str = "news";
 
 pub fn name(queue: &str) -> QueueName {
-    queue.parse().expect("a good name")
+    queue.parse().expect("a valid queue name")
 }
 
-pub fn promise(queue: Queue) -> Promise {
-    QUEUES.iter().find(|(known, _)| *known == queue).map(|(_, promise)| *promise).unwrap_or_default()
+pub fn model(queue: Queue) -> QueueModel {
+    QUEUES.iter().find(|(known, _)| *known == queue).map(|(_, model)| *model).unwrap_or_default()
 }
 
-/// Whether producers send to it.
-pub fn is_fed(queue: Queue) -> bool {
-    let promise = promise(queue);
-    promise.dead_letters_of.or(promise.redriven_from).is_none()
+/// Whether producers publish to `queue` directly.
+pub fn has_producer(queue: Queue) -> bool {
+    let model = model(queue);
+    model.dead_letters_of.or(model.redriven_from).is_none()
 }
 
-/// Where the dead of a queue go that is accounted for.
-pub fn dead_letters(queue: Queue) -> Option<Queue> {
-    QUEUES.iter().find(|(_, promise)| promise.dead_letters_of == Some(queue)).map(|(dead, _)| *dead)
+/// The dead-letter queue of `queue`, if it has one.
+pub fn dead_letter_queue(queue: Queue) -> Option<Queue> {
+    QUEUES.iter().find(|(_, model)| model.dead_letters_of == Some(queue)).map(|(dead, _)| *dead)
 }
 
-/// About a third of all kinds. With fewer queues, more happens to each in a short run.
+/// Picks about a third of the groups. With fewer queues, more happens to each in a short run.
 pub fn draw(rng: &mut SmallRng) -> BTreeSet<Queue> {
-    let first = rng.random_range(0..KINDS.len());
-    let kinds = KINDS.iter().enumerate().filter(|(at, _)| *at == first || rng.random_ratio(1, 3));
-    kinds.flat_map(|(_, queues)| queues.iter().copied()).collect()
+    let first = rng.random_range(0..GROUPS.len());
+    let groups = GROUPS.iter().enumerate().filter(|(at, _)| *at == first || rng.random_ratio(1, 3));
+    groups.flat_map(|(_, queues)| queues.iter().copied()).collect()
 }
 
 /// The settings of one of [`QUEUES`].
 pub fn settings(queue: Queue) -> QueueSettings {
-    let promise = promise(queue);
+    let model = model(queue);
     let backoff = |initial, max| RetryBackoff {
         initial: types::Duration(initial),
         multiplier_thousandths: 2000,
         max: types::Duration(max),
     };
-    let (messages, overflow) = match (promise.drops_beyond, promise.refuses_beyond) {
-        (Some(most), _) => (u64::try_from(most).expect("few"), Overflow::DropOldest),
-        (None, Some(most)) => (most, Overflow::Reject),
+    let (messages, overflow) = match (model.drop_oldest_at, model.reject_at) {
+        (Some(max), _) => (u64::try_from(max).expect("the limit fits in u64"), Overflow::DropOldest),
+        (None, Some(max)) => (max, Overflow::Reject),
         (None, None) => (0, Overflow::Reject),
     };
     QueueSettings {
-        ordering: match promise.order {
+        ordering: match model.order {
             Order::Any => Ordering::Unordered,
             Order::Fifo => Ordering::Fifo,
             Order::ByKey => Ordering::ByKey,
         },
-        delivery: match promise.mode {
+        delivery: match model.mode {
             Mode::AtLeastOnce => DeliveryMode::AtLeastOnce,
             Mode::AtMostOnce => DeliveryMode::AtMostOnce,
         },
-        durability: match promise.durability {
+        durability: match model.durability {
             Durability::Synced => types::Durability::Synced,
             Durability::Buffered => types::Durability::Buffered,
         },
-        max_attempts: promise.gives_up_after.unwrap_or_default(),
-        dead_letter_queue: dead_letters(queue).map(name),
-        time_to_live: types::Duration(if queue == FADING { FADING_MS } else { 0 }),
-        retry_backoff: match promise.backoff {
+        max_attempts: model.max_attempts.unwrap_or_default(),
+        dead_letter_queue: dead_letter_queue(queue).map(name),
+        time_to_live: types::Duration(if queue == QUEUE_TTL { QUEUE_TTL_MS } else { 0 }),
+        retry_backoff: match model.backoff {
             Some(initial) => Some(backoff(initial, 1000)),
             None => (queue == RETRIED).then(|| backoff(20, 200)),
         },
         max_messages: messages,
-        max_bytes: promise.refuses_beyond.map_or(0, |_| 200_000),
+        max_bytes: model.reject_at.map_or(0, |_| 200_000),
         overflow,
-        single_active_consumer: promise.single,
+        single_active_consumer: model.single_active_consumer,
         ..QueueSettings::default()
     }
 }

@@ -1,9 +1,9 @@
-//! Counts what happened. A run in which nothing happened proves nothing.
+//! Counts events by kind, so that a test can assert that its run exercised each feature.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::queues::{REVIVED, promise};
+use super::queues::{REDRIVEN, model};
 use crate::history::{Event, Outcome, Verdict};
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Tally {
         self.0.get(what).copied().unwrap_or(0)
     }
 
-    /// The first of these that never happened.
+    /// The first of `wanted` that never happened.
     pub fn missing<'a>(&self, wanted: &[&'a str]) -> Option<&'a str> {
         wanted.iter().copied().find(|what| self.count(what) == 0)
     }
@@ -37,21 +37,21 @@ impl fmt::Display for Tally {
 
 fn name(event: &Event) -> Option<&'static str> {
     Some(match event {
-        Event::Sending { .. } => "sent",
+        Event::Publishing { .. } => "sent",
         Event::Confirmed { .. } => "confirmed",
         Event::Delivered(it) if it.lease.attempt > 1 => "redelivered",
-        Event::Delivered(it) if it.lease.queue == REVIVED => "redriven",
-        Event::Delivered(it) if promise(it.lease.queue).dead_letters_of.is_some() => "dead letters",
+        Event::Delivered(it) if it.lease.queue == REDRIVEN => "redriven",
+        Event::Delivered(it) if model(it.lease.queue).dead_letters_of.is_some() => "dead letters",
         Event::Delivered(_) => "delivered",
-        Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Done, .. } => "acked",
-        Event::Settled { verdict: Verdict::Nack, outcome: Outcome::Done, .. } => "nacked",
+        Event::Settled { verdict: Verdict::Ack, outcome: Outcome::Ok, .. } => "acked",
+        Event::Settled { verdict: Verdict::Nack, outcome: Outcome::Ok, .. } => "nacked",
         Event::Extended { .. } => "extended",
         Event::Ended { .. } => "streams",
-        Event::Together { acks, .. } if acks.is_empty() => "sent to a topic",
-        Event::Together { .. } => "transactions",
+        Event::Atomic { acks, .. } if acks.is_empty() => "sent to a topic",
+        Event::Atomic { .. } => "transactions",
         Event::Purged { .. } => "purges",
         Event::Paused { .. } => "pauses",
-        Event::Copied { .. } => "backups",
+        Event::BackedUp { .. } => "backups",
         Event::Killing { .. } => "clients killed",
         _ => return None,
     })

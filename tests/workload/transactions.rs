@@ -1,16 +1,16 @@
-//! Calls that change several queues, all or none: a publish to a topic, and a transaction.
+//! Actors for the calls that change several queues atomically: topic publishes and transactions.
 
 use bbq_client::Message;
 
 use super::actor::Actor;
-use super::consumers::{TOO_LATE_MS, take};
+use super::consumers::{PAST_LEASE_MS, receive_once};
 use super::link::{Failure, Link};
-use super::messages::sending;
-use super::queues::{BOTH, ORDERS, TOPIC};
+use super::messages::publishing_event;
+use super::queues::{ORDERS, TARGETS, TOPIC};
 use crate::history::{Event, Id, Lease, Outcome, Publish, Verdict};
 
 pub async fn publish_to_topic(actor: Actor<impl Link>) {
-    for queue in BOTH {
+    for queue in TARGETS {
         while actor.link.bind(TOPIC, queue).await.is_err() {
             actor.pause(15).await;
         }
@@ -18,18 +18,19 @@ pub async fn publish_to_topic(actor: Actor<impl Link>) {
     loop {
         actor.pause(15).await;
         if actor.one_in(4) {
-            actor.until_room(BOTH[0]).await;
+            actor.wait_for_capacity(TARGETS[0]).await;
         }
-        let (id, message) = for_both(&actor, &[]);
+        let (id, message) = fan_out_message(&actor, &[]);
         match actor.link.publish_to_topic(TOPIC, message).await {
             Ok(routed) => {
                 // The checker notices if only one queue got it.
                 for (name, sequence) in routed {
-                    let queue = BOTH.into_iter().find(|queue| *queue == name).expect("no other is bound");
+                    let queue =
+                        TARGETS.into_iter().find(|queue| *queue == name).expect("no other queue is bound");
                     actor.record(Event::Confirmed { queue, id, sequence });
                 }
             }
-            Err(Failure::Refused(_)) => actor.record(Event::Unsent { id }),
+            Err(Failure::Refused(_)) => actor.record(Event::PublishFailed { id }),
             Err(Failure::Unknown(_)) => {}
         }
     }
@@ -38,38 +39,39 @@ pub async fn publish_to_topic(actor: Actor<impl Link>) {
 pub async fn transact(actor: Actor<impl Link>) {
     loop {
         actor.pause(15).await;
-        let held = take(&actor, ORDERS, actor.between(1..=3), 50, actor.between(1000..=1500)).await;
+        let held =
+            receive_once(&actor, ORDERS, actor.random_in(1..=3), 50, actor.random_in(1000..=1500)).await;
         let (leases, receipts): (Vec<_>, Vec<_>) = held.unwrap_or_default().into_iter().unzip();
         if leases.is_empty() {
             continue;
         }
         if actor.one_in(20) {
-            actor.sleep(TOO_LATE_MS).await;
+            actor.sleep(PAST_LEASE_MS).await;
         }
-        let (id, message) = for_both(&actor, &leases);
+        let (id, message) = fan_out_message(&actor, &leases);
         let name = actor.one_in(2).then(|| id.0.to_string());
         let (outcome, mut events) =
-            match actor.link.transact(name, (ORDERS, &receipts), (&BOTH, message)).await {
+            match actor.link.transact(name, (ORDERS, &receipts), (&TARGETS, message)).await {
                 Ok(sequences) => {
                     let confirmed = |(queue, sequence)| Event::Confirmed { queue, id, sequence };
-                    (Outcome::Done, BOTH.into_iter().zip(sequences).map(confirmed).collect())
+                    (Outcome::Ok, TARGETS.into_iter().zip(sequences).map(confirmed).collect())
                 }
-                Err(Failure::Refused(_)) => (Outcome::Refused, vec![Event::Unsent { id }]),
+                Err(Failure::Refused(_)) => (Outcome::Fail, vec![Event::PublishFailed { id }]),
                 Err(Failure::Unknown(_)) => continue,
             };
         let (verdict, at) = (Verdict::Ack, actor.link.now());
         events.extend(leases.into_iter().map(|lease| Event::Settled { lease, verdict, outcome, at }));
-        actor.workload.witness.record_all(events);
+        actor.workload.history.record_all(events);
     }
 }
 
-/// A new message for both queues, recorded together with the acks.
-fn for_both(actor: &Actor<impl Link>, acks: &[Lease]) -> (Id, Message) {
-    let message = actor.message(BOTH[0]);
-    let publishes = BOTH.map(|queue| Publish { queue, id: message.0 }).to_vec();
-    let mut events = vec![Event::Together { publishes, acks: acks.to_vec() }];
-    events.extend(BOTH.map(|queue| sending(queue, &message, actor.link.now())));
+/// Generates a message for both target queues, and records it as one atomic operation with `acks`.
+fn fan_out_message(actor: &Actor<impl Link>, acks: &[Lease]) -> (Id, Message) {
+    let message = actor.message(TARGETS[0]);
+    let publishes = TARGETS.map(|queue| Publish { queue, id: message.0 }).to_vec();
+    let mut events = vec![Event::Atomic { publishes, acks: acks.to_vec() }];
+    events.extend(TARGETS.map(|queue| publishing_event(queue, &message, actor.link.now())));
     events.extend(acks.iter().map(|&lease| Event::Settling { lease, verdict: Verdict::Ack }));
-    actor.workload.witness.record_all(events);
+    actor.workload.history.record_all(events);
     message
 }

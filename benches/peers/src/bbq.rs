@@ -14,10 +14,10 @@ use crate::figures::Timing;
 use crate::process::{Process, end_all, free_ports};
 use crate::settings::Nodes;
 
-/// A cluster that is not complete by then is not going to be.
+/// The timeout for `bbq cluster` commands, including the wait for a complete cluster.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// What gRPC runs over.
+/// The transport under gRPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// QUIC.
@@ -37,7 +37,7 @@ pub struct Bbq {
 }
 
 impl Bbq {
-    /// Starts so many servers with the data in `directory`. Waits until a cluster survives the failure of one.
+    /// Starts the servers with their data in `directory`. Waits until a cluster can tolerate one failure.
     pub async fn start(program: &Path, directory: &Path, transport: Transport, nodes: Nodes) -> Result<Self> {
         let mut profile = directory.join("1/data/client.toml");
         let mut servers = Vec::new();
@@ -65,7 +65,7 @@ impl Bbq {
         if nodes == Nodes::Three {
             ask(program, &profile, &["status", "--wait"]).await?;
         }
-        // The first node leads.
+        // The first node is the leader.
         if let Some(url) = urls.first() {
             let text = std::fs::read_to_string(&profile)?;
             let token =
@@ -119,7 +119,7 @@ impl Bbq {
     }
 }
 
-/// What `bbq cluster` answers.
+/// Runs `bbq cluster` with `arguments` and returns its standard output.
 async fn ask(program: &Path, profile: &Path, arguments: &[&str]) -> Result<Vec<u8>> {
     let mut command = Command::new(program);
     command.arg("cluster").args(arguments).arg("--profile").arg(profile).kill_on_drop(true);

@@ -1,8 +1,8 @@
 //! beanstalkd: put, reserve and delete, pipelined, with `-f 0`.
 //!
-//! The protocol is lines of text and there is no Rust client that is kept up, so the five commands are spoken here.
-//! Decides: a producer writes a batch of puts at once and reads as many answers. A consumer waits for one job, takes
-//! what else is ready without waiting, and deletes all of it in one write.
+//! There is no maintained Rust client, so this file implements the five commands of the text protocol that it
+//! needs. A producer writes a batch of puts and then reads the responses. A consumer waits for one job,
+//! reserves other ready jobs without waiting, and deletes them all in one write.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +19,11 @@ use crate::peer::{self, Peer};
 use crate::process::{Process, free_port};
 use crate::run::{Run, Times, times};
 
-/// Jobs asked for at once, beside the one that is waited for. The server answers one request of a connection a turn.
+/// Non-blocking reserves sent after the blocking one. The server handles one request per connection in each
+/// turn of its event loop.
 const RESERVE_MAX: u16 = 15;
-/// How long a consumer waits before it looks whether the run is done, in seconds: the protocol has nothing shorter.
+/// The reserve timeout in seconds, after which a consumer checks whether the run is done. The protocol has no
+/// finer unit.
 const WAIT_S: u32 = 1;
 
 /// A running server.
@@ -30,13 +32,13 @@ pub struct Beanstalkd {
     port: u16,
 }
 
-/// A connection that puts.
+/// A producer's connection.
 pub struct Producer {
     reader: Mutex<BufReader<OwnedReadHalf>>,
     writer: Mutex<OwnedWriteHalf>,
 }
 
-/// A connection that reserves.
+/// A consumer's connection.
 pub struct Consumer {
     connection: Connection,
     window: u16,
@@ -116,7 +118,7 @@ impl peer::Producer for Producer {
             puts.extend_from_slice(body);
             puts.extend_from_slice(b"\r\n");
         }
-        // Answers come in the order of the requests, and the locks are granted in that order too.
+        // Responses arrive in request order, and the locks are granted in that order too.
         let answers = async {
             let (mut reader, mut line) = (self.reader.lock().await, String::new());
             for _ in &bodies {
@@ -128,7 +130,7 @@ impl peer::Producer for Producer {
             }
             Ok(())
         };
-        // Written and read at once: neither side's buffers hold a whole window of large bodies.
+        // Write and read concurrently: the socket buffers can't hold a whole window of large bodies.
         let write = async { Ok(self.writer.lock().await.write_all(&puts).await?) };
         tokio::try_join!(write, answers)?;
         Ok(())
@@ -165,7 +167,8 @@ impl peer::Consumer for Consumer {
                 let job = tokio::select! {
                     biased;
                     job = self.connection.job() => job?,
-                    // Only the first may take long, and nothing is deleted that has not been answered.
+                    // Only the first reserve may block, and a job is deleted only after its response has
+                    // arrived.
                     () = run.done(), if asked == 0 => return Ok(times),
                 };
                 if let Some(job) = job {
@@ -188,7 +191,7 @@ impl Connection {
         Ok(self.line.trim_end())
     }
 
-    /// The answer to a reserve: a job, or none in time.
+    /// Reads the response to a reserve: a job, or `None` after a timeout.
     async fn job(&mut self) -> Result<Option<Job>> {
         let answer = self.answer().await?;
         if answer == "TIMED_OUT" {
@@ -201,7 +204,7 @@ impl Connection {
         Ok(Some(Job { id, body: self.bytes(bytes).await? }))
     }
 
-    /// So many bytes and the end of their line.
+    /// Reads a body of known length and its trailing line break.
     async fn bytes(&mut self, count: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; count + 2];
         self.reader.read_exact(&mut bytes).await?;

@@ -1,4 +1,4 @@
-//! The table of cases: what is sent in each, and which systems take part.
+//! The benchmark cases: the load of each, and which systems take part.
 
 use clap::ValueEnum;
 
@@ -20,26 +20,27 @@ pub enum Case {
     Single,
 }
 
-/// The cases of a group share one start of the servers. The paced one is first, so no cleanup after a full load disturbs it.
+/// The cases of a group share one start of the servers. The paced case runs first, so that cleanup after a
+/// full load can't disturb it.
 pub const GROUPS: [&[Case]; 4] =
     [&[Case::Paced, Case::Batches], &[Case::Small], &[Case::Large], &[Case::Single]];
 
-/// One run: what the producers send and at which speed.
+/// The parameters of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    /// How many messages in all.
+    /// The total number of messages.
     pub messages: u64,
-    /// Messages a second in all; full load if none.
+    /// Total messages per second; `None` means full load.
     pub rate: Option<u32>,
     /// Bytes of each body.
     pub size: u32,
-    /// Requests in flight for each producer, with one message each; batches if none.
+    /// Single-message requests in flight per producer; `None` means batches.
     pub single_calls: Option<u16>,
     /// Producers, each with a connection of its own.
     pub producers: u32,
     /// Consumers, each with a connection of its own.
     pub consumers: u32,
-    /// Unconfirmed messages of each producer, unacked ones of each consumer.
+    /// The limit on unconfirmed messages per producer and unacked messages per consumer.
     pub window: u16,
 }
 
@@ -54,7 +55,7 @@ impl Case {
         }
     }
 
-    /// A run of so many messages.
+    /// The workload of this case for a given number of messages.
     pub fn workload(self, settings: &Settings, messages: u64) -> Workload {
         let Settings { producers, consumers, window, .. } = *settings;
         let (size, rate, single_calls) = match self {

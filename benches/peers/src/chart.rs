@@ -1,6 +1,6 @@
-//! The chart: messages a second as bars, and the spread of the latency beside them.
+//! Draws the chart: throughput as bars, with the latency range next to them.
 //!
-//! It has colours and a background of its own, so it reads the same on a light and a dark page.
+//! It sets its own colours and background, so it is legible on both light and dark pages.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,7 @@ use crate::tables::title;
 const WIDTH: f64 = 960.0;
 const ROW: f64 = 34.0;
 const TOP: f64 = 74.0;
-/// Where the names end, and the two panels.
+/// The horizontal layout: the name column and the two panels.
 const NAMES: f64 = 210.0;
 const SPEED: (f64, f64) = (222.0, 540.0);
 const LATENCY: (f64, f64) = (640.0, 920.0);
@@ -89,7 +89,7 @@ fn latency(paced: &Outcome, rate: u32) -> Option<[f64; 2]> {
     paced.keeps_up(rate).then_some([p50.median, p99.median])
 }
 
-/// The decades of the latency panel: whole powers of ten around all that is shown, as exponents of microseconds.
+/// The range of the latency axis: the powers of ten, in microseconds, that enclose all values shown.
 fn decades(latencies: &[[f64; 2]]) -> (f64, f64) {
     let (low, high) =
         latencies.iter().fold((f64::MAX, 1.0_f64), |(low, high), &[p50, p99]| (low.min(p50), high.max(p99)));

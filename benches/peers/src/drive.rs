@@ -1,7 +1,7 @@
-//! The workload: what `bbq bench` does to BBQ, done to any system.
+//! Drives any system with the same workload that `bbq bench` generates for BBQ.
 //!
-//! Always true: no producer has more unconfirmed messages than the window, and the clock runs from the first publish,
-//! when everyone is connected, until the server has the last ack.
+//! Invariants: no producer has more unconfirmed messages than the window. The clock starts at the first
+//! publish, after all clients have connected, and stops when the server has the last ack.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use crate::figures::Timing;
 use crate::peer::{Consumer, Peer, Producer};
 use crate::run::{Run, times};
 
-/// The most bytes of one batch, as in BBQ's client.
+/// The maximum size of a batch in bytes, as in BBQ's client.
 const BATCH_BYTES_MAX: u32 = 1 << 20;
-/// How long a server may take to show an empty queue: some count later than they confirm.
+/// How long a server may take to report an empty queue. Some update their counters after they confirm.
 const EMPTY_MAX: Duration = Duration::from_secs(10);
 const EMPTY_POLL: Duration = Duration::from_millis(100);
 
-/// Puts `workload` on `peer`, and checks that the queue is empty afterwards.
+/// Runs `workload` against `peer`, and checks that the queue is empty afterwards.
 pub async fn drive<P: Peer>(peer: &P, workload: &Workload) -> Result<Timing> {
     let timing = measure(peer, workload).await?;
     empty(peer).await?;
@@ -96,12 +96,12 @@ async fn produce<P: Producer>(run: Arc<Run>, producer: P, workload: Workload, pl
     Ok(())
 }
 
-/// How many of `total` fall to one of `parts`.
+/// The share of `total` for one of `parts`.
 fn share(total: u64, parts: u64, place: u64) -> u64 {
     total / parts + u64::from(place < total % parts)
 }
 
-/// When each message of one producer is due. A producer that fell behind catches up.
+/// The send schedule of one producer. A producer that falls behind catches up.
 struct Pace {
     started: Instant,
     interval: Option<Duration>,
@@ -109,7 +109,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Producers take turns by their `place`. Otherwise all would send at the same moment.
+    /// Staggers the producers by `place`, so that they don't all send at the same moment.
     fn new(rate: Option<u32>, place: u32, producers: u32) -> Self {
         let time_of = |messages: u32| rate.map(|rate| Duration::from_secs(1) * messages / rate);
         Self {
@@ -119,14 +119,14 @@ impl Pace {
         }
     }
 
-    /// Ends when a message is due. Cancel safe.
+    /// Waits until a message is due. Cancel safe.
     async fn due(&self) {
         if let Some(interval) = self.interval {
             sleep_until(self.started + interval * self.sent).await;
         }
     }
 
-    /// Takes what is due by now, at most `most` and at least one.
+    /// Takes the messages that are due: at least one and at most `most`.
     fn take(&mut self, most: u64) -> u64 {
         let Some(interval) = self.interval else { return most };
         let due = self.started.elapsed().as_nanos() / interval.as_nanos().max(1) + 1;
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// A producer that fell behind sends what it owes at once, but never more than it may.
+    /// A producer that falls behind sends its overdue messages at once, but never more than the limit.
     #[tokio::test(start_paused = true)]
     async fn pace_catches_up() {
         let (mut pace, began) = (Pace::new(Some(1000), 3, 4), Instant::now());

@@ -8,9 +8,9 @@ use crate::run::Times;
 /// The figures that the clients measure.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Messages a second, from the first publish to the last ack.
+    /// Messages per second, from the first publish to the last ack.
     pub per_s: f64,
-    /// From the sending of a message to its arrival.
+    /// Latency from sending a message to its delivery.
     pub p50_us: f64,
     pub p99_us: f64,
 }
@@ -19,9 +19,9 @@ pub struct Timing {
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
     pub timing: Timing,
-    /// CPU time of all nodes for each message.
+    /// CPU time per message, summed over all nodes.
     pub server_cpu_us: f64,
-    /// The part of the machine, from 0 to 1, that other programs used.
+    /// The fraction of the machine's CPU that other programs used.
     pub others: f64,
 }
 
@@ -50,14 +50,14 @@ impl fmt::Display for Figures {
 }
 
 impl Spread {
-    /// None without values.
+    /// Returns `None` if there are no values.
     pub fn of(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
         Some(Self { low: *values.first()?, high: *values.last()?, median: median(values)? })
     }
 }
 
-/// The median; of an even number, the mean of the two in the middle.
+/// The median. For an even count, the mean of the two middle values.
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;

@@ -1,7 +1,7 @@
-//! The order of the runs, and how many messages each has.
+//! Schedules the runs and chooses their message counts.
 //!
-//! A system is alone on the machine while it is measured. Every run follows a warm-up that does not count.
-//! No run is dropped: a failure is kept with its reason.
+//! Only one system runs at a time, and every run follows an unmeasured warm-up. No run is discarded: a
+//! failure is recorded with its reason.
 
 use std::fs::File;
 
@@ -16,14 +16,14 @@ use crate::settings::{Nodes, Settings};
 use crate::system::System;
 use crate::tables::title;
 
-/// The warm-up, as a part of `--seconds`.
+/// The warm-up, as a fraction of `--seconds`.
 const WARM_UP: f64 = 0.125;
-/// The first guess at a system's speed, in messages a second.
+/// The initial estimate of a system's throughput, in messages per second.
 const FIRST_GUESS: f64 = 1000.0;
-/// A system that failed so often in a case is not tried again.
+/// After this many failures in a case, a system is not tried again.
 const ERRORS_MAX: usize = 2;
 
-/// All rows that are asked for, in the order of the page and without runs.
+/// The requested rows, in page order and still without runs.
 pub fn plan(settings: &Settings) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for &nodes in Nodes::value_variants() {

@@ -1,4 +1,4 @@
-//! The machine that was measured on, as it tells of itself.
+//! Collects the description of the benchmark machine for the report.
 
 use std::fs::{OpenOptions, read_to_string};
 use std::io::Write as _;
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::figures::median;
 
-/// Appends that are timed to learn what an fsync costs.
+/// The number of appends that are timed to measure an fsync.
 const FSYNCS: usize = 200;
-/// Bytes of each.
+/// The size of each append, in bytes.
 const BLOCK: usize = 4096;
 
 /// The machine.
@@ -28,14 +28,14 @@ pub struct Machine {
     pub kernel: String,
     /// The file system of the data.
     pub file_system: String,
-    /// What an append of 4 KiB and its fdatasync take there, in microseconds; the median.
+    /// The median time of a 4 KiB append plus fdatasync on that file system, in microseconds.
     pub fsync_us: f64,
     /// The day, in UTC.
     pub date: String,
 }
 
 impl Machine {
-    /// Looks at this machine, and at the disk below `directory`.
+    /// Inspects this machine and the disk that holds `directory`.
     pub fn look(directory: &Path) -> Result<Self> {
         let processors = read_to_string("/proc/cpuinfo").context("/proc/cpuinfo can't be read")?;
         let model = processors.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));

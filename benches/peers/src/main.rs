@@ -1,6 +1,7 @@
 //! BBQ and other queues under the same workload, side by side.
 //!
-//! Every system is started here, on loopback ports and in a directory of its own. The page is written after each round.
+//! Every system is started here, on loopback ports and in a directory of its own. The page is written after
+//! each round.
 
 mod bbq;
 mod beanstalkd;

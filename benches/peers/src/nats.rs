@@ -1,7 +1,8 @@
-//! NATS JetStream: a work-queue stream on disk, acked publishes, one pull consumer that all connections share.
+//! NATS JetStream: a work-queue stream on disk, acked publishes, one pull consumer that all connections
+//! share.
 //!
-//! Decides: the server is run as it comes, which confirms before it fsyncs (every two minutes), and with
-//! `sync_interval: always`, which fsyncs first. In a cluster every node has the stream.
+//! The server is measured with its defaults, which confirm before the fsync (every two minutes), and with
+//! `sync_interval: always`, which fsyncs first. In a cluster the stream is replicated to every node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,9 +26,9 @@ use crate::settings::Nodes;
 
 const STREAM: &str = "bench";
 const CONSUMER: &str = "consumers";
-/// No answer for so long means that it is lost.
+/// A request without a response for this long counts as lost.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// How long to wait before a refused stream is asked for again.
+/// The delay before retrying a failed stream creation.
 const CREATE_PAUSE: Duration = Duration::from_millis(200);
 /// A cluster without a leader may not answer at all.
 const CREATE_MAX: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ const CREATE_MAX: Duration = Duration::from_secs(1);
 /// When the server fsyncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sync {
-    /// As it comes: every two minutes.
+    /// The default: every two minutes.
     Default,
     /// Before every confirmation.
     Always,
@@ -44,7 +45,7 @@ pub enum Sync {
 /// Running servers.
 pub struct Nats {
     nodes: Vec<Process>,
-    /// Of the one that clients talk to.
+    /// Identifies the node that clients connect to.
     port: u16,
 }
 
@@ -58,7 +59,7 @@ pub struct Consumer {
 }
 
 impl Nats {
-    /// Starts `program` so many times with the data in `directory`. All consumers together hold `unacked_max` messages.
+    /// Starts the nodes with their data in `directory`. `unacked_max` limits all consumers together.
     pub async fn start(
         program: &Path,
         directory: &Path,
@@ -95,7 +96,7 @@ impl Nats {
         };
         let stream = nats.create(stream).await?;
         stream.create_consumer(consumer).await?;
-        // Clients that talk to the leader spare the servers a step.
+        // Connecting clients to the leader saves a hop.
         if let Some(leader) =
             stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_ref())
         {
@@ -104,7 +105,7 @@ impl Nats {
         Ok(nats)
     }
 
-    /// Creates the stream. Servers that have just found each other refuse that until they have a leader.
+    /// Creates the stream. A new cluster rejects that until it has elected a leader.
     async fn create(&self, stream: Config) -> Result<Stream> {
         let (_, mut context) = self.connect().await?;
         context.set_timeout(CREATE_MAX);
@@ -125,7 +126,7 @@ impl Nats {
     }
 }
 
-/// The configuration of a server alone. Its name is its port.
+/// The configuration of a standalone server, which is named after its port.
 fn configuration(port: u16, store: &Path, sync: Sync) -> String {
     let interval = match sync {
         Sync::Default => "",
@@ -136,7 +137,7 @@ fn configuration(port: u16, store: &Path, sync: Sync) -> String {
     )
 }
 
-/// What makes it one of a cluster: where it listens for the others, and where these do.
+/// The cluster section of the configuration: this node's cluster port and the routes to the others.
 fn cluster(own: u16, all: &[u16]) -> String {
     let routes = all.iter().map(|route| format!("nats://127.0.0.1:{route}")).collect::<Vec<_>>();
     format!("cluster {{\n name: bench\n listen: 127.0.0.1:{own}\n routes: {routes:?}\n}}\n")
@@ -192,7 +193,7 @@ impl peer::Consumer for Consumer {
             run.received(&message.payload, &mut times)?;
             message.ack().await.map_err(|error| anyhow!("NATS takes no ack: {error}"))?;
         }
-        // Acks have no answer, but the server answers in order.
+        // Acks have no response, but the server handles requests in order.
         self.client.flush().await?;
         Ok(times)
     }

@@ -5,7 +5,7 @@ use crate::figures::{Figures, Spread};
 use crate::settings::Nodes;
 use crate::system::System;
 
-/// Below this part of the rate, latency only shows how long the run was.
+/// Below this fraction of the target rate, latency reflects only the length of the run.
 const RATE_MIN: f64 = 0.9;
 
 /// The runs of a system in a case.

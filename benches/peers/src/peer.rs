@@ -1,4 +1,4 @@
-//! What a system must be able to do to be measured here.
+//! The traits that a system implements to be benchmarked.
 
 use std::sync::Arc;
 
@@ -26,17 +26,17 @@ pub trait Peer: Sized {
     async fn end(self) -> Result<()>;
 }
 
-/// Sends messages and hears that they are safe.
+/// Publishes messages and waits for their confirmation.
 pub trait Producer: Send + Sync + 'static {
-    /// How many messages go together when so many are due; as suits the system best.
+    /// The batch size that suits the system best, given the number of messages that are due.
     const BATCH: u16;
 
-    /// Sends `bodies`; ends when every one is confirmed. Several calls may be under way at once.
+    /// Sends `bodies` and returns when all are confirmed. Calls may be concurrent.
     fn publish(&self, bodies: Vec<Vec<u8>>) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// Receives messages and acks them.
 pub trait Consumer: Send + 'static {
-    /// Receives and acks until the run is done; ends when the server has every ack. Returns how long each message took.
+    /// Receives and acks until the run is done and the server has every ack. Returns the latencies.
     fn consume(self, run: Arc<Run>) -> impl Future<Output = Result<Times>> + Send;
 }

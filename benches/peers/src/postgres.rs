@@ -1,7 +1,7 @@
 //! PostgreSQL: a table, INSERT of up to 256 rows a statement, DELETE with FOR UPDATE SKIP LOCKED.
 //!
-//! Decides: a message is leased by the lock of an open transaction and acked by its commit, which is fsynced
-//! (`synchronous_commit`). A consumer that found nothing asks again after two milliseconds.
+//! The row lock of an open transaction is the lease, and its commit is the ack, which is fsynced
+//! (`synchronous_commit`). A consumer that finds no rows polls again after two milliseconds.
 
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
@@ -25,7 +25,7 @@ const SETTINGS: [&str; 8] = [
     "fsync=on",
     "synchronous_commit=on",
     "full_page_writes=on",
-    // The default of 128 MiB and 1 GiB is made for the smallest machine it runs on.
+    // The defaults of 128 MiB and 1 GiB are meant for very small machines.
     "shared_buffers=512MB",
     "max_wal_size=4GB",
     "max_connections=200",
@@ -51,7 +51,7 @@ pub struct Consumer {
 }
 
 impl Postgres {
-    /// Makes a cluster in `directory` and starts `program` on it, as the user `postgres` where this one is root.
+    /// Initializes a database cluster in `directory` and starts `program`; as user `postgres` if run by root.
     pub async fn start(program: &Path, directory: &Path) -> Result<Self> {
         let data = directory.join("data");
         std::fs::create_dir(&data)?;
@@ -91,7 +91,7 @@ impl Postgres {
         let settings = format!("host=127.0.0.1 port={} user=bench dbname=postgres", self.port);
         let mut tries = 0;
         let (client, connection) = loop {
-            // It listens a moment before it takes connections.
+            // The server listens shortly before it accepts sessions.
             match tokio_postgres::connect(&settings, NoTls).await {
                 Ok(connected) => break connected,
                 Err(_) if tries < 100 => tries += 1,
@@ -99,7 +99,7 @@ impl Postgres {
             }
             sleep(Duration::from_millis(100)).await;
         };
-        // It ends with the client; an error shows in the client's next call.
+        // The task ends with the client, and an error surfaces in the client's next call.
         tokio::spawn(connection);
         Ok(client)
     }
@@ -166,7 +166,7 @@ impl peer::Consumer for Consumer {
             for row in &rows {
                 run.received(row.get(0), &mut times)?;
             }
-            // One round trip for the end of this lease and the beginning of the next.
+            // One round trip commits this lease and begins the next.
             self.client.batch_execute("COMMIT; BEGIN").await?;
         }
         self.client.batch_execute("COMMIT").await?;

@@ -1,6 +1,6 @@
-//! A server's process: started in a group of its own, watched until it listens, ended by its id.
+//! Starts a server in its own process group, waits until it listens, and stops it by its id.
 //!
-//! Always true: when its owner is gone, so is the whole group.
+//! Invariant: dropping the owner kills the whole group.
 
 use std::fs::{File, read_to_string};
 use std::net::{Ipv4Addr, TcpListener};
@@ -15,10 +15,10 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A server that is not ready by then is not going to be.
+/// The timeout for a server to become ready.
 const READY_MAX: Duration = Duration::from_secs(90);
 const READY_POLL: Duration = Duration::from_millis(50);
-/// A server that was asked to end and has not by then is killed.
+/// The timeout for a server to stop before it is killed.
 const END_MAX: Duration = Duration::from_secs(30);
 /// How much of a failed server's log is shown.
 const LOG_LINES: usize = 12;
@@ -32,7 +32,7 @@ pub struct Process {
     log: PathBuf,
 }
 
-/// A process with all that it starts. They are killed with this.
+/// A process and its descendants, all killed on drop.
 #[derive(Debug)]
 struct Group(Pid);
 
@@ -41,7 +41,7 @@ pub fn free_port() -> Result<u16> {
     Ok(listener()?.local_addr()?.port())
 }
 
-/// So many loopback ports that are free now. Each is held until the last one is known, so none comes twice.
+/// Finds free loopback ports. All stay bound until the last is found, so they are distinct.
 pub fn free_ports(count: u16) -> Result<Vec<u16>> {
     let listeners = (0..count).map(|_| listener()).collect::<Result<Vec<_>>>()?;
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
@@ -74,7 +74,7 @@ impl Process {
         Ok(process)
     }
 
-    /// Waits until its log has `text`: some listen before they are ready.
+    /// Waits until the log contains `text`. Some servers listen before they are ready.
     pub async fn says(&mut self, text: &str) -> Result<()> {
         let log = self.log.clone();
         self.until(async || read_to_string(&log).is_ok_and(|log| log.contains(text))).await
@@ -121,7 +121,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // The leader's id stays the group's as long as one member lives. A group that is gone is what is wanted.
+        // The group id stays valid while any member lives. If the group is already gone, that is fine.
         _ = kill_process_group(self.0, Signal::KILL);
     }
 }

@@ -1,4 +1,4 @@
-//! Where a system's program is, and which version it has.
+//! Finds a system's executable and its version.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-/// The program `name`: from the PATH, or from a directory that Debian keeps off it.
+/// Finds `name` on the PATH, or in a directory that Debian doesn't put on the PATH.
 pub fn find(name: &str, beside: &str, package: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let mut directories: Vec<_> = env::split_paths(&path).collect();
@@ -30,12 +30,12 @@ fn newest(pattern: &Path) -> Vec<PathBuf> {
     names.iter().map(|name| PathBuf::from(format!("{directory}/{name}{after}"))).collect()
 }
 
-/// The numbers in `text`: what versions are ordered by.
+/// The numbers in `text`, as a sort key for versions.
 fn numbers(text: &str) -> Vec<u64> {
     text.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
 
-/// The first thing in what `program` says of itself that looks like a version.
+/// The first version number in the output of `program`.
 pub fn version(program: &Path, argument: &str) -> Result<String> {
     let output = Command::new(program).arg(argument).output();
     let output = output.with_context(|| format!("{} can't be run", program.display()))?;
@@ -46,7 +46,7 @@ pub fn version(program: &Path, argument: &str) -> Result<String> {
     }
 }
 
-/// The first thing in `text` that looks like a version.
+/// The first version number in `text`.
 pub fn number(text: &str) -> Option<String> {
     let parts = text.split(|c: char| !c.is_ascii_digit() && c != '.');
     let version = parts.map(|part| part.trim_matches('.')).find(|part| part.contains('.'))?;
@@ -57,7 +57,6 @@ pub fn number(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Versions are found in what programs say.
     #[test]
     fn versions_are_found() {
         assert_eq!(number("Redis server v=7.0.15 sha=00000000:0").as_deref(), Some("7.0.15"));

@@ -1,7 +1,7 @@
 //! RabbitMQ: a quorum queue, publisher confirms, manual acks, prefetch.
 //!
-//! Decides: every node has the queue, and most of them fsync their write-ahead log before a publish is confirmed, as
-//! quorum queues always do. Acks are sent for all that arrived together (`multiple`), the way the protocol means it.
+//! The queue is replicated to every node, and a majority fsyncs its write-ahead log before a publish is
+//! confirmed. Messages that arrive together are acked together (`multiple`), as the protocol intends.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -25,7 +25,7 @@ use crate::run::{Run, Times, times};
 use crate::settings::Nodes;
 
 const QUEUE: &str = "bench";
-/// AMQP's mark of a message that outlives the server.
+/// AMQP's delivery mode for persistent messages.
 const PERSISTENT: u8 = 2;
 
 /// Running nodes and the name service that every Erlang node needs.
@@ -50,7 +50,7 @@ pub struct Consumer {
 }
 
 impl RabbitMq {
-    /// Starts `program` so many times, and `epmd`, with their data in `directory`.
+    /// Starts `epmd` and the nodes, with their data in `directory`.
     pub async fn start(program: &Path, epmd: &Path, directory: &Path, nodes: Nodes) -> Result<Self> {
         let names_port = free_port()?;
         let mut command = Command::new(epmd);
@@ -72,7 +72,7 @@ impl RabbitMq {
         Ok(rabbit)
     }
 
-    /// Fails if a node does not know the queue: one that finds no other node goes on alone.
+    /// Fails if a node doesn't know the queue: a node that finds no peers starts standalone.
     async fn check_members(&self) -> Result<()> {
         for uri in &self.uris {
             let (connection, channel) = connect(uri).await?;
@@ -89,7 +89,7 @@ impl RabbitMq {
         connect(self.uris.first().context("RabbitMQ has no node")?).await
     }
 
-    /// Declares the queue, which is harmless when it is there; returns how many messages it has.
+    /// Declares the queue, which is idempotent, and returns its message count.
     async fn declare(&self) -> Result<u64> {
         let (connection, channel) = self.connect().await?;
         let mut arguments = FieldTable::default();
@@ -110,7 +110,7 @@ async fn connect(uri: &str) -> Result<(Connection, Channel)> {
     Ok((connection, channel))
 }
 
-/// The command that starts node `number`, but for its ports. All but the first join that one.
+/// The command for node `number`, without its ports. The other nodes join the first.
 fn node(program: &Path, directory: &Path, own: &Path, number: u16) -> Result<Command> {
     let name = |number| format!("bench{number}@localhost");
     let mut text = "loopback_users.guest = true\n".to_owned();
@@ -124,9 +124,9 @@ fn node(program: &Path, directory: &Path, own: &Path, number: u16) -> Result<Com
     std::fs::write(own.join("rabbitmq.conf"), text)?;
     std::fs::write(own.join("enabled_plugins"), "[].\n")?;
     let mut command = Command::new(program);
-    // Tells the script to become the node instead of staying its parent.
+    // Makes the script exec the node instead of staying its parent.
     command.env("RUNNING_UNDER_SYSTEMD", "true").env_remove("NOTIFY_SOCKET");
-    // Nodes that find the same secret at home trust each other.
+    // Nodes trust each other if their home directories have the same Erlang cookie.
     command.env("HOME", directory).current_dir(own);
     command.env("ERL_EPMD_ADDRESS", "127.0.0.1").env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1");
     command.env("RABBITMQ_NODENAME", name(number));
@@ -206,7 +206,7 @@ impl peer::Consumer for Consumer {
                 self.channel.basic_ack(last, BasicAckOptions { multiple: true }).await?;
             }
         }
-        // Acks have no answer, but a channel answers in order: when this one comes, the acks have been taken.
+        // Acks have no response, but a channel is ordered, so this response proves that they were handled.
         self.channel.basic_cancel(tag, BasicCancelOptions::default()).await?;
         Ok(times)
     }

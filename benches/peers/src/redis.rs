@@ -1,7 +1,7 @@
 //! Redis Streams: XADD, XREADGROUP, XACK with XDEL, each in pipelines.
 //!
-//! Decides: a confirmed message is in the append-only file and fsynced (`appendfsync always`), and an acked one is
-//! deleted, as it is in a queue.
+//! A confirmed message is fsynced to the append-only file (`appendfsync always`), and an acked one is
+//! deleted, as in a queue.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::run::{Run, Times, times};
 
 const STREAM: &str = "bench";
 const GROUP: &str = "consumers";
-/// How long a reader waits before it asks again, in milliseconds.
+/// The timeout of a blocking read, in milliseconds.
 const BLOCK_MS: u32 = 1000;
 
 /// How clients connect.
@@ -37,10 +37,10 @@ pub struct Redis {
     members: AtomicU32,
 }
 
-/// A connection that adds.
+/// A producer's connection.
 pub struct Producer(MultiplexedConnection);
 
-/// A connection that reads, and which member of the group it is.
+/// A consumer's connection, and its name in the consumer group.
 pub struct Consumer {
     connection: MultiplexedConnection,
     name: String,
@@ -140,7 +140,7 @@ impl peer::Consumer for Consumer {
         let mut times = times()?;
         let mut unacked: Vec<Vec<u8>> = Vec::new();
         loop {
-            // Both go out on one connection in this order, so what is acked leaves room for what is read.
+            // Both are sent in this order on one connection, so the acks free the window for the read.
             let acked = self.ack(std::mem::take(&mut unacked));
             if run.is_done() {
                 acked.await?;
@@ -183,7 +183,7 @@ impl Consumer {
         Ok(pipeline.query_async(&mut self.connection.clone()).await?)
     }
 
-    /// What is there, or comes within a second: ids and bodies.
+    /// The ids and bodies of the messages that are available within a second.
     async fn read(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut read = redis::cmd("XREADGROUP");
         read.arg("GROUP").arg(GROUP).arg(&self.name).arg("COUNT").arg(self.window).arg("BLOCK").arg(BLOCK_MS);

@@ -1,6 +1,6 @@
-//! The page: what was measured, on what, and how to repeat it.
+//! Writes the report page: the results, the machine, and how to reproduce them.
 //!
-//! Never says anything of a system that was not measured in this run, except that it was not, and why.
+//! For a system that was not measured in this run, the page gives only the reason.
 
 use std::fmt::Write as _;
 
@@ -14,13 +14,13 @@ use crate::settings::{Nodes, Settings, command};
 use crate::system::System;
 use crate::tables;
 
-/// The part of the machine that others may have before the page warns: what a quiet machine's kernel threads reach
-/// while a server writes as fast as it can.
+/// The fraction of CPU that other programs may use before the page warns. Kernel threads alone reach this
+/// much while a server writes at full speed.
 const OTHERS_MAX: f64 = 0.15;
 /// The page warns if it has fewer rounds.
 const ROUNDS_MIN: u32 = 5;
 
-/// Writes the page and its chart, as they stand after so many `rounds`.
+/// Writes the page and its chart with the results after `rounds` rounds.
 pub fn write(settings: &Settings, machine: &Machine, rounds: u32, outcomes: &[Outcome]) -> Result<()> {
     let page = [
         head(machine, rounds),
@@ -174,7 +174,7 @@ pub fn ms(us: f64) -> String {
     rounded(us / 1000.0)
 }
 
-/// A number to three digits, which is more than two runs agree on.
+/// Formats a number with three significant digits, which is more than two runs agree on.
 pub fn rounded(number: f64) -> String {
     if number >= 100.0 {
         let unit = 10_f64.powf(number.log10().floor() - 2.0);
@@ -188,7 +188,7 @@ pub fn rounded(number: f64) -> String {
     }
 }
 
-/// A number with its thousands apart.
+/// Formats a number with thousands separators.
 pub fn grouped(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut text = String::new();
@@ -205,7 +205,6 @@ pub fn grouped(number: f64) -> String {
 mod tests {
     use super::*;
 
-    /// Numbers are shown the way people read them.
     #[test]
     fn numbers_are_readable() {
         assert_eq!(grouped(38_412.4), "38,412");

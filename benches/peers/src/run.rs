@@ -11,9 +11,9 @@ use hdrhistogram::Histogram;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The longest time that is told apart: an hour, in microseconds.
+/// The largest latency that the histogram tracks: one hour, in microseconds.
 const LONGEST_US: u64 = 3_600_000_000;
-/// Three digits are more than any run repeats.
+/// The histogram's precision. Runs are not reproducible to three digits anyway.
 const DIGITS: u8 = 3;
 const POOL_BYTES: usize = 4 << 20;
 
@@ -63,7 +63,7 @@ impl Run {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// A body that is sent now.
+    /// A new body, stamped with the current time.
     pub fn body(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.size);
         body.extend_from_slice(&self.now_us().to_be_bytes());
@@ -83,12 +83,12 @@ impl Run {
         Ok(())
     }
 
-    /// Whether everything has arrived.
+    /// Whether all messages have arrived.
     pub fn is_done(&self) -> bool {
         self.done.is_cancelled()
     }
 
-    /// Ends when everything has arrived. Cancel safe.
+    /// Waits until all messages have arrived. Cancel safe.
     pub async fn done(&self) {
         self.done.cancelled().await;
     }

@@ -1,6 +1,7 @@
 //! A running system of any kind, and one measured run against it.
 //!
-//! CPU time is read here for all systems alike: before the clients connect, and when the queue is empty again.
+//! CPU time is read here for all systems alike: before the clients connect, and when the queue is empty
+//! again.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What is measured and how much of it: the flags and their defaults.
+//! The command-line flags and their defaults.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,7 +49,8 @@ pub struct Settings {
     /// How many nodes each system has, all on this machine
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["1", "3"])]
     pub nodes: Vec<Nodes>,
-    /// The directory below which every system keeps its data; it must be on a real disk [default: the temporary one]
+    /// The directory below which every system keeps its data; it must be on a real disk [default: the
+    /// temporary one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// The program of BBQ
@@ -66,7 +67,7 @@ pub struct Settings {
 /// How many nodes a system has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Nodes {
-    /// A server alone.
+    /// A standalone server.
     #[value(name = "1")]
     One,
     /// A cluster in which each node has every message.
@@ -75,7 +76,7 @@ pub enum Nodes {
 }
 
 impl Nodes {
-    /// The number.
+    /// The number of nodes.
     pub fn count(self) -> u16 {
         match self {
             Self::One => 1,

@@ -1,4 +1,4 @@
-//! The systems: what each is called, where its program is, and its version.
+//! The systems under test: their names, executables and versions.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use crate::program;
 use crate::settings::{Nodes, Settings};
 
-/// What is measured.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum System {
     BbqPlain,
@@ -24,7 +24,7 @@ pub enum System {
 }
 
 impl System {
-    /// Its name for people.
+    /// The display name.
     pub fn name(self) -> &'static str {
         match self {
             Self::BbqHttp3 => "BBQ, HTTP/3, TLS",
@@ -40,12 +40,12 @@ impl System {
         }
     }
 
-    /// Whether it is the one that the others are measured beside.
+    /// Whether this is the baseline for the ratios.
     pub fn is_bbq(self) -> bool {
         matches!(self, Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain)
     }
 
-    /// Whether it is measured with so many nodes. A cluster must fsync on a majority of them before it confirms.
+    /// Whether it is measured with this many nodes. A cluster must fsync on a majority before it confirms.
     pub fn runs_with(self, nodes: Nodes) -> bool {
         nodes == Nodes::One || self.is_bbq() || matches!(self, Self::Rabbitmq | Self::NatsAlways)
     }
@@ -74,12 +74,12 @@ impl System {
         }
     }
 
-    /// The version of its program, if that is there.
+    /// The version of its executable, if that is installed.
     pub fn version(self, settings: &Settings) -> Result<String> {
         let program = self.program(settings)?;
         match self {
             Self::Beanstalkd => program::version(&program, "-v"),
-            // Its own answer takes a second Erlang node; the directory is named by the version.
+            // Asking RabbitMQ would start a second Erlang node, but its directory name contains the version.
             Self::Rabbitmq => {
                 let real = program_home(&program)?.to_string_lossy().into_owned();
                 program::number(&real).context("the directory of rabbitmq-server names no version")

@@ -1,6 +1,7 @@
 //! The tables: one for each case and number of nodes.
 //!
-//! Rows keep their order whoever is faster. Ratios compare medians with plaintext Redis on one node in the same case.
+//! Rows have a fixed order, whatever the results. Ratios compare medians with plaintext Redis on one node in
+//! the same case.
 
 use std::fmt::Write as _;
 

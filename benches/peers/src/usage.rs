@@ -1,6 +1,7 @@
 //! CPU time during a run: how much the servers used, and how much went to other programs.
 //!
-//! Every descendant of this process counts as a server. That holds because only one system runs at a time, and
+//! Every descendant of this process counts as a server. That holds because only one system runs at a time,
+//! and
 //! `bbq bench` starts and ends between two readings.
 
 use std::fs::{read_dir, read_to_string};
@@ -40,7 +41,8 @@ impl Usage {
         let (clients_s, servers_s) = times.context("the CPU time of the servers can't be read")?;
         let machine = read_to_string("/proc/stat").context("/proc/stat can't be read")?;
         let cores = machine.lines().skip(1).filter(|line| line.starts_with("cpu")).map(|_| 1.0).sum();
-        // Idle and iowait. The kernel measures these, but only samples the busy times, which a paced load distorts.
+        // Idle and iowait. The kernel measures these, but only samples the busy times, which a paced load
+        // distorts.
         let idle_s =
             seconds(machine.split_whitespace().skip(4).take(2)).context("/proc/stat has no idle time")?;
         Ok(Self { at: Instant::now(), cores, idle_s, clients_s, servers_s })
@@ -51,7 +53,7 @@ impl Usage {
         self.servers_s - earlier.servers_s
     }
 
-    /// The part of the machine, from 0 to 1, that other programs and kernel threads have used since `earlier`.
+    /// The fraction of the machine's CPU that other programs and kernel threads have used since `earlier`.
     pub fn others_since(self, earlier: Self) -> f64 {
         let known = |usage: Self| usage.idle_s + usage.clients_s + usage.servers_s;
         let whole = (self.at - earlier.at).as_secs_f64() * self.cores;
@@ -83,7 +85,8 @@ fn tree() -> Option<Vec<Stat>> {
 
 impl Stat {
     fn parse(line: &str) -> Option<Self> {
-        // The name in parentheses may contain anything. Field 4 is the parent; 16 and 17 are the children's times.
+        // The name in parentheses may contain anything. Field 4 is the parent; 16 and 17 are the children's
+        // times.
         let (head, fields) = line.rsplit_once(") ")?;
         Some(Self {
             pid: Pid::from_raw(head.split(' ').next()?.parse().ok()?),

@@ -1,4 +1,4 @@
-# One or three. One can become three later. Never set three back to one: a majority would be missing.
+# 1 or 3. You can scale from 1 to 3 later, but never back: the cluster would lose its quorum.
 nodes: 1
 
 # Build it with deploy/docker/Dockerfile, and push it to your registry.
@@ -32,17 +32,17 @@ extraVolumeMounts: []
 # extraVolumes: [{ name: clients, secret: { secretName: client-ca } }]
 # extraVolumeMounts: [{ name: clients, mountPath: /etc/bbq-clients, readOnly: true }]
 
-# More names for the certificate. They count only before the first start.
+# Extra names for the certificate. They take effect only on the first start.
 names: []
 
-# A node may need 5 s until no new clients come, `drain_timeout_ms`, and 60 s for the last checkpoint.
+# A node may need 5 s to leave the Service, then `drain_timeout_ms`, then 60 s for the last checkpoint.
 terminationGracePeriodSeconds: 90
 
 podAnnotations: {}
 resources: {}
 nodeSelector: {}
 tolerations: []
-# Three nodes go to different machines if there are enough. DoNotSchedule insists on it.
+# Spreads the nodes over different machines if possible. DoNotSchedule makes that mandatory.
 whenUnsatisfiable: ScheduleAnyway
 
 networkPolicy:

@@ -1,82 +1,85 @@
-//! Who can have been given messages, and when.
+//! Tracks when each Subscribe and Receive call was active, and so could have been leased messages.
+//!
+//! The checker uses this to explain attempts that no consumer observed, and leases that ended with a stream.
 
 use std::collections::HashMap;
 
-use super::super::{Call, Kind, Queue};
+use super::super::{CallId, CallKind, Queue};
 
 #[derive(Default)]
 pub(super) struct Calls {
-    all: HashMap<Call, Open>,
-    of: HashMap<Queue, Vec<Call>>,
-    /// Not yet certainly over.
-    open: Vec<Call>,
+    all: HashMap<CallId, CallSpan>,
+    by_queue: HashMap<Queue, Vec<CallId>>,
+    /// Calls that may still be active on the server.
+    open: Vec<CallId>,
 }
 
-/// A call, with the places in the history that say how long it lasted.
-pub(super) struct Open {
-    pub(super) kind: Kind,
-    /// How long it leases, in milliseconds.
+/// A call, with the event indexes that bound its lifetime.
+pub(super) struct CallSpan {
+    pub(super) kind: CallKind,
+    /// The lease duration, in milliseconds.
     pub(super) lease: u64,
-    pub(super) at: usize,
-    /// Since then by its consumer. The server may not have noticed.
+    pub(super) index: usize,
+    /// From here on the call may have ended. The server may notice later.
     pub(super) ended: Option<usize>,
-    /// From here on it certainly got nothing more.
-    over: Option<usize>,
+    /// From here on the call was certainly leased nothing more.
+    finished: Option<usize>,
 }
 
-impl Open {
-    /// Whether its leases can have ended with it, before an event.
-    pub(super) fn let_go_before(&self, at: usize) -> bool {
-        self.kind == Kind::Stream && self.ended.into_iter().chain(self.over).any(|ended| ended < at)
+impl CallSpan {
+    /// Whether the end of the call may have released its leases before event `index`.
+    pub(super) fn may_have_released_before(&self, index: usize) -> bool {
+        self.kind == CallKind::Stream
+            && self.ended.into_iter().chain(self.finished).any(|ended| ended < index)
     }
 }
 
 impl Calls {
-    pub(super) fn opened(&mut self, at: usize, call: Call, queue: Queue, kind: Kind, lease: u64) {
-        self.all.insert(call, Open { kind, lease, at, ended: None, over: None });
-        self.of.entry(queue).or_default().push(call);
+    pub(super) fn opened(&mut self, index: usize, call: CallId, queue: Queue, kind: CallKind, lease: u64) {
+        self.all.insert(call, CallSpan { kind, lease, index, ended: None, finished: None });
+        self.by_queue.entry(queue).or_default().push(call);
         self.open.push(call);
     }
 
-    pub(super) fn get(&self, call: Call) -> &Open {
+    pub(super) fn get(&self, call: CallId) -> &CallSpan {
         self.all.get(&call).expect("a call is opened first")
     }
 
-    pub(super) fn ended(&mut self, at: usize, call: Call) {
-        self.all.get_mut(&call).expect("a call is opened first").ended.get_or_insert(at);
+    pub(super) fn ended(&mut self, index: usize, call: CallId) {
+        self.all.get_mut(&call).expect("a call is opened first").ended.get_or_insert(index);
     }
 
-    /// Of a process.
-    pub(super) fn end_all_of(&mut self, at: usize, process: u32) {
+    /// Marks all open calls of `process` as possibly ended.
+    pub(super) fn end_all_of(&mut self, index: usize, process: u32) {
         for call in self.open.iter().filter(|call| call.0 >> 32 == u64::from(process)) {
-            self.all.get_mut(call).expect("a call is opened first").ended.get_or_insert(at);
+            self.all.get_mut(call).expect("a call is opened first").ended.get_or_insert(index);
         }
     }
 
-    /// If they have not ended, they may.
-    pub(super) fn end_all(&mut self, at: usize) {
+    /// Marks all open calls as possibly ended.
+    pub(super) fn end_all(&mut self, index: usize) {
         for call in &self.open {
-            self.all.get_mut(call).expect("a call is opened first").ended.get_or_insert(at);
+            self.all.get_mut(call).expect("a call is opened first").ended.get_or_insert(index);
         }
     }
 
-    pub(super) fn over(&mut self, at: usize, call: Call) {
-        self.all.get_mut(&call).expect("a call is opened first").over = Some(at);
+    pub(super) fn finished(&mut self, index: usize, call: CallId) {
+        self.all.get_mut(&call).expect("a call is opened first").finished = Some(index);
         self.open.retain(|open| *open != call);
     }
 
-    pub(super) fn all_over(&mut self, at: usize) {
+    pub(super) fn finish_all(&mut self, index: usize) {
         for call in std::mem::take(&mut self.open) {
-            self.over(at, call);
+            self.finished(index, call);
         }
     }
 
-    /// How many calls of a queue can have got something since an event, until another one.
-    pub(super) fn between(&self, queue: Queue, from: usize, until: usize) -> usize {
-        let lasted = |call: &&Call| {
+    /// Counts the calls on `queue` that may have been active between the events `from` and `until`.
+    pub(super) fn count_active(&self, queue: Queue, from: usize, until: usize) -> usize {
+        let was_active = |call: &&CallId| {
             let open = self.get(**call);
-            open.at < until && open.over.is_none_or(|over| over > from)
+            open.index < until && open.finished.is_none_or(|finished| finished > from)
         };
-        self.of.get(queue).map_or(0, |calls| calls.iter().filter(lasted).count())
+        self.by_queue.get(queue).map_or(0, |calls| calls.iter().filter(was_active).count())
     }
 }

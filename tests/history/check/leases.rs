@@ -1,32 +1,35 @@
-//! Who holds a message: one at a time, each attempt the next.
+//! Checks of leases: a message has one holder at a time, and its attempt numbers increase.
+//!
+//! Clients don't observe the end of a lease directly. The checker therefore reports an anomaly only if
+//! nothing in the history (a nack, the deadline, the end of a stream, a revocation) can have ended it.
 
-use super::super::{Call, Delivered, Durability, Kind, Lease, Queue, Rule};
-use super::calls::Open;
-use super::{CLOCK_SLACK, Check};
+use super::super::{Anomaly, CallId, CallKind, Delivered, Durability, Lease, Queue};
+use super::calls::CallSpan;
+use super::{CLOCK_SLACK, Checker};
 
-/// An attempt that somebody saw.
+/// A lease that a consumer observed.
 #[derive(Clone)]
-pub(super) struct Held {
+pub(super) struct ObservedLease {
     pub(super) attempt: u32,
     epoch: u32,
-    pub(super) call: Call,
+    pub(super) call: CallId,
     /// When the lease began, in milliseconds of the server's clock.
     pub(super) granted: u64,
-    /// No later than this its deadline passed, unless it was extended since; of the server's clock as long as nobody extended it.
+    /// The earliest possible deadline: in server time, or in client time once `extended`.
     pub(super) until: u64,
     pub(super) extended: bool,
-    pub(super) at: usize,
-    /// Since then it may have been given back.
+    pub(super) index: usize,
+    /// The event from which on a nack may have taken effect.
     pub(super) nacked: Option<usize>,
-    /// Since then it certainly was.
-    pub(super) back: Option<usize>,
-    /// When its end was known, in milliseconds of ours.
+    /// The event that confirmed the nack.
+    pub(super) requeued: Option<usize>,
+    /// The client times at which a nack or an ack was confirmed.
     pub(super) nacked_by: Option<u64>,
     pub(super) acked_by: Option<u64>,
 }
 
-impl Held {
-    pub(super) fn new(at: usize, delivered: &Delivered, open: &Open) -> Self {
+impl ObservedLease {
+    pub(super) fn new(index: usize, delivered: &Delivered, open: &CallSpan) -> Self {
         let Delivered { lease, epoch, call, until, .. } = *delivered;
         Self {
             attempt: lease.attempt,
@@ -35,9 +38,9 @@ impl Held {
             granted: until.saturating_sub(open.lease),
             until,
             extended: false,
-            at,
+            index,
             nacked: None,
-            back: None,
+            requeued: None,
             nacked_by: None,
             acked_by: None,
         }
@@ -48,134 +51,142 @@ impl Held {
         self.extended = true;
     }
 
-    /// Whether its deadline can have come by then, by the server's clock.
-    pub(super) fn can_have_run_out(&self, by: u64) -> bool {
+    /// Whether the lease may have expired by server time `by`.
+    pub(super) fn may_have_expired(&self, by: u64) -> bool {
         let slack = if self.extended { CLOCK_SLACK } else { 0 };
         by + slack >= self.until
     }
 
     fn was_settled_in_time(&self) -> bool {
-        self.acked_by.is_some_and(|at| at + CLOCK_SLACK < self.until)
+        self.acked_by.is_some_and(|time| time + CLOCK_SLACK < self.until)
     }
 
-    /// Whether it had ended before a time of the server's clock.
-    fn was_certainly_over(&self, by: u64) -> bool {
-        !self.extended && self.until < by || self.had_certainly_gone_back(by)
+    /// Whether the lease had certainly ended before server time `by`.
+    fn had_certainly_ended(&self, by: u64) -> bool {
+        !self.extended && self.until < by || self.was_certainly_requeued(by)
     }
 
-    /// Whether it had gone back before a time of the server's clock. That its deadline had come says nothing: a stream that was opened
-    /// again begins its leases anew.
-    pub(super) fn had_certainly_gone_back(&self, by: u64) -> bool {
-        self.nacked_by.is_some_and(|at| at + CLOCK_SLACK < by)
+    /// Whether a nack had certainly taken effect before server time `by`. A passed deadline proves nothing,
+    /// because resuming a stream renews its leases.
+    pub(super) fn was_certainly_requeued(&self, by: u64) -> bool {
+        self.nacked_by.is_some_and(|time| time + CLOCK_SLACK < by)
     }
 }
 
-impl Check {
-    /// A delivery may be recorded late, after higher attempts, but only if its call is older than these.
-    pub(super) fn leased(&mut self, at: usize, lease: Lease, new: &Held, sent: usize) {
+impl Checker {
+    /// Checks a delivery against the message's other attempts. It may be recorded after a later attempt, but
+    /// only if its call was opened before that one was recorded.
+    pub(super) fn check_lease(&mut self, index: usize, lease: Lease, new: &ObservedLease, sent: usize) {
         let Lease { queue, sequence, attempt } = lease;
         let Some(message) = self.messages.get(&(queue, sequence)) else { return };
-        let opened = self.calls.get(new.call).at;
-        let mut rules = Vec::new();
-        if message.gone.is_some_and(|last| attempt > last) {
-            rules.push(Rule::AckedIsGone);
+        let opened = self.calls.get(new.call).index;
+        let mut anomalies = Vec::new();
+        if message.attempt_limit.is_some_and(|last| attempt > last) {
+            anomalies.push(Anomaly::DeliveredAfterAck);
         }
-        if message.held.iter().any(|held| held.attempt == attempt) {
-            rules.push(Rule::AttemptsDiffer);
+        if message.observed.iter().any(|observed| observed.attempt == attempt) {
+            anomalies.push(Anomaly::DuplicateAttempt);
         }
-        let earlier = message.held.iter().filter(|held| held.attempt < attempt);
-        let earlier = earlier.max_by_key(|held| held.attempt).cloned();
-        let later = message.held.iter().filter(|held| held.attempt > attempt);
-        let later = later.min_by_key(|held| held.attempt).cloned();
-        let overtaken = message.held.iter().any(|held| held.attempt > attempt && held.at < opened);
-        // An attempt that nobody saw was made for a call that ended, or whose lease ran out on the way; and where there is an
-        // order, one more is nobody's each time that one goes back with another.
-        let unseen = attempt - 1 - earlier.as_ref().map_or(0, |earlier| earlier.attempt);
-        let since = earlier.as_ref().map_or(sent, |earlier| sent.max(self.calls.get(earlier.call).at));
-        let most = || 2 * self.calls.between(queue, since, at);
-        if overtaken || unseen > 0 && usize::try_from(unseen).is_ok_and(|unseen| unseen > most()) {
-            rules.push(Rule::AttemptsRise);
+        let earlier = message.observed.iter().filter(|observed| observed.attempt < attempt);
+        let earlier = earlier.max_by_key(|observed| observed.attempt).cloned();
+        let later = message.observed.iter().filter(|observed| observed.attempt > attempt);
+        let later = later.min_by_key(|observed| observed.attempt).cloned();
+        let overtaken =
+            message.observed.iter().any(|observed| observed.attempt > attempt && observed.index < opened);
+        // An unobserved attempt went to a call that ended, or expired in transit. In an ordered queue, a
+        // revocation can add one more for each call.
+        let unobserved = attempt - 1 - earlier.as_ref().map_or(0, |earlier| earlier.attempt);
+        let since = earlier.as_ref().map_or(sent, |earlier| sent.max(self.calls.get(earlier.call).index));
+        let limit = || 2 * self.calls.count_active(queue, since, index);
+        if overtaken
+            || unobserved > 0 && usize::try_from(unobserved).is_ok_and(|unobserved| unobserved > limit())
+        {
+            anomalies.push(Anomaly::ImpossibleAttempt);
         }
-        let gave_back = earlier.as_ref().filter(|earlier| unseen == 0 && earlier.nacked_by.is_some());
-        let backoff = self.promises[queue].backoff;
-        if gave_back.zip(backoff).is_some_and(|(earlier, backoff)| new.granted < earlier.granted + backoff) {
-            rules.push(Rule::NotTooSoon);
+        let requeued = earlier.as_ref().filter(|earlier| unobserved == 0 && earlier.nacked_by.is_some());
+        let backoff = self.models[queue].backoff;
+        if requeued.zip(backoff).is_some_and(|(earlier, backoff)| new.granted < earlier.granted + backoff) {
+            anomalies.push(Anomaly::DeliveredEarly);
         }
-        let free = earlier.is_none_or(|earlier| self.is_over(lease, &earlier, new));
-        if !free || later.is_some_and(|later| !self.is_over(lease, new, &later)) {
-            rules.push(Rule::OneHolder);
+        let was_free = earlier.is_none_or(|earlier| self.may_precede(lease, &earlier, new));
+        if !was_free || later.is_some_and(|later| !self.may_precede(lease, new, &later)) {
+            anomalies.push(Anomaly::OverlappingLeases);
         }
-        for rule in rules {
-            self.broken(rule, queue, sequence, at);
+        for anomaly in anomalies {
+            self.report(anomaly, queue, sequence, index);
         }
     }
 
-    /// Whether something can have ended a lease before a later attempt was made.
-    fn is_over(&mut self, lease: Lease, held: &Held, later: &Held) -> bool {
-        let call = self.calls.get(held.call);
-        let with_call = call.kind == Kind::Stream && (call.ended.is_some() || later.epoch > held.epoch);
-        held.nacked.is_some()
+    /// Whether `observed` may have ended before `later` was granted.
+    fn may_precede(&mut self, lease: Lease, observed: &ObservedLease, later: &ObservedLease) -> bool {
+        let call = self.calls.get(observed.call);
+        let with_call =
+            call.kind == CallKind::Stream && (call.ended.is_some() || later.epoch > observed.epoch);
+        observed.nacked.is_some()
             || with_call
-            || held.can_have_run_out(later.granted)
-            || self.goes_along(lease, held, later)
+            || observed.may_have_expired(later.granted)
+            || self.may_be_revoked(lease, observed, later)
     }
 
-    /// Whether something can have ended the lease of a message before an event, and before a time of the server's clock. All leases
-    /// are known by now.
-    pub(super) fn can_have_ended(
+    /// Whether `observed` may have ended before event `before` and server time `by`.
+    pub(super) fn may_have_ended(
         &self,
         (queue, sequence): (Queue, u64),
-        held: &Held,
+        observed: &ObservedLease,
         before: usize,
         by: u64,
     ) -> bool {
-        let nacked = |held: &Held| held.nacked.is_some_and(|nacked| nacked < before);
-        let took_along = |first: &Held| {
-            let ran_out = first.can_have_run_out(by) && !first.was_settled_in_time();
-            !first.was_certainly_over(held.granted) && (nacked(first) || ran_out)
+        let nacked = |observed: &ObservedLease| observed.nacked.is_some_and(|nacked| nacked < before);
+        let may_have_revoked = |first: &ObservedLease| {
+            let expired = first.may_have_expired(by) && !first.was_settled_in_time();
+            !first.had_certainly_ended(observed.granted) && (nacked(first) || expired)
         };
         let id = self.messages.get(&(queue, sequence)).and_then(|message| message.id);
-        let line = id.and_then(|id| self.line(queue, id));
-        let in_front = line.map_or(&[][..], |line| self.lines.in_hands(line, held.call));
-        let mut in_front = in_front.iter().filter(|(first, _)| *first < sequence);
-        nacked(held)
-            || held.can_have_run_out(by)
-            || self.calls.get(held.call).let_go_before(before)
-            || in_front.any(|(first, attempt)| {
-                let all = &self.messages[&(queue, *first)].held;
-                all.iter().any(|held| held.attempt == *attempt && took_along(held))
+        let group = id.and_then(|id| self.group(queue, id));
+        let predecessors = group.map_or(&[][..], |group| self.ordering.delivered_to(group, observed.call));
+        let mut predecessors = predecessors.iter().filter(|(first, _)| *first < sequence);
+        nacked(observed)
+            || observed.may_have_expired(by)
+            || self.calls.get(observed.call).may_have_released_before(before)
+            || predecessors.any(|(first, attempt)| {
+                let all = &self.messages[&(queue, *first)].observed;
+                all.iter().any(|observed| observed.attempt == *attempt && may_have_revoked(observed))
             })
     }
 
-    /// Whether whoever holds a message was told that it doesn't. An ack begun by anybody may have settled it before.
-    pub(super) fn is_wronged(&self, at: usize, lease: Lease, when: u64) -> bool {
+    /// Whether a rejected settlement had a valid receipt. Any other attempt's ack may have invalidated it.
+    pub(super) fn had_valid_receipt(&self, index: usize, lease: Lease, when: u64) -> bool {
         let Lease { queue, sequence, attempt } = lease;
         let Some(message) = self.messages.get(&(queue, sequence)) else { return false };
-        let Some(held) = message.held.iter().find(|held| held.attempt == attempt) else { return false };
+        let Some(observed) = message.observed.iter().find(|observed| observed.attempt == attempt) else {
+            return false;
+        };
         let others = message.acks.keys().any(|other| *other != attempt)
-            || message.held.iter().any(|other| other.attempt > attempt);
-        // All of a transaction is refused for one receipt.
-        let together = || self.together.iter().any(|(_, acks)| acks.contains(&lease));
-        self.promises[queue].durability == Durability::Synced
+            || message.observed.iter().any(|other| other.attempt > attempt);
+        // One bad receipt fails a whole transaction.
+        let atomic_operations = || self.atomic_operations.iter().any(|(_, acks)| acks.contains(&lease));
+        self.models[queue].durability == Durability::Synced
             && !others
-            && !self.can_have_ended((queue, sequence), held, at, when + CLOCK_SLACK)
-            && !together()
+            && !self.may_have_ended((queue, sequence), observed, index, when + CLOCK_SLACK)
+            && !atomic_operations()
     }
 
-    /// Whether one of those before it in the same hands can have gone back, and taken it along. Each of these takes along one lease of
-    /// each message behind it, whichever stood then.
-    fn goes_along(&mut self, lease: Lease, held: &Held, later: &Held) -> bool {
+    /// Whether `observed` may have been revoked because an earlier message of its group, leased to the same
+    /// call, was requeued. Each such requeue revokes at most one lease of each later message.
+    fn may_be_revoked(&mut self, lease: Lease, observed: &ObservedLease, later: &ObservedLease) -> bool {
         let Lease { queue, sequence, .. } = lease;
         let id = self.messages.get(&(queue, sequence)).and_then(|message| message.id);
-        let Some(line) = id.and_then(|id| self.line(queue, id)) else { return false };
-        let before = self.lines.in_hands(line, held.call).to_vec();
+        let Some(group) = id.and_then(|id| self.group(queue, id)) else { return false };
+        let before = self.ordering.delivered_to(group, observed.call).to_vec();
         before.into_iter().filter(|(before, _)| *before < sequence).any(|(before, attempt)| {
             let message = &self.messages[&(queue, before)];
-            let Some(first) = message.held.iter().find(|held| held.attempt == attempt) else { return false };
-            let ran_out = first.can_have_run_out(later.granted) && !first.was_settled_in_time();
-            first.at < held.at
-                && (first.nacked.is_some() || ran_out)
-                && self.lines.takes_along(queue, (before, attempt), (sequence, held.attempt))
+            let Some(first) = message.observed.iter().find(|observed| observed.attempt == attempt) else {
+                return false;
+            };
+            let expired = first.may_have_expired(later.granted) && !first.was_settled_in_time();
+            first.index < observed.index
+                && (first.nacked.is_some() || expired)
+                && self.ordering.attribute_revocation(queue, (before, attempt), (sequence, observed.attempt))
         })
     }
 }

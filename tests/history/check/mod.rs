@@ -1,102 +1,104 @@
-//! One reading of a history, event by event.
+//! The checker: replays a history event by event and collects violations.
+//!
+//! This file tracks each message and checks publishes and settlements; the submodules check the rest. `index`
+//! is always the position of an event in the history. Times are in milliseconds.
 
 mod calls;
-mod ends;
-mod kinds;
+mod completeness;
+mod features;
 mod leases;
-mod letters;
-mod lines;
+mod ordering;
+mod priorities;
 mod purges;
-mod ranks;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use calls::Calls;
-use ends::Ends;
-use kinds::Kinds;
-use leases::Held;
-use lines::Lines;
+use completeness::Completeness;
+use features::Features;
+use leases::ObservedLease;
+use ordering::Groups;
+use priorities::Priorities;
 use purges::Purges;
-use ranks::Ranks;
 
 use super::{
-    CLOCK_SLACK, Delivered, Durability, Event, Id, Lease, Limits, Mode, Outcome, Promise, Publish, Queue,
-    Rule, Verdict, Violation, gives_up, sources,
+    Anomaly, CLOCK_SLACK, Delivered, Durability, Event, Id, Lease, MessageOptions, Mode, Outcome, Publish,
+    Queue, QueueModel, Verdict, Violation, has_downstream_queue, sources,
 };
 
 #[derive(Default)]
-pub(super) struct Check {
-    promises: BTreeMap<Queue, Promise>,
+pub(super) struct Checker {
+    models: BTreeMap<Queue, QueueModel>,
     sent: HashMap<(Queue, Id), Sent>,
-    unsent: HashSet<Id>,
+    failed_publishes: HashSet<Id>,
     sequences: HashMap<(Queue, Id), u64>,
     messages: BTreeMap<(Queue, u64), Message>,
     calls: Calls,
-    lines: Lines,
+    ordering: Groups,
     purges: Purges,
-    /// The last event that is about a message.
+    /// The index of the last event that mentions each message.
     last: HashMap<(Queue, u64), usize>,
-    /// Where what was given up, or moved back, came from, and the first event that showed it.
-    given_up: HashMap<(Queue, Id), usize>,
-    together: Vec<Together>,
-    /// What was confirmed before this event was on disk later: there is one journal.
+    /// Messages that were dead-lettered or redriven, by source queue, with the first event that shows it.
+    moved: HashMap<(Queue, Id), usize>,
+    atomic_operations: Vec<Atomic>,
+    /// Publishes confirmed before this event are durable: all queues share one journal, and a later publish
+    /// to a synced queue was confirmed.
     durable_before: usize,
-    ends: Ends,
-    kinds: Kinds,
-    ranks: Ranks,
-    found: Vec<Violation>,
+    completeness: Completeness,
+    features: Features,
+    priorities: Priorities,
+    violations: Vec<Violation>,
 }
 
-/// Publishes and acks.
-type Together = (Vec<Publish>, Vec<Lease>);
+/// The publishes and acks of one atomic operation.
+type Atomic = (Vec<Publish>, Vec<Lease>);
 
 #[derive(Clone, Copy)]
 struct Sent {
-    at: usize,
+    index: usize,
     content: u64,
-    limits: Limits,
+    options: MessageOptions,
 }
 
 #[derive(Default)]
 struct Message {
     id: Option<Id>,
     confirmed: Option<usize>,
-    held: Vec<Held>,
-    /// Acks that may count, by attempt, and whether they certainly did not.
+    observed: Vec<ObservedLease>,
+    /// The acks that were invoked, by attempt. The value is true if the ack certainly failed.
     acks: HashMap<u32, bool>,
-    /// Acks that were told to count.
+    /// The attempts whose ack succeeded.
     acked: HashSet<u32>,
-    /// Since the first ack that was told to count: the highest attempt that can have been made.
-    gone: Option<u32>,
-    /// Settlements that were begun when their receipt was out of date already.
+    /// Set by the first successful ack: the highest attempt that can have been made.
+    attempt_limit: Option<u32>,
+    /// Attempts whose receipt was already superseded when their settlement was invoked.
     stale: HashSet<u32>,
 }
 
-impl Check {
-    pub(super) fn of(promises: &BTreeMap<Queue, Promise>, events: &[Event]) -> Vec<Violation> {
-        let mut check = Self { promises: promises.clone(), ..Self::default() };
-        check.look_ahead(events);
-        for (at, event) in events.iter().enumerate() {
-            check.event(at, event);
+impl Checker {
+    pub(super) fn run(models: &BTreeMap<Queue, QueueModel>, events: &[Event]) -> Vec<Violation> {
+        let mut check = Self { models: models.clone(), ..Self::default() };
+        check.scan(events);
+        for (index, event) in events.iter().enumerate() {
+            check.event(index, event);
         }
         check.finish(events.len());
-        check.found
+        check.violations
     }
 
-    /// What is known from the start: what was certainly not sent, so that it is never counted as there, and what was given up.
-    fn look_ahead(&mut self, events: &[Event]) {
-        for (at, event) in events.iter().enumerate() {
+    /// A first pass, which finds failed publishes, moved messages and each message's last event.
+    fn scan(&mut self, events: &[Event]) {
+        for (index, event) in events.iter().enumerate() {
             let (queue, sequence) = match event {
-                Event::Unsent { id } => {
-                    self.unsent.insert(*id);
+                Event::PublishFailed { id } => {
+                    self.failed_publishes.insert(*id);
                     continue;
                 }
                 Event::Confirmed { queue, sequence, .. } => (*queue, *sequence),
                 Event::Delivered(Delivered { lease, id, .. }) => {
-                    for (source, id) in
-                        sources(&self.promises, lease.queue).into_iter().zip(id.iter().cycle())
+                    for (source, id) in sources(&self.models, lease.queue).into_iter().zip(id.iter().cycle())
                     {
-                        self.given_up.entry((source, *id)).or_insert(at);
+                        self.moved.entry((source, *id)).or_insert(index);
                     }
                     (lease.queue, lease.sequence)
                 }
@@ -106,96 +108,103 @@ impl Check {
                 | Event::Extended { lease, .. } => (lease.queue, lease.sequence),
                 _ => continue,
             };
-            self.last.insert((queue, sequence), at);
+            self.last.insert((queue, sequence), index);
         }
     }
 
-    fn event(&mut self, at: usize, event: &Event) {
+    fn event(&mut self, index: usize, event: &Event) {
         match event {
-            Event::Sending { queue, id, content, limits } => {
-                self.sent.insert((queue, *id), Sent { at, content: *content, limits: *limits });
-                if !self.unsent.contains(id) {
-                    self.ends.sent(queue, self.promises[queue].drops_beyond);
+            Event::Publishing { queue, id, content, options } => {
+                self.sent.insert((queue, *id), Sent { index, content: *content, options: *options });
+                if !self.failed_publishes.contains(id) {
+                    self.completeness.sent(queue, self.models[queue].drop_oldest_at);
                 }
             }
-            Event::Together { publishes, acks } => self.together.push((publishes.clone(), acks.clone())),
-            Event::Confirmed { queue, id, sequence } => self.confirmed(at, queue, *id, *sequence),
-            Event::Unsent { .. } => {}
-            Event::Opened { call, queue, kind, lease } => self.calls.opened(at, *call, queue, *kind, *lease),
-            Event::Ended { call } => self.calls.ended(at, *call),
-            Event::Answered { call } => self.calls.over(at, *call),
-            Event::Delivered(delivered) => self.delivered(at, delivered),
-            Event::Settling { lease, verdict } => self.settling(at, *lease, *verdict),
+            Event::Atomic { publishes, acks } => {
+                self.atomic_operations.push((publishes.clone(), acks.clone()))
+            }
+            Event::Confirmed { queue, id, sequence } => self.confirmed(index, queue, *id, *sequence),
+            Event::PublishFailed { .. } => {}
+            Event::Opened { call, queue, kind, lease } => {
+                self.calls.opened(index, *call, queue, *kind, *lease)
+            }
+            Event::Ended { call } => self.calls.ended(index, *call),
+            Event::Returned { call } => self.calls.finished(index, *call),
+            Event::Delivered(delivered) => self.delivered(index, delivered),
+            Event::Settling { lease, verdict } => self.settling(index, *lease, *verdict),
             Event::Settled { lease, verdict, outcome, at: when } => {
-                self.ends.seen(*when);
-                self.settled(at, *lease, *verdict, *outcome, *when);
+                self.completeness.observe_time(*when);
+                self.settled(index, *lease, *verdict, *outcome, *when);
             }
-            Event::Extending { lease, until } => self.held(*lease, |held| held.extending(*until)),
-            Event::Extended { lease, until } => self.held(*lease, |held| held.until = *until),
+            Event::Extending { lease, until } => {
+                self.update_lease(*lease, |observed| observed.extending(*until))
+            }
+            Event::Extended { lease, until } => self.update_lease(*lease, |observed| observed.until = *until),
             Event::Draining { queue, depth } => {
-                if self.promises[queue].refuses_beyond.is_some_and(|most| *depth > most) {
-                    self.broken(Rule::Bounded, queue, 0, at);
+                if self.models[queue].reject_at.is_some_and(|limit| *depth > limit) {
+                    self.report(Anomaly::CapacityExceeded, queue, 0, index);
                 }
-                self.ends.draining(queue, *depth, at);
+                self.completeness.draining(queue, *depth, index);
             }
-            Event::Drained { queue, at: when } => self.ends.drained(queue, *when),
-            Event::Purging { queue } => self.purges.begun(queue, at),
+            Event::Drained { queue, at: when } => self.completeness.drained(queue, *when),
+            Event::Purging { queue } => self.purges.started(queue, index),
             Event::Purged { queue, at: when } => {
-                self.ends.seen(*when);
-                self.purges.done(queue, at, *when);
+                self.completeness.observe_time(*when);
+                self.purges.done(queue, index, *when);
             }
-            Event::Paused { queue, at: when } => self.kinds.paused(queue, *when),
-            Event::Resuming { queue, at: when } => self.kinds.resuming(queue, *when),
-            Event::Copying { .. } | Event::Copied { .. } => {}
-            Event::Killing { process } => self.calls.end_all_of(at, *process),
-            Event::LeaderChanged => self.calls.end_all(at),
-            Event::Down => self.down(at),
+            Event::Paused { queue, at: when } => self.features.paused(queue, *when),
+            Event::Resuming { queue, at: when } => self.features.resuming(queue, *when),
+            Event::BackingUp { .. } | Event::BackedUp { .. } => {}
+            Event::Killing { process } => self.calls.end_all_of(index, *process),
+            Event::LeaderChanged => self.calls.end_all(index),
+            Event::Down => self.down(index),
             Event::PowerCut => {
-                self.down(at);
+                self.down(index);
                 self.power_cut();
             }
         }
     }
 
-    fn down(&mut self, at: usize) {
-        self.calls.all_over(at);
-        self.purges.down(at);
+    fn down(&mut self, index: usize) {
+        self.calls.finish_all(index);
+        self.purges.down(index);
     }
 
-    fn broken(&mut self, rule: Rule, queue: Queue, sequence: u64, at: usize) {
-        self.found.push(Violation { rule, queue, sequence, at });
+    fn report(&mut self, anomaly: Anomaly, queue: Queue, sequence: u64, index: usize) {
+        self.violations.push(Violation { anomaly, queue, sequence, index });
     }
 
     fn message(&mut self, lease: Lease) -> &mut Message {
         self.messages.entry((lease.queue, lease.sequence)).or_default()
     }
 
-    fn held(&mut self, lease: Lease, change: impl FnMut(&mut Held)) {
-        // What is settled or extended was delivered; if nobody sent it, that was found.
-        let held = self.message(lease).held.iter_mut().find(|held| held.attempt == lease.attempt);
-        held.into_iter().for_each(change);
+    fn update_lease(&mut self, lease: Lease, change: impl FnMut(&mut ObservedLease)) {
+        // The lease is missing only if its delivery was already reported as unexpected.
+        let observed =
+            self.message(lease).observed.iter_mut().find(|observed| observed.attempt == lease.attempt);
+        observed.into_iter().for_each(change);
     }
 
-    fn confirmed(&mut self, at: usize, queue: Queue, id: Id, sequence: u64) {
-        self.identify(at, queue, id, sequence);
-        self.messages.entry((queue, sequence)).or_default().confirmed.get_or_insert(at);
-        if self.promises[queue].durability == Durability::Synced
+    fn confirmed(&mut self, index: usize, queue: Queue, id: Id, sequence: u64) {
+        self.identify(index, queue, id, sequence);
+        self.messages.entry((queue, sequence)).or_default().confirmed.get_or_insert(index);
+        if self.models[queue].durability == Durability::Synced
             && let Some(sent) = self.sent.get(&(queue, id))
         {
-            self.durable_before = self.durable_before.max(sent.at);
+            self.durable_before = self.durable_before.max(sent.index);
         }
     }
 
-    /// What a buffered queue had confirmed and not handed out may be gone, and its sequence be given again; unless something that
-    /// was sent later is known to be on disk.
+    /// A buffered queue may lose confirmed but undelivered messages and reuse their sequences, unless a later
+    /// publish is known to be durable.
     fn power_cut(&mut self) {
-        let promises = &self.promises;
+        let models = &self.models;
         let sequences = &mut self.sequences;
         let durable_before = self.durable_before;
         self.messages.retain(|(queue, _), message| {
-            let certain = promises[queue].durability == Durability::Synced
-                || !message.held.is_empty()
-                || message.confirmed.is_some_and(|at| at < durable_before);
+            let certain = models[queue].durability == Durability::Synced
+                || !message.observed.is_empty()
+                || message.confirmed.is_some_and(|index| index < durable_before);
             if let Some(id) = message.id.filter(|_| !certain) {
                 sequences.remove(&(*queue, id));
             }
@@ -203,140 +212,142 @@ impl Check {
         });
     }
 
-    /// A message has one sequence in a queue, and a sequence one message.
-    fn identify(&mut self, at: usize, queue: Queue, id: Id, sequence: u64) {
+    /// Links a message id to its sequence, and checks that the mapping is one-to-one within the queue.
+    fn identify(&mut self, index: usize, queue: Queue, id: Id, sequence: u64) {
         if *self.sequences.entry((queue, id)).or_insert(sequence) != sequence {
-            self.broken(Rule::StoredOnce, queue, sequence, at);
+            self.report(Anomaly::DuplicatePublish, queue, sequence, index);
         }
         let message = self.messages.entry((queue, sequence)).or_default();
         let known = *message.id.get_or_insert(id);
         if message.acks.is_empty()
-            && let Some(line) = self.line(queue, id)
+            && let Some(group) = self.group(queue, id)
         {
-            self.lines.stands(line, sequence);
+            self.ordering.insert(group, sequence);
         }
         if self.message(Lease { queue, sequence, attempt: 0 }).acks.is_empty() {
-            self.is_there(at, queue, sequence);
+            self.check_capacity(index, queue, sequence);
         }
         if known != id {
-            self.broken(Rule::OneNameEach, queue, sequence, at);
+            self.report(Anomaly::SequenceReused, queue, sequence, index);
         }
     }
 
-    fn delivered(&mut self, at: usize, delivered: &Delivered) {
+    fn delivered(&mut self, index: usize, delivered: &Delivered) {
         let Lease { queue, sequence, .. } = delivered.lease;
-        self.ends.seen(delivered.at);
-        let sources = sources(&self.promises, queue);
+        self.completeness.observe_time(delivered.at);
+        let sources = sources(&self.models, queue);
         let sent_to = sources.last().copied().unwrap_or(queue);
         let Some((id, sent)) = delivered.id.and_then(|id| Some((id, *self.sent.get(&(sent_to, id))?))) else {
-            return self.broken(Rule::NothingIsInvented, queue, sequence, at);
+            return self.report(Anomaly::Unexpected, queue, sequence, index);
         };
         if sent.content != delivered.content {
-            self.broken(Rule::NothingIsAltered, queue, sequence, at);
-        } else if self.unsent.contains(&id) {
-            self.broken(Rule::RefusedIsRefused, queue, sequence, at);
+            self.report(Anomaly::Corrupted, queue, sequence, index);
+        } else if self.failed_publishes.contains(&id) {
+            self.report(Anomaly::FailedPublishDelivered, queue, sequence, index);
         } else {
-            self.identify(at, queue, id, sequence);
+            self.identify(index, queue, id, sequence);
         }
-        let opened = self.calls.get(delivered.call).at;
-        if self.given_up.get(&(queue, id)).is_some_and(|shown| *shown < opened) {
-            self.broken(Rule::DeadIsGone, queue, sequence, at);
+        let opened = self.calls.get(delivered.call).index;
+        if self.moved.get(&(queue, id)).is_some_and(|shown| *shown < opened) {
+            self.report(Anomaly::DeliveredAfterMove, queue, sequence, index);
         }
-        let held = Held::new(at, delivered, self.calls.get(delivered.call));
-        if let Some(line) = self.line(queue, id) {
-            self.delivered_in_line(line, sequence, &held);
+        let observed = ObservedLease::new(index, delivered, self.calls.get(delivered.call));
+        if let Some(group) = self.group(queue, id) {
+            self.record_group_delivery(group, sequence, &observed);
         }
-        if self.comes_back(delivered.lease, &held) {
-            self.broken(Rule::PurgedIsGone, queue, sequence, at);
+        if self.survived_purge(delivered.lease, &observed) {
+            self.report(Anomaly::DeliveredAfterPurge, queue, sequence, index);
         }
-        if self.died_for_no_reason(delivered, &held, &sent.limits) {
-            self.broken(Rule::GivenUpForAReason, queue, sequence, at);
+        if self.is_premature_dead_letter(delivered, &observed, &sent.options) {
+            self.report(Anomaly::PrematureDeadLetter, queue, sequence, index);
         }
-        self.in_its_kind(at, delivered.lease, &held, &sent.limits);
-        match self.promises[queue].mode {
-            Mode::AtLeastOnce => self.leased(at, delivered.lease, &held, sent.at),
+        self.check_features(index, delivered.lease, &observed, &sent.options);
+        match self.models[queue].mode {
+            Mode::AtLeastOnce => self.check_lease(index, delivered.lease, &observed, sent.index),
             Mode::AtMostOnce => {
-                if !self.message(delivered.lease).held.is_empty() {
-                    self.broken(Rule::DeliveredOnce, queue, sequence, at);
+                if !self.message(delivered.lease).observed.is_empty() {
+                    self.report(Anomaly::DuplicateDelivery, queue, sequence, index);
                 }
             }
         }
-        self.ends.delivered(queue, sequence);
-        self.message(delivered.lease).held.push(held);
+        self.completeness.delivered(queue, sequence);
+        self.message(delivered.lease).observed.push(observed);
     }
 
-    fn settling(&mut self, at: usize, lease: Lease, verdict: Verdict) {
+    fn settling(&mut self, index: usize, lease: Lease, verdict: Verdict) {
         let message = self.message(lease);
-        if message.held.iter().any(|held| held.attempt > lease.attempt) {
+        if message.observed.iter().any(|observed| observed.attempt > lease.attempt) {
             message.stale.insert(lease.attempt);
         }
         match verdict {
             Verdict::Ack => {
                 message.acks.insert(lease.attempt, false);
-                self.kinds.leaves(lease.queue, lease.sequence);
-                self.leaves_its_line(lease);
+                self.features.forget(lease.queue, lease.sequence);
+                self.leave_group(lease);
             }
-            Verdict::Nack => self.held(lease, |held| held.nacked = Some(at)),
+            Verdict::Nack => self.update_lease(lease, |observed| observed.nacked = Some(index)),
         }
     }
 
-    fn settled(&mut self, at: usize, lease: Lease, verdict: Verdict, outcome: Outcome, when: u64) {
+    fn settled(&mut self, index: usize, lease: Lease, verdict: Verdict, outcome: Outcome, when: u64) {
         let message = self.message(lease);
         let stale = message.stale.contains(&lease.attempt);
-        // Acking what is gone counts, so a later attempt's ack excuses a stale one.
+        // Acking a removed message succeeds, so the ack of a later attempt excuses a stale one.
         let later_ack = message.acks.keys().any(|attempt| *attempt > lease.attempt);
         match (verdict, outcome) {
-            (Verdict::Ack, Outcome::Done) => {
+            (Verdict::Ack, Outcome::Ok) => {
                 let last = message.acks.keys().copied().max();
                 let first = message.acked.is_empty();
-                message.gone = message.gone.or(last);
+                message.attempt_limit = message.attempt_limit.or(last);
                 message.acked.insert(lease.attempt);
-                self.held(lease, |held| held.acked_by = Some(when));
+                self.update_lease(lease, |observed| observed.acked_by = Some(when));
                 if first {
-                    self.ends.acked(lease.queue);
+                    self.completeness.acked(lease.queue);
                 }
-                if stale && !later_ack && !self.ends_by_itself(lease) {
-                    self.broken(Rule::StaleIsStale, lease.queue, lease.sequence, at);
+                if stale && !later_ack && !self.may_vanish_without_ack(lease) {
+                    self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);
                 }
             }
-            (Verdict::Ack, Outcome::Refused) => {
+            (Verdict::Ack, Outcome::Fail) => {
                 message.acks.insert(lease.attempt, true);
-                if message.acks.values().all(|refused| *refused) {
-                    self.back_in_its_line(lease);
-                    self.is_there(at, lease.queue, lease.sequence);
+                if message.acks.values().all(|failed| *failed) {
+                    self.rejoin_group(lease);
+                    self.check_capacity(index, lease.queue, lease.sequence);
                 }
-                if self.is_wronged(at, lease, when) {
-                    self.broken(Rule::HoldersSettle, lease.queue, lease.sequence, at);
+                if self.had_valid_receipt(index, lease, when) {
+                    self.report(Anomaly::ValidReceiptRejected, lease.queue, lease.sequence, index);
                 }
             }
-            (Verdict::Nack, Outcome::Done) => {
-                self.held(lease, |held| (held.nacked_by, held.back) = (Some(when), Some(at)));
+            (Verdict::Nack, Outcome::Ok) => {
+                self.update_lease(lease, |observed| {
+                    (observed.nacked_by, observed.requeued) = (Some(when), Some(index))
+                });
                 if stale {
-                    self.broken(Rule::StaleIsStale, lease.queue, lease.sequence, at);
+                    self.report(Anomaly::StaleReceiptAccepted, lease.queue, lease.sequence, index);
                 }
             }
-            (Verdict::Nack, Outcome::Refused) => {
-                self.held(lease, |held| held.nacked = None);
+            (Verdict::Nack, Outcome::Fail) => {
+                self.update_lease(lease, |observed| observed.nacked = None);
                 let acked = !self.message(lease).acks.is_empty();
-                if !acked && self.is_wronged(at, lease, when) {
-                    self.broken(Rule::HoldersSettle, lease.queue, lease.sequence, at);
+                if !acked && self.had_valid_receipt(index, lease, when) {
+                    self.report(Anomaly::ValidReceiptRejected, lease.queue, lease.sequence, index);
                 }
             }
         }
     }
 
-    fn gives_up(&self, queue: Queue) -> bool {
-        gives_up(&self.promises, queue)
+    fn has_downstream_queue(&self, queue: Queue) -> bool {
+        has_downstream_queue(&self.models, queue)
     }
 
-    /// Whether a message can be gone without an ack: acking it then counts, whatever the attempt.
-    fn ends_by_itself(&mut self, lease: Lease) -> bool {
+    /// Whether a message may be removed without an ack. An ack then succeeds with any receipt.
+    fn may_vanish_without_ack(&mut self, lease: Lease) -> bool {
         let queue = lease.queue;
         let id = self.message(lease).id;
         let sent = id.and_then(|id| self.sent.get(&(queue, id)));
-        self.gives_up(queue)
-            || self.promises[queue].drops_beyond.is_some()
+        self.has_downstream_queue(queue)
+            || self.models[queue].drop_oldest_at.is_some()
             || self.purges.any(queue)
-            || sent.is_some_and(|sent| sent.limits.expires.is_some())
+            || sent.is_some_and(|sent| sent.options.expires.is_some())
     }
 }

@@ -1,85 +1,92 @@
-//! Purges: what nobody holds goes, and what somebody holds stays.
+//! Checks of purges: a purge removes all messages that are not leased, and no others.
+//!
+//! A purge without a response may take effect at any time until the server goes down.
 
 use std::collections::HashMap;
 
 use super::super::{Lease, Queue};
-use super::leases::Held;
-use super::{CLOCK_SLACK, Check};
+use super::leases::ObservedLease;
+use super::{CLOCK_SLACK, Checker};
 
 #[derive(Default)]
 pub(super) struct Purges(HashMap<Queue, Vec<Purge>>);
 
 struct Purge {
-    begun: usize,
-    /// From here on it takes nothing more.
-    over: Option<usize>,
-    /// When it was known to be done, by our clock.
+    started: usize,
+    /// From this event on the purge removes nothing more.
+    finished: Option<usize>,
+    /// The client time at which it was confirmed.
     done_by: Option<u64>,
 }
 
 impl Purges {
-    pub(super) fn begun(&mut self, queue: Queue, at: usize) {
-        self.0.entry(queue).or_default().push(Purge { begun: at, over: None, done_by: None });
+    pub(super) fn started(&mut self, queue: Queue, index: usize) {
+        self.0.entry(queue).or_default().push(Purge { started: index, finished: None, done_by: None });
     }
 
-    /// One without an answer may still come after it.
-    pub(super) fn done(&mut self, queue: Queue, at: usize, when: u64) {
+    /// Completes the latest purge. An earlier one without a response may still take effect.
+    pub(super) fn done(&mut self, queue: Queue, index: usize, when: u64) {
         if let Some(purge) = self.0.entry(queue).or_default().last_mut() {
-            (purge.over, purge.done_by) = (Some(at), Some(when));
+            (purge.finished, purge.done_by) = (Some(index), Some(when));
         }
     }
 
-    /// One without an answer has happened by now, or never.
-    pub(super) fn down(&mut self, at: usize) {
+    /// The server is down, so a purge without a response has either happened or never will.
+    pub(super) fn down(&mut self, index: usize) {
         for purge in self.0.values_mut().flatten() {
-            purge.over.get_or_insert(at);
+            purge.finished.get_or_insert(index);
         }
     }
 
-    fn of(&self, queue: Queue) -> &[Purge] {
+    fn for_queue(&self, queue: Queue) -> &[Purge] {
         self.0.get(queue).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn any(&self, queue: Queue) -> bool {
-        !self.of(queue).is_empty()
+        !self.for_queue(queue).is_empty()
     }
 }
 
-impl Check {
-    /// Whether a purge can have taken a message before an event.
-    pub(super) fn can_be_purged(&self, queue: Queue, sequence: u64, sent: usize, before: usize) -> bool {
-        self.purges.of(queue).iter().any(|purge| {
-            let there = purge.begun < before && purge.over.is_none_or(|over| sent < over);
-            there && !self.is_held_throughout(queue, sequence, purge)
+impl Checker {
+    /// Whether a message published at event `sent` may have been purged before event `before`.
+    pub(super) fn may_be_purged(&self, queue: Queue, sequence: u64, sent: usize, before: usize) -> bool {
+        self.purges.for_queue(queue).iter().any(|purge| {
+            let concurrent = purge.started < before && purge.finished.is_none_or(|finished| sent < finished);
+            concurrent && !self.is_held_throughout(queue, sequence, purge)
         })
     }
 
-    /// Whether somebody certainly held a message from before a purge until it was done.
+    /// Whether a message was certainly leased for the whole duration of `purge`.
     fn is_held_throughout(&self, queue: Queue, sequence: u64, purge: &Purge) -> bool {
-        let Some((over, done_by)) = purge.over.zip(purge.done_by) else { return false };
+        let Some((finished, done_by)) = purge.finished.zip(purge.done_by) else { return false };
         let Some(message) = self.messages.get(&(queue, sequence)) else { return false };
-        message.held.iter().any(|held| {
-            let later = |other: &Held| other.attempt > held.attempt && other.at < over;
-            held.at < purge.begun
-                && !message.held.iter().any(later)
-                && !self.can_have_ended((queue, sequence), held, over, done_by + CLOCK_SLACK)
+        message.observed.iter().any(|observed| {
+            let later = |other: &ObservedLease| other.attempt > observed.attempt && other.index < finished;
+            observed.index < purge.started
+                && !message.observed.iter().any(later)
+                && !self.may_have_ended((queue, sequence), observed, finished, done_by + CLOCK_SLACK)
         })
     }
 
-    /// Whether a message comes after a purge that must have taken it: it was there before, and nobody had it until the purge was done.
-    pub(super) fn comes_back(&self, lease: Lease, new: &Held) -> bool {
+    /// Whether `new` delivers a message that a purge must have removed, because the message was stored and
+    /// not leased for the purge's whole duration.
+    pub(super) fn survived_purge(&self, lease: Lease, new: &ObservedLease) -> bool {
         let Some(message) = self.messages.get(&(lease.queue, lease.sequence)) else { return false };
-        let opened = self.calls.get(new.call).at;
+        let opened = self.calls.get(new.call).index;
         let waited_since = if lease.attempt == 1 {
             message.confirmed
         } else {
-            let before = message.held.iter().find(|held| held.attempt + 1 == lease.attempt);
-            before.and_then(|before| before.back)
+            let before = message.observed.iter().find(|observed| observed.attempt + 1 == lease.attempt);
+            before.and_then(|before| before.requeued)
         };
-        self.purges.of(lease.queue).iter().any(|purge| {
-            let after = |over: usize, done_by: u64| opened > over || new.granted > done_by + CLOCK_SLACK;
-            waited_since.is_some_and(|since| since < purge.begun)
-                && purge.over.zip(purge.done_by).is_some_and(|(over, done_by)| after(over, done_by))
+        self.purges.for_queue(lease.queue).iter().any(|purge| {
+            let after =
+                |finished: usize, done_by: u64| opened > finished || new.granted > done_by + CLOCK_SLACK;
+            waited_since.is_some_and(|since| since < purge.started)
+                && purge
+                    .finished
+                    .zip(purge.done_by)
+                    .is_some_and(|(finished, done_by)| after(finished, done_by))
         })
     }
 }

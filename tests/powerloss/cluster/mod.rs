@@ -136,7 +136,7 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         let fault = faults[rng.random_range(0..faults.len())];
         let leader = cluster.leader().await;
         let node = if rng.random_bool(0.6) { leader } else { rng.random_range(0..3) };
-        load.witness.record(Event::LeaderChanged);
+        load.history.record(Event::LeaderChanged);
         let started = Instant::now();
         inject(&mut cluster, fault, node, &client, &mut rng).await;
         let took = probe(&client, started).await;
@@ -148,11 +148,11 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         probe(&client, Instant::now()).await;
     }
     rig::end(tasks).await;
-    load.witness.record(Event::Down);
+    load.history.record(Event::Down);
     workload::drain(&actor(&cluster)).await.unwrap();
-    load.witness.assert_holds_with_repeats();
+    load.history.assert_holds_with_retries();
     all.reads += register.assert_holds();
-    all.done.add_events(&load.witness.events());
+    all.done.add_events(&load.history.events());
     drop(cluster);
     directory.disable_cleanup(false);
 }

@@ -2,7 +2,7 @@
 # Prints a profile with a new token, for example: sh profile.sh worker --grant consume:jobs
 #
 #   SERVICE      the address at which clients reach the nodes
-#   BBQ_PROFILE  the admin's profile. That of the first start serves until there is one
+#   BBQ_PROFILE  the admin profile; until it exists, the profile from the first start is used
 set -eu
 
 [ -e "${BBQ_PROFILE:-}" ] || export BBQ_PROFILE=bbq-data/client.toml

@@ -1,11 +1,12 @@
 #!/bin/sh
 # Starts one of three nodes in the current directory.
 #
-# A node without data gets a join token from the others and joins them. Only the first node may begin a cluster, and only while
-# there is no profile. Otherwise it would begin a second cluster after it has lost its volume.
+# A node without data gets a join token from the others and joins them. Only the first node may bootstrap a
+# cluster, and only while there is no profile. Otherwise it would create a second cluster after losing its
+# volume.
 #
-#   NODE         this node's name. That of the first ends with -0
-#   BBQ_PROFILE  a profile with an admin token. It is missing until somebody makes it
+#   NODE         this node's name; the first node's ends in -0
+#   BBQ_PROFILE  a profile with an admin token; missing until the operator creates it
 set -eu
 
 if [ -e bbq-data/node.json ] || [ -e bbq-data/tokens.json ]; then
@@ -26,6 +27,6 @@ until invitation=$(bbq cluster invite); do
     sleep 5
 done
 
-# The join token is the last word. As a variable it isn't in the list of processes.
+# The join token is the last word. Passing it as a variable keeps it out of the process list.
 export BBQ_JOIN="${invitation##* }"
 exec bbq serve

@@ -18,12 +18,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
-{{/* What follows a node's name in its address. */}}
+{{/* The DNS suffix of a node's address. */}}
 {{- define "bbq.domain" -}}
 {{ include "bbq.name" . }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* The names under which clients reach a node, as JSON. Kubernetes puts the pod's name in. */}}
+{{/* The host names by which clients reach a node, as JSON. Kubernetes substitutes the pod's name. */}}
 {{- define "bbq.names" -}}
 {{- $service := include "bbq.name" . -}}
 {{- $inNamespace := printf "%s.%s" $service .Release.Namespace -}}

@@ -1,4 +1,4 @@
-{{- /* For a single node it would either do nothing or keep its machine from ever being emptied. */ -}}
+{{- /* With a single node, a budget would either do nothing or block every drain of its machine. */ -}}
 {{- if gt (int .Values.nodes) 1 }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.nodes }}
-  # One after the other, the first would wait for a majority that is never started.
+  # With ordered startup, the first pod would wait for a majority that never starts.
   podManagementPolicy: Parallel
   # Time for a restarted node to catch up before the next one stops.
   minReadySeconds: 10
@@ -27,7 +27,7 @@ spec:
         {{- end }}
     spec:
       automountServiceAccountToken: false
-      # The variables for a service called bbq-something could look like settings.
+      # The variables injected for a Service named bbq-something could be mistaken for BBQ_ settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       securityContext:
@@ -35,7 +35,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Otherwise each start would let the group read and write the keys.
+        # Otherwise each start would make the private keys group-readable and group-writable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -127,7 +127,7 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Until the Service sends no new clients here.
+                # Wait until the Service stops routing new connections to this pod.
                 command: [sleep, "5"]
           securityContext:
             allowPrivilegeEscalation: false
@@ -160,7 +160,7 @@ spec:
         - name: admin
           secret:
             secretName: {{ $name }}-admin
-            # It holds a token, and there is none before the first node has started.
+            # The Secret holds a token, which can't exist before the first node has started.
             optional: true
             defaultMode: 0440
         {{- end }}

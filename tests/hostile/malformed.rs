@@ -1,5 +1,6 @@
-//! Calls whose messages are not what they should be: claims, bombs, and every field of every request with bytes that it can't
-//! hold.
+//! Malformed requests: invalid protobuf in every field, decoding bombs, and false length prefixes.
+//!
+//! The fields are enumerated from the service descriptors, so new ones are covered automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,11 @@ use crate::frames::{self, DATA, head};
 use crate::support::{Server, raw, within};
 use crate::wire_h3::Raw;
 
-/// Messages as bytes.
+/// A codec that passes messages through as raw bytes.
 #[derive(Clone, Copy, Default)]
-struct Plain;
+struct RawCodec;
 
-impl Codec for Plain {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -38,7 +39,7 @@ impl Codec for Plain {
     }
 }
 
-impl Encoder for Plain {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -48,7 +49,7 @@ impl Encoder for Plain {
     }
 }
 
-impl Decoder for Plain {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -57,7 +58,7 @@ impl Decoder for Plain {
     }
 }
 
-/// A client of one server that sends what it likes.
+/// A client that sends arbitrary bytes as requests, with the admin token.
 #[derive(Clone)]
 struct Caller {
     channel: Channel,
@@ -70,40 +71,40 @@ impl Caller {
         Self { channel: raw::channel(server).await, token }
     }
 
-    /// Calls, and takes the first answer.
+    /// Makes a call and returns its first response.
     async fn call(&self, path: &str, body: impl Into<Bytes>) -> Result<Option<Bytes>, Status> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_encoding_message_size(usize::MAX);
         within("a connection", grpc.ready()).await.unwrap();
         let mut request = Request::new(body.into());
         request.metadata_mut().insert("authorization", self.token.parse().unwrap());
-        // A stream that stands has taken the request, and needs not go on.
+        // A streaming call that accepts the request would otherwise never end.
         request.set_timeout(std::time::Duration::from_millis(300));
         let path = PathAndQuery::try_from(path).unwrap();
-        let mut answer =
-            within(path.as_str(), grpc.server_streaming(request, path.clone(), Plain)).await?.into_inner();
-        within(path.as_str(), answer.message()).await
+        let mut response =
+            within(path.as_str(), grpc.server_streaming(request, path.clone(), RawCodec)).await?.into_inner();
+        within(path.as_str(), response.message()).await
     }
 }
 
-/// Every message that the descriptors describe, by its full name with a dot in front.
+/// All message types, by fully qualified name with a leading dot.
 fn messages(set: &FileDescriptorSet) -> BTreeMap<String, DescriptorProto> {
     let mut found = BTreeMap::new();
-    let mut open: Vec<_> = set
+    let mut pending: Vec<_> = set
         .file
         .iter()
         .flat_map(|file| {
             file.message_type.iter().map(move |message| (format!(".{}", file.package()), message))
         })
         .collect();
-    while let Some((within, message)) = open.pop() {
+    while let Some((within, message)) = pending.pop() {
         let name = format!("{within}.{}", message.name());
-        open.extend(message.nested_type.iter().map(|nested| (name.clone(), nested)));
+        pending.extend(message.nested_type.iter().map(|nested| (name.clone(), nested)));
         found.insert(name, message.clone());
     }
     found
 }
 
-/// All calls, each with the name of its request.
+/// The path and the request type of every method.
 fn calls(set: &FileDescriptorSet) -> Vec<(String, String)> {
     let services =
         set.file.iter().flat_map(|file| file.service.iter().map(move |service| (file.package(), service)));
@@ -114,13 +115,13 @@ fn calls(set: &FileDescriptorSet) -> Vec<(String, String)> {
         })
     });
     let calls: Vec<_> = calls.collect();
-    assert!(calls.len() > 20, "all calls of both services");
+    assert!(calls.len() > 20, "expected the methods of both services");
     calls
 }
 
-/// A message within a request: the fields that lead to it, and its own.
-struct Place {
-    way: Vec<u64>,
+/// A message nested in a request: the field numbers that lead to it, and its own field numbers.
+struct NestedMessage {
+    field_path: Vec<u64>,
     name: String,
     fields: Vec<u64>,
 }
@@ -129,28 +130,28 @@ fn number(field: &FieldDescriptorProto) -> u64 {
     u64::try_from(field.number()).unwrap()
 }
 
-/// The request itself and every message in it. One that holds itself is not entered again.
-fn places(messages: &BTreeMap<String, DescriptorProto>, request: &str) -> Vec<Place> {
+/// Lists the request and every message nested in it. Recursive types are visited once.
+fn nested_messages(messages: &BTreeMap<String, DescriptorProto>, request: &str) -> Vec<NestedMessage> {
     let mut found = Vec::new();
-    let mut open = vec![(Vec::new(), vec![request.to_owned()])];
-    while let Some((way, names)) = open.pop() {
+    let mut pending = vec![(Vec::new(), vec![request.to_owned()])];
+    while let Some((field_path, names)) = pending.pop() {
         let name = names.last().unwrap().clone();
         let message = messages.get(&name).unwrap_or_else(|| panic!("{name} is not described"));
         for field in &message.field {
             let inner = field.type_name().to_owned();
             if field.r#type() == Type::Message && !names.contains(&inner) {
-                let further = [way.as_slice(), &[number(field)]].concat();
-                open.push((further, [names.as_slice(), &[inner]].concat()));
+                let inner_path = [field_path.as_slice(), &[number(field)]].concat();
+                pending.push((inner_path, [names.as_slice(), &[inner]].concat()));
             }
         }
-        found.push(Place { way, name, fields: message.field.iter().map(number).collect() });
+        found.push(NestedMessage { field_path, name, fields: message.field.iter().map(number).collect() });
     }
     found
 }
 
-/// A message with these bytes at the end of the way that the fields lead.
-fn at(way: &[u64], bytes: Vec<u8>) -> Vec<u8> {
-    way.iter().rev().fold(bytes, |inner, field| {
+/// Wraps `bytes` in one length-delimited field for each number in `field_path`, outermost first.
+fn wrap(field_path: &[u64], bytes: Vec<u8>) -> Vec<u8> {
+    field_path.iter().rev().fold(bytes, |inner, field| {
         [varint(field << 3 | 2), varint(u64::try_from(inner.len()).unwrap()), inner].concat()
     })
 }
@@ -165,9 +166,9 @@ fn varint(mut value: u64) -> Vec<u8> {
     out
 }
 
-/// What can be wrong with one field.
-fn wrongs(field: u64) -> Vec<Vec<u8>> {
-    let tagged = |wire: u64, rest: &[u8]| [varint(field << 3 | wire), rest.to_vec()].concat();
+/// Malformed or mistyped encodings of one field.
+fn malformed(field: u64) -> Vec<Vec<u8>> {
+    let tagged = |raw_client: u64, rest: &[u8]| [varint(field << 3 | raw_client), rest.to_vec()].concat();
     let nested = (0..300).fold(Vec::new(), |inner: Vec<u8>, _| {
         [varint(field << 3 | 2), varint(u64::try_from(inner.len()).unwrap()), inner].concat()
     });
@@ -198,19 +199,21 @@ async fn invalid_protobuf_in_every_field_is_answered() {
         let (mut seen, mut fields) = (BTreeSet::new(), 0);
         let mut bodies = Vec::new();
         for (path, request) in calls(&set) {
-            for place in places(&messages, &request) {
-                fields += place.fields.len();
-                for wrong in place.fields.into_iter().chain([0, 100, (1 << 29) - 1]).flat_map(wrongs) {
-                    bodies.push((path.clone(), at(&place.way, wrong)));
+            for nested in nested_messages(&messages, &request) {
+                fields += nested.fields.len();
+                for encoding in nested.fields.into_iter().chain([0, 100, (1 << 29) - 1]).flat_map(malformed) {
+                    bodies.push((path.clone(), wrap(&nested.field_path, encoding)));
                 }
-                seen.insert(place.name);
+                seen.insert(nested.name);
             }
         }
-        for name in ["Message", "Message.AttributesEntry", "QueueSettings", "RetryBackoff", "Binding", "Grant"] {
+        for name in
+            ["Message", "Message.AttributesEntry", "QueueSettings", "RetryBackoff", "Binding", "Grant"]
+        {
             assert!(seen.contains(&format!(".bbq.v1.{name}")), "{name} is not among {seen:?}");
         }
         let tried = bodies.len();
-        let taken = futures_util::stream::iter(bodies)
+        let accepted = futures_util::stream::iter(bodies)
             .map(async |(path, body)| match caller.call(&path, body.clone()).await {
                 Ok(_) => 1,
                 Err(status) => {
@@ -220,11 +223,10 @@ async fn invalid_protobuf_in_every_field_is_answered() {
                 }
             })
             .buffer_unordered(16)
-            .fold(0, async |taken, one| taken + one)
+            .fold(0, async |accepted, one| accepted + one)
             .await;
         println!(
-            "invalid protobuf: {tried} requests for {fields} fields of {} messages, {taken} of them with nothing wrong that \
-             the field minds",
+            "invalid protobuf: {tried} requests for {fields} fields of {} messages, {accepted} accepted",
             seen.len()
         );
     })
@@ -233,7 +235,7 @@ async fn invalid_protobuf_in_every_field_is_answered() {
 
 /// Requests that are small on the wire and large in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_bombs_are_refused_before_they_are_built() {
+async fn message_bombs_are_rejected_before_decoding() {
     attack("message bombs", &[], async |server: &Server| {
         let caller = Caller::connect(server).await;
         let set = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
@@ -264,12 +266,12 @@ async fn message_bombs_are_refused_before_they_are_built() {
                 ("/bbq.v1.QueueService/Transact", &within_transact),
                 ("/bbq.v1.QueueService/Publish", &large),
             ];
-            let thrown = bombs.map(|(path, body)| {
+            let tasks = bombs.map(|(path, body)| {
                 let (caller, body) = (caller.clone(), Bytes::from(body.clone()));
-                tokio::spawn(async move { (path, caller.long(path, body).await) })
+                tokio::spawn(async move { (path, caller.call_without_deadline(path, body).await) })
             });
-            for bomb in thrown {
-                let (path, outcome) = within("an answer", bomb).await.unwrap();
+            for bomb in tasks {
+                let (path, outcome) = within("a response", bomb).await.unwrap();
                 let status = outcome.expect_err(path);
                 let refused = [Code::ResourceExhausted, Code::InvalidArgument, Code::OutOfRange];
                 assert!(refused.contains(&status.code()), "{path}: {status}");
@@ -280,13 +282,13 @@ async fn message_bombs_are_refused_before_they_are_built() {
 }
 
 impl Caller {
-    /// The same without a deadline.
-    async fn long(&self, path: &str, body: Bytes) -> Result<Option<Bytes>, Status> {
+    /// Like `call`, but without a deadline.
+    async fn call_without_deadline(&self, path: &str, body: Bytes) -> Result<Option<Bytes>, Status> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_encoding_message_size(usize::MAX);
         within("a connection", grpc.ready()).await.unwrap();
         let mut request = Request::new(body);
         request.metadata_mut().insert("authorization", self.token.parse().unwrap());
-        grpc.server_streaming(request, PathAndQuery::try_from(path).unwrap(), Plain)
+        grpc.server_streaming(request, PathAndQuery::try_from(path).unwrap(), RawCodec)
             .await?
             .into_inner()
             .message()
@@ -294,21 +296,21 @@ impl Caller {
     }
 }
 
-/// A gRPC message that says that it is a gibibyte long, or compressed, which nobody offered.
+/// The prefix declares 1 GiB, or compression that was not negotiated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_claim_too_much_are_refused_by_their_head() {
-    attack("claims of messages", &[], async |server: &Server| {
+async fn invalid_message_prefix_is_rejected_without_waiting_for_the_body() {
+    attack("invalid message prefixes", &[], async |server: &Server| {
         let token = format!("Bearer {}", server.profile().token.unwrap());
         let call = frames::call_with("/bbq.v1.QueueService/Publish", &[("authorization", &token)]);
         let raw = Raw::connect(server).await;
         for n in 0..100 * scale() {
             let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
-            // Length-prefixed: not compressed and a gibibyte, or compressed and short.
+            // The gRPC prefix: uncompressed and 1 GiB, or compressed and short.
             let message = if n % 2 == 0 { [0, 0x40, 0, 0, 0] } else { [1, 0, 0, 0, 4] };
             let bytes = [call.clone(), head(DATA, 1 << 31), message.to_vec()].concat();
             send.write_all(&bytes).await.unwrap();
-            let answer = within("an answer", recv.read_to_end(1 << 16)).await;
-            assert!(answer.is_ok_and(|answer| !answer.is_empty()), "it is told, while nothing more comes");
+            let response = within("a response", recv.read_to_end(1 << 16)).await;
+            assert!(response.is_ok_and(|response| !response.is_empty()), "expected a status before the body");
         }
     })
     .await;

@@ -1,4 +1,6 @@
-//! Callers without any rights send made-up tokens, each another one.
+//! Unauthenticated callers that send a different forged JWT with each call.
+//!
+//! A follower must not open a connection to the leader for each of them.
 
 use bbq_client::proto;
 use futures_util::future::join_all;
@@ -23,7 +25,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         let (channel, forger) = (channel(&follower).await, JwtIssuer::new("1"));
         let call = async |number| {
             let mut admin = Raw::over(&channel, &forger.sign(&json!({ "number": number }))).admin;
-            refusal(within("a refusal", admin.get_server(proto::GetServerRequest {})).await)
+            refusal(within("a rejection", admin.get_server(proto::GetServerRequest {})).await)
         };
         for round in 0..2 * super::scale() {
             join_all((0..1000).map(|number| call((round, number)))).await;
@@ -31,7 +33,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         let metrics = leader.get("/metrics").await.1;
         let made =
             metrics.lines().find_map(|line| line.strip_prefix("bbq_connections_total{transport=\"node\"} "));
-        // A busy machine may break it now and then.
+        // On a busy machine the connection may break and be reopened a few times.
         assert!(made.unwrap().parse::<u64>().unwrap() < 10, "{made:?}");
         follower
     })

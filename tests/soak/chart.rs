@@ -1,23 +1,22 @@
-//! A chart of several series over one time, each in a panel of its own.
+//! Draws the soak test's time series as an SVG chart, one panel per series.
 
 use plotters::prelude::*;
 
-/// One panel.
 pub struct Panel {
     pub title: String,
-    /// Minutes since the beginning, and a value.
+    /// Pairs of minutes since the start and a value.
     pub samples: Vec<(f64, f64)>,
 }
 
 const SIZE: (u32, u32) = (960, 160);
 
-/// Draws the panels below one another, as SVG. It has a background of its own, so it reads the same on a light and a dark page.
+/// Stacks the panels vertically. The background is opaque, so the chart is legible on a dark page too.
 pub fn draw(panels: &[Panel]) -> String {
     let mut svg = String::new();
-    let height = SIZE.1 * u32::try_from(panels.len()).expect("a few");
+    let height = SIZE.1 * u32::try_from(panels.len()).expect("few panels");
     {
         let root = SVGBackend::with_string(&mut svg, (SIZE.0, height)).into_drawing_area();
-        root.fill(&WHITE).expect("a string takes all");
+        root.fill(&WHITE).expect("drawing to a string cannot fail");
         for (area, panel) in root.split_evenly((panels.len(), 1)).iter().zip(panels) {
             let minutes = panel.samples.last().map_or(1.0, |sample| sample.0);
             let highest = panel.samples.iter().map(|sample| sample.1).fold(1.0, f64::max);
@@ -28,7 +27,7 @@ pub fn draw(panels: &[Panel]) -> String {
                 .x_label_area_size(22)
                 .y_label_area_size(56)
                 .build_cartesian_2d(0.0..minutes, 0.0..highest * 1.1)
-                .expect("a string takes all");
+                .expect("drawing to a string cannot fail");
             chart
                 .configure_mesh()
                 .light_line_style(TRANSPARENT)
@@ -36,9 +35,9 @@ pub fn draw(panels: &[Panel]) -> String {
                 .x_label_formatter(&|minute| format!("{minute:.0} min"))
                 .y_label_formatter(&|value| format!("{value:.0}"))
                 .draw()
-                .expect("a string takes all");
+                .expect("drawing to a string cannot fail");
             let line = LineSeries::new(panel.samples.iter().copied(), RGBColor(194, 65, 12).stroke_width(2));
-            chart.draw_series(line).expect("a string takes all");
+            chart.draw_series(line).expect("drawing to a string cannot fail");
         }
     }
     svg

@@ -1,4 +1,4 @@
-//! HTTP/3: streams that are opened to be cut, that nobody reads, that hardly come, or that claim more than there is.
+//! Attacks with HTTP/3 streams: rapid resets, peers that never read, slow writers and oversized frames.
 
 use std::time::Duration;
 
@@ -15,32 +15,32 @@ const REQUEST_REJECTED: u64 = 0x10b;
 const REQUEST_CANCELLED: quinn::VarInt = quinn::VarInt::from_u32(0x10c);
 pub const PUBLISH: &str = "/bbq.v1.QueueService/Publish";
 
-/// The head of a Publish call that has a right to be made.
+/// The HEADERS frame of an authenticated Publish call.
 fn publish(server: &Server) -> Vec<u8> {
     let token = format!("Bearer {}", server.profile().token.unwrap());
     frames::call_with(PUBLISH, &[("authorization", &token)])
 }
 
-/// A Publish request of one message as gRPC frames it.
+/// A Publish request with one message, in gRPC framing.
 pub fn publish_to(queue: &str) -> Vec<u8> {
     let message = proto::Message { body: "slow".into(), ..Default::default() };
     let target = Some(proto::publish_request::Target::Queue(queue.to_owned()));
     message_frame(&proto::PublishRequest { target, messages: vec![message], ..Default::default() })
 }
 
-/// The HTTP/3 code with which the server closed a connection; none if that was lost, and all it says now is that there is no such
-/// connection.
+/// Waits for the connection to close and returns the HTTP/3 error code. Returns `None` if the close frame was
+/// lost and a stateless reset arrived instead.
 async fn closed(raw: &Raw) -> Option<u64> {
     match within("the end of the connection", raw.connection.closed()).await {
         quinn::ConnectionError::ApplicationClosed(close) => Some(close.error_code.into_inner()),
         quinn::ConnectionError::Reset => None,
-        other => panic!("closed otherwise: {other:?}"),
+        other => panic!("unexpected close: {other:?}"),
     }
 }
 
-/// The code with which an answer was reset.
+/// Waits for the response to be reset, and returns the error code.
 async fn reset(recv: &mut quinn::RecvStream) -> u64 {
-    match within("the end of the answer", recv.read_to_end(1 << 20)).await {
+    match within("the end of the response", recv.read_to_end(1 << 20)).await {
         Err(quinn::ReadToEndError::Read(quinn::ReadError::Reset(code))) => code.into_inner(),
         other => panic!("not reset: {other:?}"),
     }
@@ -50,7 +50,7 @@ async fn reset(recv: &mut quinn::RecvStream) -> u64 {
 async fn rapid_resets_over_http_3_end_in_excessive_load() {
     attack("rapid resets, HTTP/3", &[], async |server: &Server| {
         let call = publish(server);
-        let mut told = 0;
+        let mut closed_with_code = 0;
         for _ in 0..4 * scale() {
             let raw = Raw::connect(server).await;
             let storm = async {
@@ -62,18 +62,18 @@ async fn rapid_resets_over_http_3_end_in_excessive_load() {
                     let _ = recv.stop(REQUEST_CANCELLED);
                 }
             };
-            within("the server has had enough", storm).await;
+            within("the server closes the connection", storm).await;
             let code = closed(&raw).await;
             assert!(code.is_none_or(|code| code == EXCESSIVE_LOAD), "{code:?}");
-            told += usize::from(code.is_some());
+            closed_with_code += usize::from(code.is_some());
         }
-        assert!(told > 0, "nobody was told why");
+        assert!(closed_with_code > 0, "no connection was closed with H3_EXCESSIVE_LOAD");
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_never_read_hold_up_nobody() {
+async fn http_3_peers_that_never_read_do_not_block_other_clients() {
     attack("readers that never read", &[], async |server: &Server| {
         let client = server.client_over(Transport::Http2).await;
         client.create_queue("large", QueueSettings::default()).await.unwrap();
@@ -88,7 +88,7 @@ async fn readers_that_never_read_hold_up_nobody() {
                 held.push(raw.subscribe(&request).await);
             }
             held.push(raw.subscribe(&proto::SubscribeRequest::default()).await);
-            // Its connection lives as long as its streams are held.
+            // Keep the connection open for the held streams.
             std::mem::forget(raw);
         }
         server.until_counts("large", 0, 64).await;
@@ -99,7 +99,7 @@ async fn readers_that_never_read_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writers_of_a_byte_a_second_end_their_headers_in_time_or_are_rejected() {
+async fn slow_http_3_headers_time_out_but_slow_uploads_succeed() {
     let args = ["--set", "http3.header_timeout_ms=2000"];
     attack("writers of one byte a second, HTTP/3", &args, async |server: &Server| {
         server.client().await.create_queue("slow", QueueSettings::default()).await.unwrap();
@@ -126,8 +126,8 @@ async fn writers_of_a_byte_a_second_end_their_headers_in_time_or_are_rejected() 
         for (mut send, mut recv, sent) in uploads {
             send.write_all(&whole[sent..]).await.unwrap();
             send.finish().unwrap();
-            let answer = within("an answer", recv.read_to_end(1 << 16)).await.unwrap();
-            assert!(!answer.is_empty(), "an upload may take its time");
+            let response = within("a response", recv.read_to_end(1 << 16)).await.unwrap();
+            assert!(!response.is_empty(), "slow uploads are allowed");
         }
         server.until_counts("slow", count, 0).await;
     })
@@ -135,8 +135,8 @@ async fn writers_of_a_byte_a_second_end_their_headers_in_time_or_are_rejected() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claims_of_a_gibibyte_are_refused_by_their_length() {
-    attack("1 GiB claims", &[], async |server: &Server| {
+async fn frames_that_declare_a_gibibyte_are_rejected_by_their_length() {
+    attack("1 GiB frame lengths", &[], async |server: &Server| {
         const UNKNOWN: u64 = 0x21 + 0x1f * 3;
         let raw = Raw::connect(server).await;
         for n in 0..200 * scale() {
@@ -145,9 +145,9 @@ async fn claims_of_a_gibibyte_are_refused_by_their_length() {
             send.write_all(&head(kind, 1 << 30)).await.unwrap();
             assert_eq!(reset(&mut recv).await, EXCESSIVE_LOAD);
         }
-        assert!(raw.connection.close_reason().is_none(), "each costs its own call");
+        assert!(raw.connection.close_reason().is_none(), "only the offending streams may be reset");
         let mut control = raw.connection.open_uni().await.unwrap();
-        // A second control stream is an error of its own; this one is a push stream, which no client may open.
+        // Stream type 1 is a push stream, which a client must not open.
         let _ = control.write_all(&[1]).await;
         let raw = Raw::connect_without_streams(server).await;
         let mut control = raw.connection.open_uni().await.unwrap();
@@ -171,7 +171,7 @@ async fn header_bombs_over_http_3_are_refused() {
         let raw = Raw::connect(server).await;
         for n in 0..100 * scale() {
             let (mut send, mut recv) = within("a stream", raw.connection.open_bi()).await.unwrap();
-            // The server may stop us before we are through.
+            // The server may send `STOP_SENDING` before the write completes.
             let _ = send.write_all(if n % 2 == 0 { &small } else { &large }).await;
             assert_eq!(reset(&mut recv).await, EXCESSIVE_LOAD);
         }
