@@ -361,11 +361,6 @@ impl JournalGrowth {
         }
     }
 
-    /// Whether anything was appended since the last checkpoint started.
-    pub(crate) fn has_new_entries(&self) -> bool {
-        self.bytes > 0
-    }
-
     /// Whether the journal has grown enough for a checkpoint. `live_bytes` is the size of the active
     /// memtable, `free` the free disk space, and `max_bytes` an overriding limit on the journal size.
     pub(crate) fn is_due(
@@ -515,6 +510,6 @@ mod tests {
         let mut full = JournalGrowth::new(1 << 20);
         assert!(full.is_due(&options, 0, (0, 1 << 20)));
         full.freeze();
-        assert!(!full.has_new_entries());
+        assert_eq!(full.bytes, 0);
     }
 }
