@@ -66,11 +66,7 @@ async fn messages_survive_a_clock_step_while_the_server_runs() {
     rig.stop().await;
 
     let rig = clock.start(dir.path());
-    assert_eq!(
-        rig.first(&queue, TODAY_MS).await.as_deref(),
-        Some("a clock step is not downtime"),
-        "a correction is no downtime"
-    );
+    assert_eq!(rig.first(&queue, TODAY_MS).await.as_deref(), Some("a"), "a clock step is not downtime");
     rig.stop().await;
 
     clock.set(TODAY_MS + 2 * HOUR_MS);

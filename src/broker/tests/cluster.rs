@@ -198,7 +198,7 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
         .unwrap();
     bootstrapped.await.unwrap().unwrap();
     handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
-    assert_eq!(next(&mut stream, 1).await, pairs(&["the stream stays open"], 1), "streams stand");
+    assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "the stream stays open");
     let config = cluster.members[0].as_ref().unwrap().node.config.borrow().clone();
     assert_eq!((config.cluster_id, config.voters), (7, vec![1]));
     cluster.stop().await;
@@ -278,7 +278,7 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
     }
     assert_eq!(rejected, Err(BrokerError::ClusterFull));
     let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
-    assert_eq!(next(&mut stream, 1).await, pairs(&["consuming still works"], 1), "what frees room goes on");
+    assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "consuming still works");
     cluster.stop().await;
 }
 

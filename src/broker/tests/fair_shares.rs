@@ -51,7 +51,7 @@ async fn one_caller_with_many_queues_gets_half_of_the_tracked_limit() {
         held.extend(rig.take("greedy", &queue).await.into_iter().map(|it| (queue.clone(), it.receipt)));
     }
     assert_eq!(held.len(), 32, "half");
-    assert_eq!(rig.take("other callers are unaffected", &honest).await.len(), 10, "nobody else notices");
+    assert_eq!(rig.take("honest", &honest).await.len(), 10, "other callers are unaffected");
     // Messages nacked with a delay still count for the caller. Settling them for good frees its share.
     let queues: BTreeSet<_> = held.iter().map(|(queue, _)| queue.clone()).collect();
     for (queue, receipt) in held {
@@ -114,14 +114,10 @@ async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
     }
     let rejected = create(&greedy, "e").await;
     assert_eq!(rejected, Err(BrokerError::TooManyQueues { own: 4, held: 4, limit: 8 }));
-    assert_eq!(create(&greedy, "the queue already exists").await, Ok(()), "it is there");
+    assert_eq!(create(&greedy, "a").await, Ok(()), "the queue already exists");
     assert_eq!(create(&honest, "e").await, Ok(()));
     honest.delete(name("a")).await.unwrap();
-    assert_eq!(
-        create(&greedy, "a deletion by any caller frees the creator's share").await,
-        Ok(()),
-        "whoever deletes it"
-    );
+    assert_eq!(create(&greedy, "a").await, Ok(()), "a deletion by any caller frees the creator's share");
 
     let topic = |text: &str| text.parse::<TopicName>().unwrap();
     let binding = |pattern: &str| NamedBinding {
@@ -136,7 +132,7 @@ async fn one_caller_gets_half_of_the_queue_and_binding_limits() {
     let rejected = BrokerError::TooManyTopics { own: 4, held: 4, limit: 8 };
     assert_eq!(greedy.bind(topic("t"), binding("d")).await, Err(rejected.clone()));
     assert_eq!(greedy.create_topic(topic("u")).await.map(|_| ()), Err(rejected));
-    assert_eq!(greedy.bind(topic("the binding already exists"), binding("a")).await, Ok(()), "it is there");
+    assert_eq!(greedy.bind(topic("t"), binding("a")).await, Ok(()), "the binding already exists");
     honest.create_topic(topic("u")).await.unwrap();
     honest.bind(topic("u"), binding("a")).await.unwrap();
     honest.delete_topic(topic("u")).await.unwrap();

@@ -21,11 +21,7 @@ async fn a_consumer_that_hangs_uses_up_few_attempts() {
     rig.wait_for_depth(&queue, (50, 0)).await;
     // The hung consumer may be dead without its transport having noticed yet.
     let mut healthy = rig.handle.subscribe(queue.clone(), consumer_options(50)).await.unwrap();
-    assert_eq!(
-        next(&mut healthy, 50).await,
-        pairs(&["all go to the healthy consumer"; 50], 2),
-        "all are for a consumer that works"
-    );
+    assert_eq!(next(&mut healthy, 50).await, pairs(&["m"; 50], 2), "all go to the healthy consumer");
     drop((hung, healthy));
     rig.stop().await;
 }
