@@ -48,7 +48,7 @@ pub use dispatch::consumers::QueueConsumers;
 pub use dispatch::delivery::{
     DELIVERY_OVERHEAD, Delivery, LeaseGuard, RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent, Unsent,
 };
-pub use dispatch::ring::{ConsumerRing, Selector};
+pub use dispatch::ring::ConsumerRing;
 pub use dispatch::{DispatchPass, MessageSource, PassInput, plan_pass};
 pub use error::{BrokerError, Stopped};
 pub use inbox::Handle;

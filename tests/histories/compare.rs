@@ -1,4 +1,4 @@
-//! Is an engine as the model says?
+//! Compares the engine's state with the model's.
 
 use bbq_engine::Engine;
 use bbq_types::{
@@ -8,39 +8,35 @@ use bbq_types::{
 
 use super::model::{Kind, Lease, Model, Settings, State};
 
-/// Everything that can be seen of the engine is as in the model.
+/// Panics unless all observable state of `engine` matches `model`. The model's clock is `start` behind.
 pub fn compare(model: &Model, engine: &Engine, start: u64) {
     let record = engine.record();
     assert_eq!(u64::from(record.epoch.0), u64::from(model.epoch), "epochs");
-    assert_eq!(record.next_queue.0 as usize, model.queues.len(), "queues that ever were");
+    assert_eq!(record.next_queue.0 as usize, model.queues.len(), "queues created");
     let alive = model.queues.iter().enumerate().filter(|(_, queue)| queue.alive);
-    assert_eq!(engine.queues().count(), alive.clone().count(), "queues that are there");
-    let first = model.deadlines().first().map(|&(at, ..)| at + start);
-    assert_eq!(engine.next_deadline().map(|at| at.0), first, "the first deadline");
-    super::topics::compare(model, engine);
+    assert_eq!(engine.queues().count(), alive.clone().count(), "existing queues");
+    let first = model.deadlines().first().map(|&(deadline, ..)| deadline + start);
+    assert_eq!(engine.next_deadline().map(|deadline| deadline.0), first, "the first deadline");
+    super::publications::compare(model, engine);
     for (id, expected) in alive {
         let queue =
             engine.queue_by_name(&expected.name.parse().expect("a name")).expect("the queue is there");
         assert_eq!(queue.record().id.0 as usize, id, "ids");
         assert_eq!(queue.record().settings, settings(&expected.settings), "settings");
-        assert_eq!(
-            queue.record().next_sequence.0,
-            expected.messages.len() as u64 + 1,
-            "messages that ever were"
-        );
-        let last = expected.messages.iter().rposition(|message| message.life.is_some());
-        let before = last.map_or(0, |at| at as u64 + 2);
+        assert_eq!(queue.record().next_sequence.0, expected.messages.len() as u64 + 1, "messages published");
+        let last = expected.messages.iter().rposition(|message| message.time_to_live.is_some());
+        let before = last.map_or(0, |index| index as u64 + 2);
         assert_eq!(queue.record().message_ttl_end.0, before, "messages with a time to live of their own");
-        for (at, message) in expected.messages.iter().enumerate() {
-            let sequence = Sequence(at as u64 + 1);
+        for (index, message) in expected.messages.iter().enumerate() {
+            let sequence = Sequence(index as u64 + 1);
             let label = &message.label;
             let delivery_state = queue.delivery_state(sequence);
             let priority = Priority::new(message.priority).expect("0 to 9");
-            let track_of = delivery_state.map(|delivery_state| delivery_state.sub_queue);
+            let tracked_sub_queue = delivery_state.map(|delivery_state| delivery_state.sub_queue);
             let sub_queue =
-                if message.postponed { SubQueue::delayed(priority) } else { SubQueue::of(priority) };
+                if message.scheduled { SubQueue::delayed(priority) } else { SubQueue::of(priority) };
             let untracked = delivery_state.is_none() && queue.is_untracked(sub_queue, sequence);
-            assert!(track_of.is_none_or(|tracked| tracked == sub_queue), "the lane of {label}");
+            assert!(tracked_sub_queue.is_none_or(|tracked| tracked == sub_queue), "the sub-queue of {label}");
             assert_eq!(untracked, message.state == State::Untracked, "{label} is untracked");
             assert_eq!(queue.is_blocked(sequence), message.state == State::Blocked, "{label} is blocked");
             let tracked = !matches!(message.state, State::Untracked | State::Blocked | State::Gone);
@@ -55,7 +51,7 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
             assert_eq!(delivery_state.uncounted, message.uncounted, "attempts of {label} that do not count");
             assert_eq!(u64::from(delivery_state.size), message.size, "the size of {label}");
             let other = match &delivery_state.status {
-                DeliveryStatus::Ready => State::Returned,
+                DeliveryStatus::Ready => State::Requeued,
                 DeliveryStatus::Delayed { until } => State::Delayed(until.0 - start),
                 DeliveryStatus::Dead { reason } => {
                     let known =
@@ -68,12 +64,12 @@ pub fn compare(model: &Model, engine: &Engine, start: u64) {
             };
             assert_eq!(other, message.state, "the state of {label}");
             let lease = delivery_state.lease().map(|lease| Lease {
-                by: lease.consumer.name.clone(),
+                owner: lease.consumer.name.clone(),
                 kind: match lease.lease_owner {
                     LeaseOwner::Stream(_) => Kind::Stream,
                     LeaseOwner::Receive(_) => Kind::Receive,
                 },
-                since: lease.granted_at.0 - start,
+                granted_at: lease.granted_at.0 - start,
                 deadline: lease.deadline.0 - start,
                 duration: lease.duration.0,
             });
@@ -100,7 +96,7 @@ fn settings(settings: &Settings) -> QueueSettings {
         max_attempts: u32::try_from(settings.max_attempts).expect("it is small"),
         retry_backoff: settings.backoff.map(backoff),
         dead_letter_queue: settings.dead.as_ref().map(|name| name.parse().expect("a name")),
-        time_to_live: Duration(settings.life_ms),
+        time_to_live: Duration(settings.time_to_live_ms),
         single_active_consumer: settings.single,
         paused: settings.paused,
         max_messages: settings.messages_max,

@@ -1,8 +1,8 @@
-//! The real store, in a directory of its own, under a history.
+//! Runs a history on the real store, in a temporary directory.
 //!
-//! Commands become journal entries, one or several each; changes go to the overlay; checkpoints begin at random and are
-//! waited for or not. A restart closes the store, or copies its directory while it is open, as a kill would leave it, and opens
-//! what is there: the checkpoint must be the engine as it was then, and so must each entry that is replayed over it.
+//! Commands are grouped into journal entries at random, and checkpoints start at random. A restart either
+//! closes the store or simulates a crash by copying its directory while it is open. After reopening, the
+//! checkpoint and every replayed entry must give the digest that the engine had at that point.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,59 +23,57 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use crate::shadow::{Keep, Shadow, digest};
+use crate::harness::store::{MemoryStore, ScriptStore, digest};
 
-/// What all disks did together: a history that never reads from the state files proves little.
+/// Counts the code paths that all histories exercised, so that the test cannot pass vacuously.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Coverage {
     /// Messages read from the state files.
     pub cold: AtomicU64,
     /// Messages found in memory.
     pub hot: AtomicU64,
-    /// Checkpoints that ended.
+    /// Completed checkpoints.
     pub checkpoints: AtomicU64,
-    /// Restarts from a copy of an open directory.
-    pub kills: AtomicU64,
-    /// Restarts from a directory that was closed.
+    /// Simulated crashes.
+    pub crashes: AtomicU64,
+    /// Clean restarts.
     pub closes: AtomicU64,
-    /// Entries that were replayed.
+    /// Replayed journal entries.
     pub replayed: AtomicU64,
 }
 
-/// See [`Tally`].
-pub static TALLY: Tally = Tally {
+pub static COVERAGE: Coverage = Coverage {
     cold: AtomicU64::new(0),
     hot: AtomicU64::new(0),
     checkpoints: AtomicU64::new(0),
-    kills: AtomicU64::new(0),
+    crashes: AtomicU64::new(0),
     closes: AtomicU64::new(0),
     replayed: AtomicU64::new(0),
 };
 
-/// A store, and what is known to be in it.
+/// A real store, with the state that it is expected to hold.
 pub struct Disk {
     rng: SmallRng,
-    home: tempfile::TempDir,
-    /// How often the data moved to another directory.
-    moves: u32,
+    directory: tempfile::TempDir,
+    /// The number of simulated crashes, which names the current directory.
+    crashes: u32,
     open: Option<Open>,
-    /// What must be there, kept in memory.
-    shadow: Shadow,
+    /// The expected contents.
+    shadow: MemoryStore,
     pending: Option<Pending>,
-    /// What changed besides messages since the latest checkpoint began.
+    /// The records that changed since the last checkpoint began.
     dirty: DirtyRecords,
     /// The engine's digest after each entry.
     digests: BTreeMap<u64, u64>,
 }
 
-/// An open directory.
 struct Open {
     journal: Journal,
     store: Store,
     events: UnboundedReceiver<StoreEvent>,
 }
 
-/// An entry that is not full.
+/// An entry that has not been appended yet.
 struct Pending {
     now: Timestamp,
     commands: Vec<Command>,
@@ -83,7 +81,7 @@ struct Pending {
     digest: u64,
 }
 
-/// The smallest that the store takes, so that everything happens often.
+/// The smallest sizes that the store accepts, so that segments roll and checkpoints happen often.
 fn options() -> StoreOptions {
     StoreOptions {
         segment_bytes: 64 << 10,
@@ -95,15 +93,14 @@ fn options() -> StoreOptions {
 }
 
 impl Disk {
-    /// A store in a new directory.
     pub fn new(seed: u64) -> Self {
-        let home = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let mut disk = Self {
             rng: SmallRng::seed_from_u64(!seed),
-            home,
-            moves: 0,
+            directory,
+            crashes: 0,
             open: None,
-            shadow: Shadow::default(),
+            shadow: MemoryStore::default(),
             pending: None,
             dirty: DirtyRecords::default(),
             digests: BTreeMap::from([(0, digest(&Engine::default()))]),
@@ -113,10 +110,10 @@ impl Disk {
     }
 
     fn path(&self) -> PathBuf {
-        self.home.path().join(self.moves.to_string())
+        self.directory.path().join(self.crashes.to_string())
     }
 
-    /// Opens the directory and brings back the engine.
+    /// Opens the directory and restores the engine.
     fn reopen(&mut self) -> Engine {
         let Opened { journal, mut store, snapshot, replay, events } =
             bbq_store::open(&self.path(), &options()).expect("it opens");
@@ -129,20 +126,20 @@ impl Disk {
             bindings,
             transactions,
             producers,
-            deduplication_ids: remembered,
+            deduplication_ids,
         } = snapshot;
         let mut engine = Engine::restore(engine, queues, tracked)
             .with_topics(topics, bindings)
             .with_transactions(transactions)
             .with_producers(producers);
-        for (queue, sequence, id, at) in remembered {
+        for (queue, sequence, id, at) in deduplication_ids {
             engine.restore_deduplication_id(queue, sequence, at, id);
         }
         engine.verify();
         assert_eq!(
             digest(&engine),
             self.digests[&applied.index],
-            "the checkpoint of {applied} is another engine"
+            "the checkpoint at {applied} has the wrong digest"
         );
         let mut last = applied.index;
         for entry in replay {
@@ -154,8 +151,8 @@ impl Disk {
                 engine.apply(entry.now, command, &mut effects);
             }
             store.apply(effects.changes);
-            TALLY.replayed.fetch_add(1, Ordering::Relaxed);
-            assert_eq!(digest(&engine), self.digests[&last], "entry {last} led to another engine");
+            COVERAGE.replayed.fetch_add(1, Ordering::Relaxed);
+            assert_eq!(digest(&engine), self.digests[&last], "replaying entry {last} gave the wrong digest");
         }
         assert_eq!(last, journal.last_id().index, "the journal knows its last entry");
         assert_eq!(Some(&last), self.digests.last_key_value().map(|(index, _)| index), "no entry is lost");
@@ -168,7 +165,7 @@ impl Disk {
         &mut self.open.as_mut().expect("it is open").store
     }
 
-    /// Hands the entry that is being filled to the journal.
+    /// Appends the pending entry to the journal.
     fn append(&mut self) {
         let Some(Pending { now, commands, changes, digest }) = self.pending.take() else { return };
         let Open { journal, store, .. } = self.open.as_mut().expect("it is open");
@@ -180,20 +177,20 @@ impl Disk {
         self.digests.insert(id.index, digest);
     }
 
-    /// Takes note of what the store's threads reported; waits for more until `enough`.
-    fn listen(&mut self, enough: impl Fn(&Journal, &Store) -> bool) {
+    /// Handles the store's pending events, and waits for more until `is_done` returns true.
+    fn handle_events(&mut self, is_done: impl Fn(&Journal, &Store) -> bool) {
         let Open { journal, store, events } = self.open.as_mut().expect("it is open");
         loop {
             let event = match events.try_recv() {
                 Ok(event) => event,
-                Err(_) if enough(journal, store) => return,
+                Err(_) if is_done(journal, store) => return,
                 Err(_) => events.blocking_recv().expect("the store's threads run"),
             };
             match &event {
-                StoreEvent::Failed { error: what } => panic!("the store failed: {what}"),
+                StoreEvent::Failed { error } => panic!("the store failed: {error}"),
                 StoreEvent::Checkpointed { sled_blobs: blobs, .. } => {
                     assert_eq!(*blobs, 0, "nothing spills into blobs");
-                    TALLY.checkpoints.fetch_add(1, Ordering::Relaxed);
+                    COVERAGE.checkpoints.fetch_add(1, Ordering::Relaxed);
                 }
                 StoreEvent::Written { .. }
                 | StoreEvent::Durable { .. }
@@ -212,16 +209,16 @@ impl Disk {
         let Open { journal, store, .. } = self.open.as_mut().expect("it is open");
         store.begin_checkpoint(journal.last_id(), engine, dirty);
         if self.rng.random_bool(0.5) {
-            self.listen(|_, store| !store.checkpoint_running());
+            self.handle_events(|_, store| !store.checkpoint_running());
         }
     }
 
-    /// What a kill would leave, in a directory of its own.
-    fn kill(&mut self) {
+    /// Simulates a crash by continuing from a copy of the open directory.
+    fn crash(&mut self) {
         let from = self.path();
-        self.listen(|journal, _| journal.written_index() == journal.last_id().index);
-        self.moves += 1;
-        // The store's threads may be writing: only a copy during which nothing changed is of one moment.
+        self.handle_events(|journal, _| journal.written_index() == journal.last_id().index);
+        self.crashes += 1;
+        // The store's threads may be writing. A copy is consistent only if nothing changed during it.
         while !copy(&from, &self.path()).unwrap_or(false) {
             fs::remove_dir_all(self.path()).expect("a copy can be removed");
         }
@@ -229,8 +226,8 @@ impl Disk {
         fs::remove_dir_all(from).expect("the store is closed");
     }
 
-    /// What is gone takes no room in the state files, or is about to be swept.
-    fn look_for_waste(&self) {
+    /// Checks that removed messages use no space in the state files, unless a sweep is pending.
+    fn check_no_leaked_space(&self) {
         let found = inspect(&self.path()).expect("a closed store can be inspected");
         if found.sweeps > 0 {
             return;
@@ -247,7 +244,7 @@ impl Disk {
                 "nothing of {id:?} is tracked, but it has {chunks:?}"
             );
         }
-        assert!(found.parts == 0 || !found.queues.is_empty(), "{} parts of nothing", found.parts);
+        assert!(found.parts == 0 || !found.queues.is_empty(), "{} parts belong to no queue", found.parts);
     }
 
     /// Reads a message as the broker would.
@@ -255,19 +252,19 @@ impl Disk {
         let store = self.store();
         match store.lookup(sub_queue, sequence) {
             Lookup::Hot(message) => {
-                TALLY.hot.fetch_add(1, Ordering::Relaxed);
+                COVERAGE.hot.fetch_add(1, Ordering::Relaxed);
                 Some(message)
             }
             Lookup::Gone => None,
             Lookup::Cold => {
-                TALLY.cold.fetch_add(1, Ordering::Relaxed);
+                COVERAGE.cold.fetch_add(1, Ordering::Relaxed);
                 let found = store.reader().get_many(sub_queue, &[sequence]).expect("it can be read");
                 found.into_iter().next().expect("an answer for each")
             }
         }
     }
 
-    /// Walks through what is untracked of a lane, as the broker would: what is on disk, then what is in memory.
+    /// Reads a sub-queue's untracked messages like the broker: first from disk, then from the memtable.
     fn walk(&mut self, sub_queue: SubQueueId, record: SubQueueRecord) {
         let bytes = self.rng.random_range(1..50_000);
         let count = self.rng.random_range(1..10);
@@ -292,15 +289,19 @@ impl Disk {
         assert!(sorted, "messages of {sub_queue:?} come in their order");
         for message in found {
             let sequence = message.sequence;
-            assert_eq!(Some(message), self.shadow.content(sub_queue, sequence), "{sequence} reads as it was");
+            assert_eq!(
+                Some(message),
+                self.shadow.content(sub_queue, sequence),
+                "wrong content of {sequence}"
+            );
         }
     }
 }
 
-impl Keep for Disk {
+impl ScriptStore for Disk {
     fn entry(&mut self, engine: &mut Engine, now: Timestamp, commands: &[Command], effects: &Effects) {
         let dirty = engine.take_dirty();
-        self.shadow.keep(engine.record(), dirty.clone(), &effects.changes);
+        self.shadow.apply(engine.record(), dirty.clone(), &effects.changes);
         self.dirty.merge(dirty);
         self.dirty.queues.retain(|&id, _| engine.queue(id).is_some());
         if self.pending.as_ref().is_some_and(|pending| pending.now != now) {
@@ -317,7 +318,7 @@ impl Keep for Disk {
         pending.digest = digest(engine);
         if self.rng.random_bool(0.7) {
             self.append();
-            self.listen(|_, _| true);
+            self.handle_events(|_, _| true);
             let due = self.store().checkpoint_due() || self.rng.random_ratio(1, 8);
             if due && !self.store().checkpoint_running() {
                 self.checkpoint(engine.record());
@@ -325,24 +326,28 @@ impl Keep for Disk {
         }
     }
 
+    fn messages(&self) -> &MemoryStore {
+        &self.shadow
+    }
+
     fn restart(&mut self) -> Engine {
         self.append();
         if self.rng.random_bool(0.5) {
-            self.kill();
-            TALLY.kills.fetch_add(1, Ordering::Relaxed);
+            self.crash();
+            COVERAGE.crashes.fetch_add(1, Ordering::Relaxed);
         } else {
             self.open = None;
-            self.look_for_waste();
-            TALLY.closes.fetch_add(1, Ordering::Relaxed);
+            self.check_no_leaked_space();
+            COVERAGE.closes.fetch_add(1, Ordering::Relaxed);
         }
         self.reopen()
     }
 
     fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
         self.append();
-        let there = self.shadow.content(sub_queue, sequence).is_some();
-        if !there {
-            // A reader may still find it, but no overlay may.
+        let exists = self.shadow.content(sub_queue, sequence).is_some();
+        if !exists {
+            // The state files may still have it, but the memtables must not.
             assert!(
                 !matches!(self.store().lookup(sub_queue, sequence), Lookup::Hot(_)),
                 "{sequence} is gone, but hot"
@@ -369,7 +374,7 @@ impl Keep for Disk {
                 assert_eq!(
                     self.read(sub_queue, sequence),
                     self.shadow.content(sub_queue, sequence),
-                    "{sequence} reads as it was"
+                    "wrong content of {sequence}"
                 );
             }
             for (priority, record) in queue.record().sub_queues.descending() {
@@ -379,7 +384,7 @@ impl Keep for Disk {
     }
 }
 
-/// Copies a directory; false if it changed in the meantime.
+/// Copies a directory, and returns whether it stayed unchanged meanwhile.
 fn copy(from: &Path, to: &Path) -> io::Result<bool> {
     fs::create_dir_all(to)?;
     let mut same = true;

@@ -1,46 +1,37 @@
-//! Random histories against the reference model.
+//! Randomized tests of the engine, the dispatcher and the store against a reference model.
 //!
-//! Each seed is a history: some queues, some dozens of commands of all kinds, restarts among them. After every command
-//! its outcome and the whole state are what `model.rs` says, the engine's invariants hold, and an engine
-//! restored from what was kept has the same digest. A failing seed prints its script, which becomes a test beside the
-//! engine. `BBQ_HISTORIES=100000` runs more of them.
+//! Each seed generates a history: a script of up to 100 random commands, including restarts. After every
+//! command, its result and the engine's state must match the model, and an engine restored from the store
+//! must have the same digest. A failing seed prints its script, which can be pasted into
+//! `src/broker/scripts`. Set `BBQ_HISTORIES=100000` to run more seeds.
 
-#[path = "../../src/broker/scripts/names.rs"]
-mod names;
-#[path = "../../src/broker/scripts/script.rs"]
-mod script;
-#[path = "../../src/broker/scripts/shadow.rs"]
-mod shadow;
-#[path = "../../src/broker/scripts/words.rs"]
-mod words;
+#[path = "../../src/broker/scripts/harness/mod.rs"]
+mod harness;
 
 mod compare;
 mod disk;
-mod keys;
+mod history;
 mod model;
-mod order;
-mod random_history;
-mod topics;
-mod transactions;
+mod publications;
+mod rules;
 
 use std::sync::atomic::Ordering;
 
 use bbq::broker;
-use disk::{Disk, TALLY, Tally};
-use random_history::{History, Sizes};
-use shadow::Shadow;
+use disk::{COVERAGE, Coverage, Disk};
+use harness::store::MemoryStore;
+use history::{History, Sizes};
 
-/// How many histories run without a store: about a minute on two busy cores in a debug build.
+/// Histories on the in-memory store. They take about a minute on two cores in a debug build.
 const HISTORIES: u64 = 3_000;
-/// How many run over a real store in a temporary directory: about 10 s on a quiet disk.
+/// Histories on a real store in a temporary directory. They take about 10 s.
 const STORED_HISTORIES: u64 = 250;
-/// Without a store, sizes only count.
+/// Small, because sizes do not change how the in-memory store works.
 const SIZES: Sizes = Sizes { bytes_max: 200, batch_max: 9 };
-/// The store cuts messages of more than 32 KiB into parts, and puts at most 512 messages into a chunk.
+/// Large enough to cross the store's limits of 32 KiB per value and 512 messages per chunk.
 const STORED_SIZES: Sizes = Sizes { bytes_max: 80_000, batch_max: 700 };
-/// Two, because continuous integration has as many cores.
 const THREADS: u8 = 2;
-/// The shortest and the longest history. Short ones come first, so that what fails is easy to read.
+/// Histories grow with the seed, so that the first failure is likely to be short.
 const LINES_MIN: usize = 5;
 const LINES_MAX: usize = 100;
 
@@ -54,7 +45,7 @@ fn lines(seed: u64, seeds: u64) -> usize {
     LINES_MIN + usize::try_from(seed * span / seeds).expect("a few")
 }
 
-/// Runs a history for each seed, some at a time.
+/// Runs `history` for each seed, on `THREADS` threads.
 fn each_seed(seeds: u64, history: impl Fn(u64) + Sync) {
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
@@ -65,31 +56,31 @@ fn each_seed(seeds: u64, history: impl Fn(u64) + Sync) {
 }
 
 #[test]
-fn the_engine_does_what_the_model_says() {
+fn the_engine_matches_the_model() {
     let seeds = histories(HISTORIES);
     each_seed(seeds, |seed| {
-        History::new(seed, Shadow::default(), SIZES).run(lines(seed, seeds));
+        History::new(seed, MemoryStore::default(), SIZES).run(lines(seed, seeds));
     });
 }
 
 #[test]
-fn the_store_brings_back_what_the_model_says() {
+fn the_engine_matches_the_model_when_restored_from_a_real_store() {
     let seeds = histories(STORED_HISTORIES);
     each_seed(seeds, |seed| {
         History::new(seed, Disk::new(seed), STORED_SIZES).run(lines(seed, seeds));
     });
-    let Tally { cold, hot, checkpoints, kills, closes, replayed } = &TALLY;
-    for count in [cold, hot, checkpoints, kills, closes, replayed] {
-        assert!(count.load(Ordering::Relaxed) >= seeds / 4, "too little happened: {TALLY:?}");
+    let Coverage { cold, hot, checkpoints, crashes, closes, replayed } = &COVERAGE;
+    for count in [cold, hot, checkpoints, crashes, closes, replayed] {
+        assert!(count.load(Ordering::Relaxed) >= seeds / 4, "a code path was rarely exercised: {COVERAGE:?}");
     }
 }
 
-/// What a failing seed prints is a whole script: it runs by itself, and comes to the same end.
+/// The script that a failing seed prints must reproduce the history.
 #[test]
-fn the_text_of_a_history_is_a_script() {
+fn a_printed_history_runs_as_a_script() {
     for seed in 0..20 {
-        let text = History::new(seed, Shadow::default(), SIZES).run(LINES_MAX);
+        let text = History::new(seed, MemoryStore::default(), SIZES).run(LINES_MAX);
         assert!(text.lines().count() > LINES_MAX / 2, "history {seed} is short");
-        script::check(&text);
+        harness::check(&text);
     }
 }

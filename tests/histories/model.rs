@@ -1,30 +1,27 @@
-//! The reference model: what queues do, written as plainly as it can be.
+//! The reference model: the behaviour of queues, written for clarity instead of speed.
 //!
-//! Every message that ever was stays in a list with its state; every question is answered by looking at all of them.
-//! There is no index, no counter and no second copy of anything that could disagree. Each operation returns what a
-//! script says after `->`.
+//! Every message stays in a list with its state, and every query scans that list. There are no indexes or
+//! counters that could get out of step. Each operation returns the text that a script expects after `->`.
 
 use std::collections::BTreeSet;
 
-use super::order::Ending;
-use super::topics::Topic;
+use super::publications::Topic;
+use super::rules::RequeueCause;
 
-/// All queues that ever were.
+/// The state of the model. Times are in milliseconds.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
-    /// Milliseconds.
     pub now: u64,
-    /// Starts so far.
     pub epoch: u32,
-    /// The place of a queue is its id.
+    /// Indexed by queue id. Includes deleted queues.
     pub queues: Vec<Queue>,
     pub topics: Vec<Topic>,
-    /// Those that were done: id, all that was asked for, what came of it.
+    /// The id, request text and result of each committed transaction.
     pub transactions: Vec<(String, String, String)>,
-    /// Streams with credit.
-    pub joined: Vec<Joined>,
-    /// Whose leases the latest command ended, and the sizes of the messages.
-    pub freed: Vec<(String, u64)>,
+    /// The streams connected by `join`.
+    pub streams: Vec<Stream>,
+    /// The owner and message size of each lease that the last command ended.
+    pub ended_leases: Vec<(String, u64)>,
 }
 
 /// A queue, alive or deleted.
@@ -33,9 +30,9 @@ pub struct Queue {
     pub name: String,
     pub settings: Settings,
     pub alive: bool,
-    /// The place of a message is its sequence less one.
+    /// Indexed by sequence minus one. Includes removed messages.
     pub messages: Vec<Message>,
-    /// Each deduplication id that ever was: its message, and when it came.
+    /// Every deduplication id, with its message's index and publish time.
     pub ids: Vec<(String, usize, u64)>,
 }
 
@@ -50,7 +47,7 @@ pub struct Settings {
     pub paused: bool,
     /// 0 for no limit.
     pub max_attempts: usize,
-    /// The first delay, by how much each further one grows, and the longest.
+    /// The initial delay, multiplier and maximum delay.
     pub backoff: Option<(u64, u64, u64)>,
     pub dead: Option<String>,
     pub messages_max: u64,
@@ -58,46 +55,40 @@ pub struct Settings {
     pub drop_oldest: bool,
     pub window_ms: u64,
     /// 0 for no limit.
-    pub life_ms: u64,
+    pub time_to_live_ms: u64,
 }
 
-/// A message that is to be published.
+/// A message in a publish request.
 #[derive(Clone, Debug)]
-pub struct Coming {
+pub struct NewMessage {
     pub label: String,
     pub size: u64,
     pub priority: u32,
-    /// How long it waits.
     pub delay: u64,
-    /// Its ordering key.
     pub key: Option<String>,
-    /// Its own time to live.
-    pub life: Option<u64>,
-    /// Its deduplication id.
+    pub time_to_live: Option<u64>,
+    /// The deduplication id.
     pub id: Option<String>,
 }
 
-/// A message, there or gone.
+/// A stored or removed message.
 #[derive(Clone, Debug)]
 pub struct Message {
     pub label: String,
     pub size: u64,
     pub priority: u32,
     /// Whether it was published with a delay.
-    pub postponed: bool,
+    pub scheduled: bool,
     pub key: Option<String>,
-    /// When it was published.
-    pub born: u64,
-    /// Its own time to live.
-    pub life: Option<u64>,
+    pub published_at: u64,
+    pub time_to_live: Option<u64>,
     pub state: State,
     /// The epoch of each attempt.
     pub attempts: Vec<u32>,
-    /// Attempts that do not count.
     pub uncounted: u32,
-    /// A consumer vanished with it.
+    /// A consumer abandoned it.
     pub suspect: bool,
-    /// Attempts that nobody had: the one before was taken back.
+    /// Attempt numbers that were skipped when a lease was revoked.
     pub skipped: Vec<usize>,
     /// The queue that it was moved from.
     pub source: Option<String>,
@@ -107,23 +98,23 @@ pub struct Message {
 pub enum State {
     /// Never leased.
     Untracked,
-    /// Leased, and given back; or stepped over.
-    Returned,
+    /// Tracked and ready.
+    Requeued,
     /// Not ready before this time.
     Delayed(u64),
     Leased(Lease),
-    /// Stepped over, because its key has to wait.
+    /// Waiting behind earlier messages with the same key.
     Blocked,
-    /// Waits for its dead-letter queue.
+    /// Waiting to be dead-lettered, for this reason.
     Dead(&'static str),
     Gone,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    pub by: String,
+    pub owner: String,
     pub kind: Kind,
-    pub since: u64,
+    pub granted_at: u64,
     pub deadline: u64,
     pub duration: u64,
 }
@@ -134,65 +125,66 @@ pub enum Kind {
     Receive,
 }
 
-/// A stream with credit in one queue.
+/// A stream connected by `join`, with its credit.
 #[derive(Clone, Debug)]
-pub struct Joined {
+pub struct Stream {
     pub queue: usize,
     pub name: String,
     pub messages: usize,
     pub bytes: u64,
-    /// Sizes of at-most-once messages on their way.
-    pub flying: Vec<(String, u64)>,
+    /// The label and size of each at-most-once message that the stream has not sent yet.
+    pub unsent: Vec<(String, u64)>,
+    /// The dispatcher may have reserved it for an isolated message, and then gives it no other.
+    pub may_be_reserved: bool,
 }
 
-/// What a consumer claims to hold.
+/// A receipt within one queue.
 #[derive(Clone, Copy, Debug)]
-pub struct Claim {
+pub struct LeaseRef {
     pub sequence: usize,
     pub attempt: usize,
     pub epoch: u32,
 }
 
-/// What a claim asks for.
+/// What a consumer does with a receipt.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask {
+pub enum Action {
     Ack,
-    Nack(Again),
+    Nack(Retry),
     Extend(u64),
 }
 
-/// When a consumer wants a message to be tried again.
+/// The retry choice of a nack.
 #[derive(Clone, Copy, Debug)]
-pub enum Again {
+pub enum Retry {
     Backoff,
     After(u64),
     Never,
 }
 
-/// What a queue would store of what comes.
+/// What a publish would store in one queue.
 #[derive(Debug)]
-pub struct Taken {
-    /// Duplicates, each with the place of what is there.
+pub struct PlannedPublish {
+    /// The label of each duplicate, with the index of its original.
     duplicates: Vec<(String, usize)>,
     new: Vec<Message>,
-    /// All ids that were ever remembered, after it.
+    /// The queue's deduplication ids after the publish.
     ids: Vec<(String, usize, u64)>,
 }
 
 impl Message {
-    /// One that was just stored.
-    pub fn new(label: String, size: u64, born: u64, source: Option<String>) -> Self {
+    pub fn new(label: String, size: u64, published_at: u64, source: Option<String>) -> Self {
         let (attempts, skipped) = (Vec::new(), Vec::new());
-        let (priority, key, postponed, life, state) = (0, None, false, None, State::Untracked);
+        let (priority, key, scheduled, time_to_live, state) = (0, None, false, None, State::Untracked);
         let uncounted = 0;
         Self {
             label,
             size,
             priority,
             key,
-            postponed,
-            born,
-            life,
+            scheduled,
+            published_at,
+            time_to_live,
             state,
             attempts,
             uncounted,
@@ -202,27 +194,25 @@ impl Message {
         }
     }
 
-    /// How many attempts count, if a consumer vanished with it: what came back goes in this order.
-    pub fn vanished(&self) -> usize {
+    /// The counted attempts of a suspect message, otherwise 0. Requeued messages are sorted by this.
+    pub fn suspect_attempts(&self) -> usize {
         if self.suspect { self.attempts.len() - self.uncounted as usize } else { 0 }
     }
 
-    /// Whether it waits for its next consumer.
     pub fn is_ready(&self) -> bool {
-        matches!(self.state, State::Untracked | State::Returned)
+        matches!(self.state, State::Untracked | State::Requeued)
     }
 
-    /// Whether it is in the queue.
-    pub fn is_there(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.state != State::Gone
     }
 
-    /// When something ends by itself.
+    /// When its lease or delay ends.
     pub fn deadline(&self) -> Option<u64> {
         match &self.state {
             State::Leased(lease) => Some(lease.deadline),
             State::Delayed(until) => Some(*until),
-            State::Untracked | State::Returned | State::Blocked | State::Dead(_) | State::Gone => None,
+            State::Untracked | State::Requeued | State::Blocked | State::Dead(_) | State::Gone => None,
         }
     }
 
@@ -230,7 +220,7 @@ impl Message {
         match &self.state {
             State::Leased(lease) => Some(lease),
             State::Untracked
-            | State::Returned
+            | State::Requeued
             | State::Delayed(_)
             | State::Blocked
             | State::Dead(_)
@@ -244,46 +234,54 @@ impl Message {
 }
 
 impl Queue {
-    /// What is ready, in the order of delivery: the most urgent first, and of these what came back first.
+    /// The ready messages in delivery order: by priority, with requeued ones before untracked ones.
     pub fn ready(&self) -> Vec<usize> {
         if self.settings.by_key {
             return self.ready_by_key();
         }
-        let mut ready: Vec<_> = (0..self.messages.len()).filter(|&at| self.messages[at].is_ready()).collect();
-        ready.sort_by_key(|&at| {
-            let message = &self.messages[at];
-            (std::cmp::Reverse(message.priority), message.state == State::Untracked, message.vanished(), at)
+        let mut ready: Vec<_> =
+            (0..self.messages.len()).filter(|&index| self.messages[index].is_ready()).collect();
+        ready.sort_by_key(|&index| {
+            let message = &self.messages[index];
+            (
+                std::cmp::Reverse(message.priority),
+                message.state == State::Untracked,
+                message.suspect_attempts(),
+                index,
+            )
         });
         ready
     }
 
-    /// The first of a priority that was never leased.
     pub fn first_untracked(&self, priority: u32) -> Option<usize> {
         let first = |message: &Message| message.state == State::Untracked && message.priority == priority;
         self.messages.iter().position(first)
     }
 
-    /// Whether everything is in the lane of priority 0.
+    /// Whether all messages are in the default sub-queue, which then has no gaps.
     pub fn is_flat(&self) -> bool {
-        self.messages.iter().all(|message| message.priority == 0 && !message.postponed)
+        self.messages.iter().all(|message| message.priority == 0 && !message.scheduled)
     }
 
-    /// The message behind the last that was ever leased, or is gone.
-    fn passed(&self) -> usize {
-        self.messages.iter().rposition(|message| message.state != State::Untracked).map_or(0, |at| at + 1)
+    /// The index after the last message that is tracked or removed.
+    fn high_water_mark(&self) -> usize {
+        self.messages
+            .iter()
+            .rposition(|message| message.state != State::Untracked)
+            .map_or(0, |index| index + 1)
     }
 }
 
 impl Model {
-    /// The queue of that name that is alive.
+    /// The index of the existing queue with this name.
     pub fn alive(&self, name: &str) -> Option<usize> {
         self.queues.iter().position(|queue| queue.alive && queue.name == name)
     }
 
     pub fn create(&mut self, name: &str, settings: Settings) -> String {
-        self.freed.clear();
-        if let Some(at) = self.alive(name) {
-            let same = self.queues[at].settings == settings;
+        self.ended_leases.clear();
+        if let Some(index) = self.alive(name) {
+            let same = self.queues[index].settings == settings;
             return if same { "exists" } else { "conflict" }.to_owned();
         }
         if self.is_cycle(name, &settings) {
@@ -299,135 +297,158 @@ impl Model {
         "ok".to_owned()
     }
 
-    pub fn publish(&mut self, queue: &str, coming: &[Coming]) -> String {
-        self.freed.clear();
-        let Some(at) = self.alive(queue) else { return "no-queue".to_owned() };
-        let Some(taken) = self.take(at, coming) else { return "full".to_owned() };
-        let duplicates = self.store(at, taken);
+    pub fn publish(&mut self, queue: &str, new_messages: &[NewMessage]) -> String {
+        self.ended_leases.clear();
+        let Some(index) = self.alive(queue) else { return "no-queue".to_owned() };
+        let Some(planned) = self.plan_publish(index, new_messages) else { return "full".to_owned() };
+        let duplicates = self.store(index, planned);
         if duplicates.is_empty() { "ok".to_owned() } else { duplicates.join(" ") }
     }
 
-    /// What a queue would store; nothing if it is full.
-    pub fn take(&self, at: usize, coming: &[Coming]) -> Option<Taken> {
-        let (now, queue) = (self.now, &self.queues[at]);
-        let mut taken = Taken { duplicates: Vec::new(), new: Vec::new(), ids: queue.ids.clone() };
-        for Coming { label, size, priority, key, delay, life, id } in coming {
-            let known = |(other, _, since): &&(String, usize, u64)| {
-                id.as_ref() == Some(other) && since + queue.settings.window_ms > now
+    /// What a publish would store, or `None` if the queue would exceed a limit.
+    pub fn plan_publish(&self, index: usize, new_messages: &[NewMessage]) -> Option<PlannedPublish> {
+        let (now, queue) = (self.now, &self.queues[index]);
+        let mut planned = PlannedPublish { duplicates: Vec::new(), new: Vec::new(), ids: queue.ids.clone() };
+        for NewMessage { label, size, priority, key, delay, time_to_live, id } in new_messages {
+            let known = |(other, _, published_at): &&(String, usize, u64)| {
+                id.as_ref() == Some(other) && published_at + queue.settings.window_ms > now
             };
-            if let Some((_, first, _)) = taken.ids.iter().rfind(known) {
-                taken.duplicates.push((label.clone(), *first));
+            if let Some((_, first, _)) = planned.ids.iter().rfind(known) {
+                planned.duplicates.push((label.clone(), *first));
                 continue;
             }
             if let Some(id) = id {
-                taken.ids.push((id.clone(), queue.messages.len() + taken.new.len(), now));
+                planned.ids.push((id.clone(), queue.messages.len() + planned.new.len(), now));
             }
             let priority = if queue.is_ordered() { 0 } else { *priority };
             let waits = *delay > 0 && !queue.is_ordered();
             let state = if waits { State::Delayed(now + delay) } else { State::Untracked };
             let message = Message::new(label.clone(), *size, now, None);
-            let (key, life) = (key.clone(), *life);
-            taken.new.push(Message { priority, key, state, postponed: waits, life, ..message });
+            let (key, time_to_live) = (key.clone(), *time_to_live);
+            planned.new.push(Message { priority, key, state, scheduled: waits, time_to_live, ..message });
         }
-        let there = || queue.messages.iter().filter(|message| message.is_there()).chain(&taken.new);
-        let (count, bytes) = (there().count() as u64, there().map(|message| message.size).sum::<u64>());
-        let over = |held: u64, most: u64| most > 0 && held > most;
+        let existing = || queue.messages.iter().filter(|message| message.exists()).chain(&planned.new);
+        let (count, bytes) = (existing().count() as u64, existing().map(|message| message.size).sum::<u64>());
+        let over = |held: u64, max: u64| max > 0 && held > max;
         let Settings { messages_max, bytes_max, .. } = queue.settings;
-        let full = !taken.new.is_empty() && (over(count, messages_max) || over(bytes, bytes_max));
-        (!full).then_some(taken)
+        let full = !planned.new.is_empty() && (over(count, messages_max) || over(bytes, bytes_max));
+        (!full).then_some(planned)
     }
 
-    /// Stores it; what was a duplicate of what.
-    pub fn store(&mut self, at: usize, taken: Taken) -> Vec<String> {
-        let queue = &mut self.queues[at];
-        queue.ids = taken.ids;
-        queue.messages.extend(taken.new);
+    /// Stores the messages and returns `duplicate=original` for each duplicate.
+    pub fn store(&mut self, index: usize, planned: PlannedPublish) -> Vec<String> {
+        let queue = &mut self.queues[index];
+        queue.ids = planned.ids;
+        queue.messages.extend(planned.new);
         let duplicate = |(label, first): (String, usize)| format!("{label}={}", queue.messages[first].label);
-        taken.duplicates.into_iter().map(duplicate).collect()
+        planned.duplicates.into_iter().map(duplicate).collect()
     }
 
-    /// The first that are ready go.
+    /// Removes the first `count` ready messages.
     pub fn drop(&mut self, queue: &str, count: usize) -> String {
-        self.freed.clear();
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let ready: Vec<_> = self.queues[queue].ready().into_iter().take(count).collect();
-        for &at in &ready {
-            self.queues[queue].messages[at].state = State::Gone;
+        for &index in &ready {
+            self.queues[queue].messages[index].state = State::Gone;
         }
         format!("{} gone", ready.len())
     }
 
-    /// Leases the first that are ready.
-    pub fn lease(&mut self, queue: &str, count: usize, ms: Option<u64>, by: &str, kind: Kind) -> String {
-        let Some(at) = self.alive(queue) else { return self.grant(queue, &[], ms, by, kind) };
-        if self.queues[at].settings.by_key {
-            return self
-                .lease_by_key((queue, at), count, |model, pick| model.grant(queue, &[pick], ms, by, kind));
+    /// Dispatches up to `count` messages to a consumer that starts without leases. Expired messages are
+    /// removed if they are at the front, and otherwise end the delivery.
+    pub fn lease(&mut self, queue: &str, count: usize, ms: Option<u64>, owner: &str, kind: Kind) -> String {
+        let Some(index) = self.alive(queue) else { return self.grant(queue, &[], ms, owner, kind) };
+        self.ended_leases.clear();
+        if self.queues[index].settings.by_key {
+            return self.lease_by_key(index, count, |model, candidate| {
+                model.grant(queue, &[candidate], ms, owner, kind)
+            });
         }
-        let fresh = |&it: &usize| !self.queues[at].is_over(it, self.now);
-        let candidates: Vec<_> = self.queues[at].ready().into_iter().take_while(fresh).take(count).collect();
-        self.grant(queue, &candidates, ms, by, kind)
+        let mut receipts = Vec::new();
+        for next in self.queues[index].candidates() {
+            let is_isolated = self.queues[index].needs_isolation(next);
+            let is_expired = self.queues[index].is_expired(next, self.now);
+            let must_be_first = is_isolated || is_expired;
+            if receipts.len() == count
+                || !self.queues[index].may_lease(next, owner, self.epoch)
+                || (must_be_first && !receipts.is_empty())
+            {
+                break;
+            }
+            if is_expired {
+                self.queues[index].expire(next);
+                continue;
+            }
+            receipts.push(self.grant(queue, &[next], ms, owner, kind));
+            if is_isolated {
+                break;
+            }
+        }
+        list(&receipts)
     }
 
-    /// Leases those of `candidates` that can be had: what came back, and the first of those that were never leased.
+    /// Leases each candidate that is requeued, blocked or the first untracked one, if ordering allows it.
     pub fn grant(
         &mut self,
         queue: &str,
         candidates: &[usize],
         ms: Option<u64>,
-        by: &str,
+        owner: &str,
         kind: Kind,
     ) -> String {
-        self.freed.clear();
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let queue = &mut self.queues[queue];
         let mut granted = Vec::new();
-        for &pick in candidates {
-            let first = queue.messages.get(pick).and_then(|it| queue.first_untracked(it.priority));
-            if !queue.may_go(pick, by, self.epoch) {
+        for &candidate in candidates {
+            let first = queue.messages.get(candidate).and_then(|it| queue.first_untracked(it.priority));
+            if !queue.may_lease(candidate, owner, self.epoch) {
                 continue;
             }
-            let Some(message) = queue.messages.get_mut(pick) else { continue };
-            if !matches!(message.state, State::Returned | State::Blocked) && first != Some(pick) {
+            let Some(message) = queue.messages.get_mut(candidate) else { continue };
+            if !matches!(message.state, State::Requeued | State::Blocked) && first != Some(candidate) {
                 continue;
             }
             let duration = ms.unwrap_or(queue.settings.lease_ms);
-            let (since, deadline) = (self.now, self.now + duration);
+            let (granted_at, deadline) = (self.now, self.now + duration);
             message.attempts.push(self.epoch);
             message.state = match queue.settings.at_most_once {
                 true => State::Gone,
-                false => State::Leased(Lease { by: by.to_owned(), kind, since, deadline, duration }),
+                false => {
+                    State::Leased(Lease { owner: owner.to_owned(), kind, granted_at, deadline, duration })
+                }
             };
             granted.push(message.receipt());
         }
         list(&granted)
     }
 
-    pub fn lease_ref(&mut self, queue: usize, lease_refs: &[Claim], ask: Ask) -> String {
-        self.freed.clear();
+    pub fn apply_receipts(&mut self, queue: usize, lease_refs: &[LeaseRef], action: Action) -> String {
+        self.ended_leases.clear();
         if !self.queues[queue].alive {
             return "no-queue".to_owned();
         }
         let mut order: Vec<_> = (0..lease_refs.len()).collect();
-        if self.queues[queue].is_ordered() && matches!(ask, Ask::Nack(_)) {
-            order.sort_by_key(|&place| std::cmp::Reverse(lease_refs[place].sequence));
+        if self.queues[queue].is_ordered() && matches!(action, Action::Nack(_)) {
+            order.sort_by_key(|&position| std::cmp::Reverse(lease_refs[position].sequence));
         }
         let mut results = vec![""; lease_refs.len()];
-        for place in order {
-            results[place] = self.claim_one(queue, lease_refs[place], ask);
+        for position in order {
+            results[position] = self.apply_receipt(queue, lease_refs[position], action);
         }
         if results.iter().all(|&result| result == "ok") { "ok".to_owned() } else { results.join(" ") }
     }
 
-    /// The message that a claim may act on, or why it may not.
-    pub fn standing(&self, queue: usize, lease_ref: Claim) -> Result<usize, &'static str> {
-        let at = lease_ref.sequence.checked_sub(1).ok_or("invalid")?;
-        let passed = at < self.queues[queue].passed();
-        let message = self.queues[queue].messages.get(at).ok_or("invalid")?;
+    /// The index of the receipt's message, or why the receipt is rejected.
+    pub fn check_receipt(&self, queue: usize, lease_ref: LeaseRef) -> Result<usize, &'static str> {
+        let index = lease_ref.sequence.checked_sub(1).ok_or("invalid")?;
+        let is_below_mark = index < self.queues[queue].high_water_mark();
+        let message = self.queues[queue].messages.get(index).ok_or("invalid")?;
         let latest = message.attempts.len();
         if lease_ref.attempt == 0
             || lease_ref.epoch > self.epoch
-            || (message.state == State::Untracked && !passed)
+            || (message.state == State::Untracked && !is_below_mark)
         {
             return Err("invalid");
         }
@@ -440,70 +461,71 @@ impl Model {
         if lease_ref.attempt < latest {
             return Err("superseded");
         }
-        if lease_ref.epoch == message.attempts[latest - 1] { Ok(at) } else { Err("invalid") }
+        if lease_ref.epoch == message.attempts[latest - 1] { Ok(index) } else { Err("invalid") }
     }
 
-    fn claim_one(&mut self, queue: usize, lease_ref: Claim, ask: Ask) -> &'static str {
-        let at = match self.standing(queue, lease_ref) {
-            Ok(at) => at,
-            Err("gone") if matches!(ask, Ask::Ack) => return "ok",
-            Err(why) => return why,
+    fn apply_receipt(&mut self, queue: usize, lease_ref: LeaseRef, action: Action) -> &'static str {
+        let index = match self.check_receipt(queue, lease_ref) {
+            Ok(index) => index,
+            Err("gone") if matches!(action, Action::Ack) => return "ok",
+            Err(failure) => return failure,
         };
         let now = self.now;
-        let message = &mut self.queues[queue].messages[at];
+        let message = &mut self.queues[queue].messages[index];
         let holds = message.lease().is_some_and(|lease| lease.deadline > now);
-        match (ask, &mut message.state) {
-            (Ask::Ack, _) => self.end(queue, at, State::Gone),
-            (Ask::Nack(again), _) if holds => _ = self.give_back(queue, at, Ending::Nack(again)),
-            (Ask::Extend(ms), State::Leased(lease)) if holds => lease.deadline = now + ms,
-            (Ask::Nack(_) | Ask::Extend(_), _) => return "expired",
+        match (action, &mut message.state) {
+            (Action::Ack, _) => self.end(queue, index, State::Gone),
+            (Action::Nack(retry), _) if holds => _ = self.requeue(queue, index, RequeueCause::Nack(retry)),
+            (Action::Extend(ms), State::Leased(lease)) if holds => lease.deadline = now + ms,
+            (Action::Nack(_) | Action::Extend(_), _) => return "expired",
         }
         "ok"
     }
 
-    /// A message comes into another state; if it was leased in this epoch, its holder has credit again.
-    pub fn end(&mut self, queue: usize, at: usize, state: State) {
-        let message = &mut self.queues[queue].messages[at];
+    /// Changes a message's state, and records the end of its lease if that is from this epoch.
+    pub fn end(&mut self, queue: usize, index: usize, state: State) {
+        let message = &mut self.queues[queue].messages[index];
         let granted = message.attempts.last().copied();
         if let State::Leased(lease) = std::mem::replace(&mut message.state, state)
             && granted == Some(self.epoch)
         {
-            self.freed.push((lease.by, message.size));
+            self.ended_leases.push((lease.owner, message.size));
         }
     }
 
-    pub fn release(&mut self, queue: &str, by: &str, counted: bool) -> String {
-        self.freed.clear();
+    pub fn release(&mut self, queue: &str, owner: &str, counted: bool) -> String {
+        self.ended_leases.clear();
         let Some(queue) = self.last(queue) else { return "0 released".to_owned() };
-        self.joined.retain(|joined| joined.queue != queue || joined.name != by);
+        self.streams.retain(|stream| stream.queue != queue || stream.name != owner);
         let epoch = self.epoch;
         let held = |message: &Message| {
-            message.attempts.last() == Some(&epoch) && message.lease().is_some_and(|lease| lease.by == by)
+            message.attempts.last() == Some(&epoch)
+                && message.lease().is_some_and(|lease| lease.owner == owner)
         };
         self.release_where(queue, counted, held)
     }
 
     fn release_where(&mut self, queue: usize, counted: bool, held: impl Fn(&Message) -> bool) -> String {
-        let mut begun = BTreeSet::new();
+        let mut started_groups = BTreeSet::new();
         let mut released = 0;
-        for at in 0..self.queues[queue].messages.len() {
-            if self.queues[queue].alive && held(&self.queues[queue].messages[at]) {
+        for index in 0..self.queues[queue].messages.len() {
+            if self.queues[queue].alive && held(&self.queues[queue].messages[index]) {
                 let Queue { settings, messages, .. } = &self.queues[queue];
-                let key = messages[at].key.clone().filter(|_| settings.by_key);
+                let key = messages[index].key.clone().filter(|_| settings.by_key);
                 let ordered = settings.fifo || key.is_some();
-                let first = !ordered || begun.insert(key);
-                let ending = if counted && first { Ending::Release } else { Ending::Server };
-                released += self.give_back(queue, at, ending);
+                let first = !ordered || started_groups.insert(key);
+                let cause = if counted && first { RequeueCause::Release } else { RequeueCause::Server };
+                released += self.requeue(queue, index, cause);
             }
         }
         format!("{released} released")
     }
 
     pub fn purge(&mut self, queue: &str) -> String {
-        self.freed.clear();
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let mut gone = 0;
-        for message in self.queues[queue].messages.iter_mut().filter(|message| message.is_there()) {
+        for message in self.queues[queue].messages.iter_mut().filter(|message| message.exists()) {
             if message.lease().is_none() {
                 message.state = State::Gone;
                 gone += 1;
@@ -512,65 +534,65 @@ impl Model {
         format!("{gone} gone")
     }
 
-    /// These go, whatever their state is.
-    pub fn discard(&mut self, queue: &str, chosen: &[usize]) -> String {
-        self.freed.clear();
+    /// Removes the selected messages in any state.
+    pub fn delete_messages(&mut self, queue: &str, selected: &[usize]) -> String {
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let mut gone = 0;
-        for &at in chosen {
-            if self.queues[queue].messages[at].is_there() {
-                self.end(queue, at, State::Gone);
+        for &index in selected {
+            if self.queues[queue].messages[index].exists() {
+                self.end(queue, index, State::Gone);
                 gone += 1;
             }
         }
         format!("{gone} gone")
     }
 
-    /// Their delays end.
-    pub fn forward(&mut self, queue: &str, chosen: &[usize]) -> String {
-        self.freed.clear();
+    /// Ends the delays of the selected messages.
+    pub fn promote(&mut self, queue: &str, selected: &[usize]) -> String {
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         let mut released = 0;
-        for &at in chosen {
-            if matches!(self.queues[queue].messages[at].state, State::Delayed(_)) {
-                released += self.time_out(queue, at);
+        for &index in selected {
+            if matches!(self.queues[queue].messages[index].state, State::Delayed(_)) {
+                released += self.fire_timer(queue, index);
             }
         }
         format!("{released} released")
     }
 
     pub fn delete(&mut self, queue: &str) -> String {
-        self.freed.clear();
+        self.ended_leases.clear();
         let Some(queue) = self.alive(queue) else { return "no-queue".to_owned() };
         if let Some(topic) = self.bound(queue) {
             return format!("bound to {topic}");
         }
         let name = Some(self.queues[queue].name.clone());
         if self.queues.iter().any(|other| other.alive && other.settings.dead == name) {
-            return "named".to_owned();
+            return "in-use".to_owned();
         }
         self.queues[queue].alive = false;
-        self.joined.retain(|joined| joined.queue != queue);
-        format!("{} gone", self.queues[queue].messages.iter().filter(|message| message.is_there()).count())
+        self.streams.retain(|stream| stream.queue != queue);
+        format!("{} gone", self.queues[queue].messages.iter().filter(|message| message.exists()).count())
     }
 
     /// Ends the first `limit` of the leases and delays that are due.
-    pub fn end_timers(&mut self, limit: usize) -> String {
-        self.freed.clear();
+    pub fn fire_timers(&mut self, limit: usize) -> String {
+        self.ended_leases.clear();
         let mut expired = 0;
-        // What goes back with the last one because of its order comes on top.
+        // Revoked leases can take the count past `limit`.
         while expired < limit as u64 {
             let first = self.deadlines().first().copied();
-            let Some((_, queue, at)) = first.filter(|&(deadline, ..)| deadline <= self.now) else { break };
-            expired += self.time_out(queue, at);
+            let Some((_, queue, index)) = first.filter(|&(deadline, ..)| deadline <= self.now) else { break };
+            expired += self.fire_timer(queue, index);
         }
         format!("{expired} expired")
     }
 
-    /// A new epoch: streams are gone.
+    /// Starts a new epoch, which releases the leases of all streams.
     pub fn restart(&mut self) -> String {
-        self.freed.clear();
-        self.joined.clear();
+        self.ended_leases.clear();
+        self.streams.clear();
         self.epoch += 1;
         let released = |text: String| text.trim_end_matches(" released").parse::<u64>().expect("a number");
         let stream = |message: &Message| message.lease().is_some_and(|lease| lease.kind == Kind::Stream);
@@ -590,12 +612,12 @@ impl Model {
         };
         let leased = messages.iter().filter(|message| message.lease().is_some()).count();
         let bytes =
-            messages.iter().filter(|message| message.is_there()).map(|message| message.size).sum::<u64>();
+            messages.iter().filter(|message| message.exists()).map(|message| message.size).sum::<u64>();
         let mut text = format!("{ready} ready {leased} leased {bytes} bytes");
         let delayed = messages.iter().filter(|message| matches!(message.state, State::Delayed(_))).count();
         let dead = messages.iter().filter(|message| matches!(message.state, State::Dead(_))).count();
-        let there = messages.iter().filter(|message| message.is_there()).count();
-        let blocked = there - ready - leased - delayed - dead;
+        let existing = messages.iter().filter(|message| message.exists()).count();
+        let blocked = existing - ready - leased - delayed - dead;
         for (count, name) in [(delayed, "delayed"), (dead, "dead"), (blocked, "blocked")] {
             if count > 0 {
                 text += &format!(" {count} {name}");
@@ -606,22 +628,28 @@ impl Model {
 
     pub fn ready(&self, queue: &str) -> String {
         let Some(queue) = self.alive(queue) else { return "none".to_owned() };
-        let show = |message: &Message| match message.state {
+        let describe = |message: &Message| match message.state {
             State::Untracked | State::Blocked => message.label.clone(),
-            State::Returned | State::Delayed(_) | State::Leased(_) | State::Dead(_) | State::Gone => {
+            State::Requeued | State::Delayed(_) | State::Leased(_) | State::Dead(_) | State::Gone => {
                 message.receipt()
             }
         };
         let messages = &self.queues[queue].messages;
-        list(&self.queues[queue].candidates().into_iter().map(|at| show(&messages[at])).collect::<Vec<_>>())
+        list(
+            &self.queues[queue]
+                .candidates()
+                .into_iter()
+                .map(|index| describe(&messages[index]))
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Deadlines of all leases and ends of all delays, earliest first.
     pub fn deadlines(&self) -> BTreeSet<(u64, usize, usize)> {
         let mut deadlines = BTreeSet::new();
         for (id, queue) in self.queues.iter().enumerate().filter(|(_, queue)| queue.alive) {
-            for (at, message) in queue.messages.iter().enumerate() {
-                deadlines.extend(message.deadline().map(|deadline| (deadline, id, at)));
+            for (index, message) in queue.messages.iter().enumerate() {
+                deadlines.extend(message.deadline().map(|deadline| (deadline, id, index)));
             }
         }
         deadlines
@@ -629,59 +657,116 @@ impl Model {
 
     pub fn join(&mut self, queue: &str, name: &str, messages: usize, bytes: u64) {
         let queue = self.alive(queue).expect("only a queue that is there is joined");
-        self.joined.push(Joined { queue, name: name.to_owned(), messages, bytes, flying: Vec::new() });
+        self.streams.push(Stream {
+            queue,
+            name: name.to_owned(),
+            messages,
+            bytes,
+            unsent: Vec::new(),
+            may_be_reserved: false,
+        });
     }
 
-    /// Who was given what is the dispatcher's choice, within what was promised: order, credit, and that nobody who
-    /// holds nothing goes without while there is something.
+    /// Follows the `reply` of a `dispatch` line. The dispatcher may choose the consumers, so this checks
+    /// only ordering, credit, isolation, expiry, and that no idle consumer is left waiting.
     pub fn dispatched(&mut self, queue: &str, reply: &str) {
-        let at = self.alive(queue).expect("only a queue that is there has streams");
-        let pairs = if reply == "none" { "" } else { reply };
-        for pair in pairs.split_whitespace() {
+        let index = self.alive(queue).expect("only a queue that is there has streams");
+        let actions = if reply == "none" { "" } else { reply };
+        let queue_state = &self.queues[index];
+        let has_isolated = queue_state.candidates().into_iter().any(|next| queue_state.needs_isolation(next));
+        for stream in self.streams.iter_mut().filter(|stream| stream.queue == index) {
+            stream.may_be_reserved |= has_isolated;
+        }
+        // A key whose head expires stays busy for the rest of that pass.
+        let mut expired_keys = Vec::new();
+        for pair in actions.split_whitespace() {
             let (name, receipt) = pair.split_once(':').expect("stream:receipt");
-            let first = self.queues[at].candidates()[0];
-            assert!(!self.queues[at].is_over(first, self.now), "{receipt} is delivered after its time");
-            let size = self.queues[at].messages[first].size;
-            assert!(self.may_hold(at, name, size), "{name} has no credit for {receipt}");
-            let oldest = self.joined.iter().find(|joined| joined.queue == at).expect("someone joined");
-            assert!(!self.queues[at].settings.single || oldest.name == name, "{name} is not the oldest");
+            let label = receipt.split('#').next();
+            let Queue { settings, messages, .. } = &self.queues[index];
+            let first = messages
+                .iter()
+                .position(|message| Some(message.label.as_str()) == label)
+                .expect("a known label");
+            // Only a message that waits for an idle consumer may be overtaken. `grant` checks key order.
+            let mut earlier = self.queues[index].candidates().into_iter().take_while(|&other| other != first);
+            assert!(
+                settings.by_key || earlier.all(|other| self.queues[index].needs_isolation(other)),
+                "{pair} is out of order"
+            );
+            assert_eq!(
+                self.queues[index].is_expired(first, self.now),
+                name == "expired",
+                "the expiry of {pair}"
+            );
+            if name == "expired" {
+                expired_keys.push(messages[first].key.clone());
+                self.queues[index].expire(first);
+                continue;
+            }
+            if name == "blocked" {
+                assert_eq!(self.queues[index].first_untracked(0), Some(first), "{pair} is out of order");
+                assert!(
+                    !self.queues[index].holds_key(first, "nobody", self.epoch)
+                        || expired_keys.contains(&messages[first].key),
+                    "the key of {pair} is free"
+                );
+                self.queues[index].messages[first].state = State::Blocked;
+                continue;
+            }
+            let size = messages[first].size;
+            assert!(self.may_hold(index, name, size), "{name} has no credit for {receipt}");
+            let is_idle =
+                self.streams.iter().any(|stream| stream.name == name && self.held(stream).is_empty());
+            assert!(is_idle || !self.queues[index].needs_isolation(first), "{pair} is not isolated");
+            // In an ordered queue, the owner of the earlier messages gets the next, even if it is not active.
+            let oldest =
+                self.streams.iter().find(|stream| stream.queue == index).expect("a stream has joined");
+            let continues = self.queues[index].is_ordered() && !is_idle;
+            assert!(
+                !settings.single || oldest.name == name || continues,
+                "{name} is not the active consumer"
+            );
             let granted = self.grant(queue, &[first], None, name, Kind::Stream);
-            assert_eq!(granted, receipt, "{name} got what was not next");
-            if self.queues[at].settings.at_most_once {
-                let joined = self.joined.iter_mut().find(|joined| joined.name == name).expect("it joined");
-                joined.flying.push((self.queues[at].messages[first].label.clone(), size));
+            assert_eq!(granted, receipt, "{name} got a message that it may not lease");
+            if self.queues[index].settings.at_most_once {
+                let stream = self.streams.iter_mut().find(|stream| stream.name == name).expect("it joined");
+                stream.unsent.push((self.queues[index].messages[first].label.clone(), size));
             }
         }
-        self.nobody_goes_without(at);
+        self.check_no_consumer_is_idle(index);
     }
 
-    /// Whoever may get the next message and holds nothing has got it.
-    fn nobody_goes_without(&self, at: usize) {
-        let Queue { settings, messages, .. } = &self.queues[at];
-        let Some(&next) = self.queues[at].candidates().first() else { return };
+    /// Checks that the dispatcher did not stop while an idle consumer could take the next message.
+    fn check_no_consumer_is_idle(&self, index: usize) {
+        let Queue { settings, messages, .. } = &self.queues[index];
+        let Some(&next) = self.queues[index].candidates().first() else { return };
         let held = settings.fifo && messages.iter().any(|message| message.lease().is_some());
-        if settings.paused || held || self.queues[at].is_over(next, self.now) {
+        // An at-most-once queue cannot block messages, so a key that has to wait stops the pass.
+        let waits = settings.by_key && settings.at_most_once && !self.queues[index].is_head(next);
+        if settings.paused || held || waits {
             return;
         }
-        let mut here = self.joined.iter().filter(|joined| joined.queue == at);
+        let mut here = self.streams.iter().filter(|stream| stream.queue == index);
         let turn = if settings.single { 1 } else { usize::MAX };
-        let idle = here.by_ref().take(turn).find(|joined| self.held(joined).is_empty());
-        assert!(idle.is_none(), "{idle:?} goes without {}", messages[next].label);
+        let idle =
+            here.by_ref().take(turn).find(|stream| !stream.may_be_reserved && self.held(stream).is_empty());
+        assert!(idle.is_none(), "{idle:?} is idle but did not get {}", messages[next].label);
     }
 
     fn may_hold(&self, queue: usize, name: &str, size: u64) -> bool {
-        let joined = self.joined.iter().find(|joined| joined.queue == queue && joined.name == name);
-        let Some(joined) = joined else { return false };
-        let held = self.held(joined);
+        let stream = self.streams.iter().find(|stream| stream.queue == queue && stream.name == name);
+        let Some(stream) = stream else { return false };
+        let held = self.held(stream);
         let bytes = held.iter().sum::<u64>() + size;
-        held.is_empty() || (held.len() < joined.messages && bytes <= joined.bytes)
+        held.is_empty() || (held.len() < stream.messages && bytes <= stream.bytes)
     }
 
-    /// Sizes of what a stream holds.
-    fn held(&self, joined: &Joined) -> Vec<u64> {
-        let messages = self.queues[joined.queue].messages.iter();
-        let leased = messages.filter(|message| message.lease().is_some_and(|lease| lease.by == joined.name));
-        leased.map(|message| message.size).chain(joined.flying.iter().map(|&(_, size)| size)).collect()
+    /// The sizes of the messages that count against a stream's credit.
+    fn held(&self, stream: &Stream) -> Vec<u64> {
+        let messages = self.queues[stream.queue].messages.iter();
+        let leased =
+            messages.filter(|message| message.lease().is_some_and(|lease| lease.owner == stream.name));
+        leased.map(|message| message.size).chain(stream.unsent.iter().map(|&(_, size)| size)).collect()
     }
 
     /// The latest queue of that name, alive or not.
@@ -690,7 +775,7 @@ impl Model {
     }
 }
 
-/// Words, as a script writes them.
+/// Formats a list the way scripts do.
 pub fn list(words: &[String]) -> String {
     if words.is_empty() { "none".to_owned() } else { words.join(" ") }
 }

@@ -1,25 +1,14 @@
-//! The engine's required behavior, as scripts. [`script`] defines their language.
+//! The behaviour of the engine and the dispatcher, written as scripts.
+//!
+//! [`harness`] defines the script language. `tests/histories` generates random scripts in the same language.
 
-mod by_key;
-mod choosing;
-mod credit;
-mod delays;
-mod fifo;
-mod life;
-mod limits;
-mod lives;
-mod names;
-mod parts;
-mod producers;
-mod queues;
-mod receipts;
+mod admin;
+mod delays_and_expiry;
+mod dispatch;
+mod harness;
+mod leases;
+mod ordering;
+mod publish;
 mod restarts;
 mod retries;
-mod script;
-mod sessions;
-mod settings_in_use;
-mod shadow;
-mod sub_queues;
 mod topics;
-mod transactions;
-mod words;

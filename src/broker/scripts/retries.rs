@@ -1,192 +1,191 @@
-//! Retries: delays, backoff, and what happens when the attempts are used up.
+//! Reattempts: backoff, attempt limits, dead letters, isolation of suspect messages, and session resume.
 
-use super::script::check;
+use super::harness::check;
 
 #[test]
-fn a_nacked_message_waits_as_long_as_its_consumer_says() {
+fn a_nack_can_set_the_retry_delay() {
     check(
         "queue q
          publish q a b
-         lease q 2           -> a#1 b#1
+         lease q 2 -> a#1 b#1
          nack after 5s a#1
-         depth q             -> 0 ready 1 leased 2 bytes 1 delayed
-         deadline            -> 5s
-         lease q             -> none
+         depth q   -> 0 ready 1 leased 2 bytes 1 delayed
+         deadline  -> 5s
+         lease q   -> none
          advance 4999ms
-         lease q             -> none
+         lease q   -> none
          advance 1ms
-         depth q             -> 1 ready 1 leased 2 bytes
-         lease q             -> a#2
+         depth q   -> 1 ready 1 leased 2 bytes
+         lease q   -> a#2
          nack after 0s a#2
-         lease q             -> a#3",
+         lease q   -> a#3",
     );
 }
 
 #[test]
-fn backoff_grows_with_the_attempts_that_count() {
+fn backoff_grows_with_the_counted_attempts() {
     check(
         "queue q backoff:1s:2000:3s
          publish q a
-         lease q                -> a#1
+         lease q               -> a#1
          nack a#1
-         deadline               -> 1s
+         deadline              -> 1s
          advance 1s
-         lease q                -> a#2
-         release q s uncounted  -> 1 released
-         lease q                -> a#3
+         lease q               -> a#2
+         release q s uncounted -> 1 released
+         lease q               -> a#3
          nack a#3
-         deadline               -> 2s
+         deadline              -> 2s
          advance 2s
-         lease q 1s             -> a#4
+         lease q 1s            -> a#4
          wait 1s
-         timers 1               -> 1 expired
-         deadline               -> 3s
+         timers 1              -> 1 expired
+         deadline              -> 3s
          wait 3s
-         timers 1               -> 1 expired
-         ready q                -> a#4",
+         timers 1              -> 1 expired
+         ready q               -> a#4",
     );
 }
 
-/// Somebody else may be waiting for what a stream gave back.
+/// Another consumer may be able to process them right away.
 #[test]
-fn a_stream_that_ends_gives_back_without_a_delay() {
+fn released_messages_skip_the_backoff() {
     check(
         "queue q backoff:10s:1000:10s
          publish q a
-         lease q by s  -> a#1
-         release q s   -> 1 released
-         lease q by t  -> a#2",
+         lease q by s -> a#1
+         release q s  -> 1 released
+         lease q by t -> a#2",
     );
 }
 
 #[test]
-fn an_ack_counts_while_the_message_waits() {
+fn an_ack_is_accepted_during_the_retry_delay() {
     check(
         "queue q
          publish q a b
-         lease q 2             -> a#1 b#1
+         lease q 2     -> a#1 b#1
          nack after 5s a#1 b#1
-         nack a#1              -> expired
-         extend 5s a#1         -> expired
+         nack a#1      -> expired
+         extend 5s a#1 -> expired
          ack a#1
-         deadline              -> 5s
-         purge q               -> 1 gone
-         deadline              -> none",
+         deadline      -> 5s
+         purge q       -> 1 gone
+         deadline      -> none",
     );
 }
 
 #[test]
-fn delays_go_on_over_a_restart() {
+fn a_retry_delay_survives_a_restart() {
     check(
         "queue q
          publish q a
-         lease q            -> a#1
+         lease q  -> a#1
          nack after 5s a#1
          wait 2s
-         restart            -> 0 released
-         deadline           -> 3s
+         restart  -> 0 released
+         deadline -> 3s
          advance 3s
-         lease q            -> a#2",
+         lease q  -> a#2",
     );
 }
 
 #[test]
-fn a_message_whose_attempts_are_used_up_is_dropped() {
+fn a_message_is_dropped_after_its_last_attempt() {
     check(
-        "queue q tries:2
+        "queue q attempts:2
          publish q a b c
-         lease q 3              -> a#1 b#1 c#1
+         lease q 3   -> a#1 b#1 c#1
          nack a#1 b#1 c#1
-         lease q 3              -> a#2 b#2 c#2
+         lease q 3   -> a#2 b#2 c#2
          nack a#2
-         release q s            -> 2 released
-         depth q                -> 0 ready 0 leased 0 bytes
-         ack a#2                -> ok
-         nack b#2               -> gone",
+         release q s -> 2 released
+         depth q     -> 0 ready 0 leased 0 bytes
+         ack a#2     -> ok
+         nack b#2    -> gone",
     );
 }
 
 #[test]
-fn attempts_that_the_server_ended_use_nothing_up() {
+fn attempts_ended_by_the_server_do_not_count() {
     check(
-        "queue q tries:1
+        "queue q attempts:1
          publish q a
-         lease q                -> a#1
-         release q s uncounted  -> 1 released
-         lease q                -> a#2
-         restart                -> 1 released
-         lease q                -> a#3
+         lease q               -> a#1
+         release q s uncounted -> 1 released
+         lease q               -> a#2
+         restart               -> 1 released
+         lease q               -> a#3
          wait 30s
-         timers 1               -> 1 expired
-         depth q                -> 0 ready 0 leased 0 bytes",
+         timers 1              -> 1 expired
+         depth q               -> 0 ready 0 leased 0 bytes",
     );
 }
 
 #[test]
-fn what_is_given_up_goes_to_the_dead_letter_queue() {
+fn failed_messages_go_to_the_dead_letter_queue() {
     check(
         "queue dead
-         queue q tries:1 dead:dead
+         queue q attempts:1 dead:dead
          publish q a b c
-         lease q 3           -> a#1 b#1 c#1
+         lease q 3     -> a#1 b#1 c#1
          nack a#1
          nack dead b#1
-         depth q             -> 0 ready 1 leased 3 bytes 2 dead
-         why a               -> max_attempts
-         why b               -> nack
-         why c               -> none
-         lease q             -> none
-         ack a#1             -> ok
-         nack a#1            -> gone
-         restart             -> 1 released
-         depth q             -> 1 ready 0 leased 3 bytes 2 dead
-         bury q              -> a' b'
-         bury q              -> none
-         depth q             -> 1 ready 0 leased 1 bytes
-         lease dead 2        -> a'#1 b'#1
-         nack a#1            -> gone
+         depth q       -> 0 ready 1 leased 3 bytes 2 dead
+         reason a      -> max_attempts
+         reason b      -> nack
+         reason c      -> none
+         lease q       -> none
+         ack a#1       -> ok
+         nack a#1      -> gone
+         restart       -> 1 released
+         depth q       -> 1 ready 0 leased 3 bytes 2 dead
+         dead-letter q -> a' b'
+         dead-letter q -> none
+         depth q       -> 1 ready 0 leased 1 bytes
+         lease dead 2  -> a'#1 b'#1
+         nack a#1      -> gone
          nack dead a'#1
-         depth dead          -> 0 ready 1 leased 1 bytes",
+         depth dead    -> 0 ready 1 leased 1 bytes",
     );
 }
 
-/// Nothing is lost while its dead-letter queue is not there.
 #[test]
-fn the_dead_wait_for_their_queue() {
+fn dead_messages_wait_until_their_dead_letter_queue_exists() {
     check(
         "queue q dead:dead
          publish q a
-         lease q      -> a#1
+         lease q       -> a#1
          nack dead a#1
-         bury q       -> no-target
+         dead-letter q -> no-target
          advance 100s
-         depth q      -> 0 ready 0 leased 1 bytes 1 dead
+         depth q       -> 0 ready 0 leased 1 bytes 1 dead
          queue dead
-         bury q       -> a'
-         delete dead  -> named
+         dead-letter q -> a'
+         delete dead   -> in-use
          update q dead:
-         delete dead  -> 1 gone",
+         delete dead   -> 1 gone",
     );
 }
 
 #[test]
-fn dead_letter_queues_form_no_circle() {
+fn dead_letter_queues_cannot_form_a_cycle() {
     check(
-        "queue a dead:a        -> cycle
+        "queue a dead:a  -> cycle
          queue a dead:b
          queue b dead:c
-         queue c dead:a        -> cycle
+         queue c dead:a  -> cycle
          queue c
-         update c dead:b       -> cycle
-         update c dead:c       -> cycle
-         delete a              -> 0 gone
+         update c dead:b -> cycle
+         update c dead:c -> cycle
+         delete a        -> 0 gone
          update c dead:a
-         queue a dead:b        -> cycle",
+         queue a dead:b  -> cycle",
     );
 }
 
 #[test]
-fn dead_letters_go_back_to_where_they_came_from() {
+fn a_redrive_returns_dead_letters_to_their_source() {
     check(
         "queue dead
          queue p dead:dead
@@ -194,58 +193,178 @@ fn dead_letters_go_back_to_where_they_came_from() {
          publish p a
          publish q b c
          publish dead own
-         lease p          -> a#1
-         lease q 2        -> b#1 c#1
+         lease p             -> a#1
+         lease q 2           -> b#1 c#1
          nack dead a#1
          nack dead b#1 c#1
-         bury p           -> a'
-         bury q           -> b' c'
-         lease dead by s  -> own#1
-         redrive dead 1 of q  -> b''
-         release dead s   -> 1 released
-         ready dead       -> a'#0 own#1 c'
-         ready q          -> b''
-         redrive dead 9   -> a'' c''
-         ready dead       -> own#1
-         ready p          -> a''
-         ready q          -> b'' c''
-         lease dead       -> own#2",
+         dead-letter p       -> a'
+         dead-letter q       -> b' c'
+         lease dead by s     -> own#1
+         redrive dead 1 of q -> b''
+         release dead s      -> 1 released
+         ready dead          -> a'#0 own#1 c'
+         ready q             -> b''
+         redrive dead 9      -> a'' c''
+         ready dead          -> own#1
+         ready p             -> a''
+         ready q             -> b'' c''
+         lease dead          -> own#2",
     );
 }
 
-/// Not even if it was the last attempt, and not if its deadline came meanwhile.
+/// This holds for the last attempt too, and after the deadline has passed.
 #[test]
-fn an_attempt_that_nobody_began_does_not_count_and_is_repeated_at_once() {
+fn an_unstarted_attempt_does_not_count_and_skips_the_backoff() {
     check(
-        "queue q backoff:10s:1000:10s tries:1
+        "queue q backoff:10s:1000:10s attempts:1
          publish q a b
-         lease q 2            -> a#1 b#1
+         lease q 2          -> a#1 b#1
          nack unstarted a#1
-         uncounted a          -> 1
-         lease q              -> a#2
+         uncounted a        -> 1
+         lease q            -> a#2
          wait 30s
          nack unstarted a#2 b#1
-         uncounted a          -> 2
-         ready q              -> a#2 b#1
-         nack unstarted a#2   -> expired
-         nack unstarted a#1   -> superseded
-         lease q              -> a#3
+         uncounted a        -> 2
+         ready q            -> a#2 b#1
+         nack unstarted a#2 -> expired
+         nack unstarted a#1 -> superseded
+         lease q            -> a#3
          nack a#3
-         depth q              -> 1 ready 0 leased 1 bytes",
+         depth q            -> 1 ready 0 leased 1 bytes",
     );
 }
 
-/// Others of the order go back with the first, and each once.
 #[test]
-fn where_there_is_an_order_what_nobody_began_goes_back_in_it() {
+fn unstarted_messages_are_requeued_in_order() {
     check(
-        "queue q fifo tries:1
+        "queue q fifo attempts:1
          publish q a b c
-         lease q 3                     -> a#1 b#1 c#1
+         lease q 3   -> a#1 b#1 c#1
          nack unstarted b#1 c#1
-         lease q                       -> b#2
+         lease q     -> b#2
          nack unstarted a#1 b#2
-         uncounted c                   -> 1
-         ready q                       -> a#1 b#2 c#1",
+         uncounted c -> 1
+         ready q     -> a#1 b#2 c#1",
+    );
+}
+
+#[test]
+fn only_started_messages_use_an_attempt() {
+    check(
+        "queue q attempts:2
+         publish q a b c
+         lease q 3   -> a#1 b#1 c#1
+         release q s only a
+         uncounted a -> 0
+         uncounted b -> 1
+         uncounted c -> 1
+         lease q 3   -> b#2 c#2
+         lease q 3   -> a#2
+         release q s only b c a
+         depth q     -> 2 ready 0 leased 2 bytes",
+    );
+}
+
+/// It may be what crashed the consumer, so it must not take other messages down with it.
+#[test]
+fn the_last_attempt_of_a_suspect_message_is_isolated() {
+    check(
+        "queue q attempts:2
+         publish q a b c
+         lease q 2  -> a#1 b#1
+         release q s only a
+         join q t
+         dispatch q -> t:b#2
+         ack b#2
+         dispatch q -> t:a#2
+         dispatch q -> none
+         ack a#2
+         dispatch q -> t:c#1",
+    );
+}
+
+#[test]
+fn a_nacked_message_is_not_isolated() {
+    check(
+        "queue q attempts:2
+         publish q a b
+         lease q    -> a#1
+         nack a#1
+         join q t
+         dispatch q -> t:a#2 t:b#1",
+    );
+}
+
+#[test]
+fn a_resume_keeps_the_listed_leases_and_requeues_the_others() {
+    check(
+        "queue q
+         publish q a b c
+         lease q 3 by s%x -> a#1 b#1 c#1
+         resume q t%x a#1 c#1
+         depth q          -> 1 ready 2 leased 3 bytes
+         uncounted b      -> 1
+         release q s%x    -> 0 released
+         ack a#1
+         release q t%x    -> 1 released
+         resume q u%x c#1 -> expired",
+    );
+}
+
+#[test]
+fn only_sessions_get_a_grace_period_after_a_restart() {
+    check(
+        "queue q 5s
+         publish q a b c
+         lease q by s%x      -> a#1
+         lease q by t        -> b#1
+         receive q 1s by r   -> c#1
+         restart waiting 10s -> 1 released
+         advance 6s
+         depth q             -> 2 ready 1 leased 3 bytes
+         resume q u%x a#1@1
+         extend 5s a#1@1
+         ack a#1@1",
+    );
+}
+
+#[test]
+fn the_grace_period_ends() {
+    check(
+        "queue q 5s attempts:1
+         publish q a b
+         lease q by s%x      -> a#1
+         restart waiting 10s -> 0 released
+         advance 9s
+         depth q             -> 1 ready 1 leased 2 bytes
+         advance 2s
+         depth q             -> 2 ready 0 leased 2 bytes
+         uncounted a         -> 1
+         lease q 2 by s%x    -> a#2 b#1
+         restart waiting 10s -> 0 released
+         end sessions        -> 2 released",
+    );
+}
+
+#[test]
+fn a_session_cannot_resume_the_leases_of_another() {
+    check(
+        "queue q
+         publish q a b
+         lease q 2 by s%x     -> a#1 b#1
+         resume q t%y a#1     -> invalid
+         resume q t%x a#2 b#1 -> invalid ok
+         depth q              -> 1 ready 1 leased 2 bytes",
+    );
+}
+
+#[test]
+fn a_resume_cannot_keep_a_lease_behind_a_requeued_message_in_order() {
+    check(
+        "queue q fifo
+         publish q a b c
+         lease q 3 by s%x     -> a#1 b#1 c#1
+         resume q t%x a#1 c#1 -> ok superseded
+         ready q              -> b#1 c#2",
     );
 }

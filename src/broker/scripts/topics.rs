@@ -1,4 +1,6 @@
-//! Topics: what is published to them lands in every queue that a binding chooses, once.
+//! Topics: a message goes once to every queue that has a matching binding.
+//!
+//! In a result, `a.q` is the copy of message `a` in queue `q`.
 
 use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
@@ -6,30 +8,30 @@ use bbq_types::{
     Timestamp, TopicCommand,
 };
 
-use super::script::{budget, check};
+use super::harness::{budget, check};
 
 #[test]
-fn a_topic_is_made_once_and_goes_with_its_bindings() {
+fn deleting_a_topic_deletes_its_bindings() {
     check(
         "queue q
          topic t
-         topic t           -> exists
+         topic t      -> exists
          bind t q a
-         bind t q a        -> exists
-         send t a x        -> x.q
+         bind t q a   -> exists
+         send t a x   -> x.q
          drop t
-         send t a x        -> no-topic
-         bind t q a        -> no-topic
-         unbind t q a      -> no-topic
-         drop t            -> no-topic
+         send t a x   -> no-topic
+         bind t q a   -> no-topic
+         unbind t q a -> no-topic
+         drop t       -> no-topic
          topic t
-         send t a y        -> none
-         delete q          -> 1 gone",
+         send t a y   -> none
+         delete q     -> 1 gone",
     );
 }
 
 #[test]
-fn a_star_is_one_word_and_a_hash_any_number() {
+fn a_star_matches_one_word_and_a_hash_any_number() {
     check(
         "queue one
          queue any
@@ -38,13 +40,13 @@ fn a_star_is_one_word_and_a_hash_any_number() {
          bind t one orders.*.created
          bind t any orders.#
          bind t all -
-         send t orders.eu.created a -> a.one a.any a.all
-         send t orders.created b    -> b.any b.all
-         send t orders c            -> c.any c.all
+         send t orders.eu.created a  -> a.one a.any a.all
+         send t orders.created b     -> b.any b.all
+         send t orders c             -> c.any c.all
          send t orders.a.b.created d -> d.any d.all
-         send t other e             -> e.all
-         send t - f                 -> f.all
-         ready any                  -> a.any b.any c.any d.any",
+         send t other e              -> e.all
+         send t - f                  -> f.all
+         ready any                   -> a.any b.any c.any d.any",
     );
 }
 
@@ -60,8 +62,8 @@ fn a_queue_that_is_bound_twice_gets_a_message_once() {
          unbind t q a.*
          unbind t q *.b
          send t a.b +k=v y -> y.q
-         send t a.b z     -> none
-         ready q          -> x.q y.q",
+         send t a.b z      -> none
+         ready q           -> x.q y.q",
     );
 }
 
@@ -72,29 +74,29 @@ fn pattern_and_attributes_must_both_match() {
          topic t
          bind t q a.# +color=red +size=large
          send t a.b +color=red +size=large +n=1 x -> x.q
-         send t a.b +color=red y                -> none
-         send t a.b +color=red +size=small y     -> none
-         send t b +color=red +size=large y       -> none
-         unbind t q a.# +color=red              -> no-binding
+         send t a.b +color=red y                  -> none
+         send t a.b +color=red +size=small y      -> none
+         send t b +color=red +size=large y        -> none
+         unbind t q a.# +color=red                -> no-binding
          unbind t q a.# +size=large +color=red
-         unbind t q a.# +size=large +color=red   -> no-binding",
+         unbind t q a.# +size=large +color=red    -> no-binding",
     );
 }
 
 #[test]
-fn a_topic_serves_its_own_namespace() {
+fn a_topic_binds_only_queues_of_its_namespace() {
     check(
         "queue q
          queue team/q
          topic team/t
-         bind team/t q -      -> no-queue
+         bind team/t q - -> no-queue
          bind team/t team/q -
-         send team/t a x      -> x.team/q",
+         send team/t a x -> x.team/q",
     );
 }
 
 #[test]
-fn a_queue_stays_while_a_binding_names_it() {
+fn a_bound_queue_cannot_be_deleted() {
     check(
         "queue q
          topic t
@@ -113,7 +115,7 @@ fn a_queue_stays_while_a_binding_names_it() {
 }
 
 #[test]
-fn topics_and_bindings_come_back() {
+fn topics_and_bindings_survive_a_restart() {
     check(
         "queue q
          queue r
@@ -122,19 +124,18 @@ fn topics_and_bindings_come_back() {
          bind t r b +k=v
          bind t r c
          unbind t q a
-         restart       -> 0 released
-         send t a x    -> none
+         restart               -> 0 released
+         send t a x            -> none
          send t b +k=v y z:100 -> y.r z.r
-         bind t r c    -> exists
+         bind t r c            -> exists
          bind t q a
-         send t a x    -> x.q
-         topic t       -> exists",
+         send t a x            -> x.q
+         topic t               -> exists",
     );
 }
 
-/// A queue made after one of the same name was deleted is another queue.
 #[test]
-fn a_binding_is_of_one_queue_and_not_of_its_name() {
+fn a_recreated_queue_has_no_bindings() {
     check(
         "queue q
          topic t
@@ -147,27 +148,26 @@ fn a_binding_is_of_one_queue_and_not_of_its_name() {
 }
 
 #[test]
-fn one_full_queue_refuses_it_for_all() {
+fn one_full_queue_rejects_the_whole_topic_publish() {
     check(
         "queue small max:2
          queue large
          topic t
          bind t small a.#
          bind t large #
-         send t a x y     -> x.small y.small x.large y.large
-         send t a z       -> full
-         ready large      -> x.large y.large
-         send t b z       -> z.large
-         lease small      -> x.small#1
-         send t a v       -> full
+         send t a x y -> x.small y.small x.large y.large
+         send t a z   -> full
+         ready large  -> x.large y.large
+         send t b z   -> z.large
+         lease small  -> x.small#1
+         send t a v   -> full
          ack x.small#1
-         send t a w       -> w.small w.large",
+         send t a w   -> w.small w.large",
     );
 }
 
-/// A duplicate in one queue is new in another.
 #[test]
-fn each_queue_remembers_ids_by_itself() {
+fn each_queue_deduplicates_independently() {
     check(
         "queue q dedup:10s max:2
          queue r
@@ -185,22 +185,22 @@ fn each_queue_remembers_ids_by_itself() {
     );
 }
 
-struct Made {
+struct Fixture {
     engine: Engine,
     effects: Effects,
 }
 
-impl Made {
+impl Fixture {
     fn new(queues: &[&str]) -> Self {
-        let mut made = Self { engine: Engine::default(), effects: Effects::default() };
+        let mut fixture = Self { engine: Engine::default(), effects: Effects::default() };
         for name in queues {
-            made.apply(Command::CreateQueue {
+            fixture.apply(Command::CreateQueue {
                 name: name.parse().unwrap(),
                 settings: QueueSettings::default(),
             });
         }
-        made.apply(Command::Topic(TopicCommand::Create("t".parse().unwrap())));
-        made
+        fixture.apply(Command::Topic(TopicCommand::Create("t".parse().unwrap())));
+        fixture
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
@@ -208,43 +208,40 @@ impl Made {
     }
 }
 
-/// A queue that is gone when the command comes: nobody gets anything.
 #[test]
-fn a_publication_lands_everywhere_or_nowhere() {
-    let mut made = Made::new(&["q"]);
+fn an_invalid_fanout_rejects_the_whole_publication() {
+    let mut fixture = Fixture::new(&["q"]);
     let messages = vec![Content("x".into()), Content("y".into())];
-    let copies = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
-    for bad in [copies(9, 0, 1), copies(0, 1, 2), copies(0, 2, 0), copies(0, u32::MAX, u32::MAX)] {
-        let copies = [copies(0, 0, 2), bad].into_iter().collect();
-        let publication =
-            Publication { messages: messages.clone(), fanouts: copies, ..Publication::default() };
-        let outcome = made.apply(Command::Publish(publication));
+    let fanout = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
+    for bad in [fanout(9, 0, 1), fanout(0, 1, 2), fanout(0, 2, 0), fanout(0, u32::MAX, u32::MAX)] {
+        let fanouts = [fanout(0, 0, 2), bad].into_iter().collect();
+        let publication = Publication { messages: messages.clone(), fanouts, ..Publication::default() };
+        let outcome = fixture.apply(Command::Publish(publication));
         assert_eq!(outcome, Outcome::PublishFailed(PublishError::NoQueue), "{bad:?}");
     }
-    assert_eq!(made.engine.queue(QueueId(0)).unwrap().depth().ready, 0);
-    assert!(made.effects.changes.is_empty());
+    assert_eq!(fixture.engine.queue(QueueId(0)).unwrap().depth().ready, 0);
+    assert!(fixture.effects.changes.is_empty());
 }
 
 #[test]
-fn a_topic_has_so_many_bindings_and_no_more() {
-    let mut made = Made::new(&["q"]);
+fn the_number_of_bindings_is_limited() {
+    let mut fixture = Fixture::new(&["q"]);
     let bind = |number: usize| {
         let attributes = Attributes::from([("n".to_owned(), number.to_string())]);
         let binding = Binding { queue: QueueId(0), pattern: "#".parse().unwrap(), attributes };
         Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding))
     };
     for number in 0..BINDINGS_MAX {
-        assert_eq!(made.apply(bind(number)), Outcome::Topic(TopicOutcome::Done));
+        assert_eq!(fixture.apply(bind(number)), Outcome::Topic(TopicOutcome::Done));
     }
-    assert_eq!(made.apply(bind(BINDINGS_MAX)), Outcome::Topic(TopicOutcome::Full));
-    assert_eq!(made.apply(bind(7)), Outcome::Topic(TopicOutcome::Unchanged));
-    made.engine.verify();
+    assert_eq!(fixture.apply(bind(BINDINGS_MAX)), Outcome::Topic(TopicOutcome::Full));
+    assert_eq!(fixture.apply(bind(7)), Outcome::Topic(TopicOutcome::Unchanged));
+    fixture.engine.verify();
 }
 
-/// Messages of one call that go the same way are one run, however many there are.
 #[test]
-fn messages_that_go_together_are_one_run() {
-    let mut made = Made::new(&["q", "r"]);
+fn consecutive_messages_for_a_queue_share_one_fanout() {
+    let mut fixture = Fixture::new(&["q", "r"]);
     let topic = "t".parse().unwrap();
     let bind = |queue, key: &str| {
         let attributes = Attributes::from([("k".to_owned(), key.to_owned())]);
@@ -252,21 +249,21 @@ fn messages_that_go_together_are_one_run() {
         Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding))
     };
     for command in [bind(0, "a"), bind(1, "a"), bind(1, "b")] {
-        made.apply(command);
+        fixture.apply(command);
     }
     let messages: Vec<_> =
         ["a", "a", "b", "c", "a"].map(|key| Attributes::from([("k".to_owned(), key.to_owned())])).into();
     let key = "x".parse().unwrap();
-    let copies = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
-    let expected = vec![copies(0, 0, 2), copies(0, 4, 1), copies(1, 0, 3), copies(1, 4, 1)];
-    assert_eq!(made.engine.route(&topic, &key, &messages, &mut budget(7)), Ok(expected));
-    assert!(made.engine.route(&topic, &key, &messages, &mut budget(6)).is_err());
+    let fanout = |queue, from, count| Fanout { queue: QueueId(queue), from, count };
+    let expected = vec![fanout(0, 0, 2), fanout(0, 4, 1), fanout(1, 0, 3), fanout(1, 4, 1)];
+    assert_eq!(fixture.engine.route(&topic, &key, &messages, &mut budget(7)), Ok(expected));
+    assert!(fixture.engine.route(&topic, &key, &messages, &mut budget(6)).is_err());
 }
 
-/// Each binding wants one attribute that the messages don't have, behind others that they have.
+/// Each binding matches nine attributes of the messages and fails on the tenth.
 #[test]
-fn bindings_that_nearly_match_cost_no_more_than_the_budget() {
-    let mut made = Made::new(&["q"]);
+fn near_matches_are_charged_to_the_comparison_budget() {
+    let mut fixture = Fixture::new(&["q"]);
     let attributes = |last: usize| {
         let common = (0..9).map(|number| (format!("a{number}"), "same".to_owned()));
         common.chain([("z".to_owned(), last.to_string())]).collect::<Attributes>()
@@ -274,14 +271,14 @@ fn bindings_that_nearly_match_cost_no_more_than_the_budget() {
     for number in 1..=100 {
         let binding =
             Binding { queue: QueueId(0), pattern: "".parse().unwrap(), attributes: attributes(number) };
-        made.apply(Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding)));
+        fixture.apply(Command::Topic(TopicCommand::Bind("t".parse().unwrap(), binding)));
     }
     let (topic, key) = ("t".parse().unwrap(), "x".parse().unwrap());
     let route = |messages: usize, comparisons| {
         let messages = vec![attributes(0); messages];
-        made.engine.route(&topic, &key, &messages, &mut RouteBudget { copies: 10, comparisons })
+        fixture.engine.route(&topic, &key, &messages, &mut RouteBudget { copies: 10, comparisons })
     };
-    // And some for the words of the pattern.
+    // 2,000 comparisons for two messages, plus a few for the pattern.
     assert_eq!(route(2, 2010), Ok(Vec::new()));
     assert_eq!(route(3, 2010), Err(RouteError::TooManyComparisons));
 }

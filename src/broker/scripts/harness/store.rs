@@ -1,63 +1,70 @@
-//! A model of the store: plain maps, built from the changes alone.
+//! The store under a script, and a simple in-memory implementation that is built from the engine's changes.
 //!
-//! Always true: an engine restored from it equals the engine that it was built from.
-//! It has the content of every message that exists, and of no other.
+//! Invariants:
+//! - An engine restored from the store has the same digest as the live engine.
+//! - The store has the content of every message that exists, and of no other.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use bbq_engine::{Effects, Engine};
+use bbq_store::Lookup;
 use bbq_types::{
     Change, Command, DeduplicationId, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, QueueId,
     Sequence, StoredMessage, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
 
-/// Where a script keeps what must outlive its engine.
-pub trait Keep {
-    /// Keeps one entry: what was commanded, and what came of it.
+use crate::broker::MessageSource;
+
+/// The storage that a script's engine is restored from.
+pub trait ScriptStore {
+    /// Records one log entry and its effects.
     fn entry(&mut self, engine: &mut Engine, now: Timestamp, commands: &[Command], effects: &Effects);
 
-    /// The engine as it was after the latest entry. What is not kept is lost.
+    /// Restores the engine from storage alone.
     fn restart(&mut self) -> Engine;
 
-    /// A message that is in that lane.
+    /// Reads a message.
     fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage>;
 
-    /// Checks that all is kept that makes up `engine`; panics if it is not.
+    /// All messages, in memory, for the dispatcher to read.
+    fn messages(&self) -> &MemoryStore;
+
+    /// Panics unless the stored state matches `engine`.
     fn verify(&mut self, engine: &Engine);
 }
 
-/// The simplest store.
+/// A store made of plain maps.
 #[derive(Debug, Default)]
-pub struct Shadow {
+pub struct MemoryStore {
     record: EngineRecord,
     rows: DirtyRecords,
     tracked: BTreeMap<(QueueId, Sequence), DeliveryState>,
     messages: BTreeMap<(QueueId, Sequence), (SubQueue, StoredMessage)>,
-    remembered: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
+    deduplication_ids: BTreeMap<(QueueId, Sequence), (DeduplicationId, Timestamp)>,
 }
 
-/// One number for the whole state of an engine.
+/// A hash of the engine's replicated state.
 pub fn digest(engine: &Engine) -> u64 {
     let mut hasher = Xxh3::new();
     engine.digest(&mut hasher);
     hasher.finish()
 }
 
-impl Shadow {
+impl MemoryStore {
     fn change(&mut self, change: Change) {
         match change {
             Change::Stored { queue, first, published_at, messages, sub_queues } => {
-                for (place, content) in (0_u32..).zip(messages) {
-                    let sequence = first.plus(u64::from(place));
+                for (index, content) in (0_u32..).zip(messages) {
+                    let sequence = first.plus(u64::from(index));
                     let message = StoredMessage { sequence, published_at, content };
                     let sub_queue = sub_queues
                         .iter()
-                        .find(|&&(at, _)| at == place)
-                        .map_or(SubQueue::default(), |it| it.1);
-                    let twice = self.messages.insert((queue, sequence), (sub_queue, message));
-                    assert_eq!(twice, None, "{sequence} is stored twice");
+                        .find(|&&(position, _)| position == index)
+                        .map_or(SubQueue::default(), |entry| entry.1);
+                    let previous = self.messages.insert((queue, sequence), (sub_queue, message));
+                    assert_eq!(previous, None, "{sequence} is stored twice");
                 }
             }
             Change::Tracked { queue, sequence, delivery_state } => {
@@ -79,12 +86,10 @@ impl Shadow {
                 self.tracked.remove(&(queue, sequence));
             }
             Change::Purged { queue, sub_queue, from, until } => {
-                let of_lane =
-                    |&(&(of, at), &(it, _)): &(&(QueueId, Sequence), &(SubQueue, StoredMessage))| {
-                        of == queue && it == sub_queue && (from..until).contains(&at)
-                    };
-                let gone: Vec<_> = self.messages.iter().filter(of_lane).map(|(&key, _)| key).collect();
-                for key in gone {
+                let range = self.messages.range((queue, from)..(queue, until));
+                let purged: Vec<_> =
+                    range.filter(|(_, (other, _))| *other == sub_queue).map(|(&key, _)| key).collect();
+                for key in purged {
                     let delivery_state = self.tracked.remove(&key);
                     let deleted = delivery_state
                         .is_none_or(|delivery_state| delivery_state.status == DeliveryStatus::Deleted);
@@ -93,11 +98,11 @@ impl Shadow {
                 }
             }
             Change::DeduplicationIdAdded { queue, sequence, id, at } => {
-                let twice = self.remembered.insert((queue, sequence), (id, at));
-                assert_eq!(twice, None, "{sequence} is remembered twice");
+                let previous = self.deduplication_ids.insert((queue, sequence), (id, at));
+                assert_eq!(previous, None, "{sequence} has two deduplication ids");
             }
             Change::Deleted { queue } => {
-                self.remembered.retain(|&(id, _), _| id != queue);
+                self.deduplication_ids.retain(|&(id, _), _| id != queue);
                 assert!(self.rows.queues.remove(&queue).is_some(), "{queue:?} is deleted twice");
                 self.tracked.retain(|&(id, _), _| id != queue);
                 self.messages.retain(|&(id, _), _| id != queue);
@@ -105,8 +110,8 @@ impl Shadow {
         }
     }
 
-    /// Keeps what an entry changed: messages, and what else there is.
-    pub fn keep(&mut self, engine: EngineRecord, dirty: DirtyRecords, changes: &[Change]) {
+    /// Applies the changes and dirty records of one entry.
+    pub fn apply(&mut self, engine: EngineRecord, dirty: DirtyRecords, changes: &[Change]) {
         self.record = engine;
         for change in changes.iter().cloned() {
             self.change(change);
@@ -121,10 +126,10 @@ impl Shadow {
             .map(|(&(id, sequence), delivery_state)| (id, sequence, delivery_state.clone()));
         let DirtyRecords { queues, topics, bindings, transactions, producers } = self.rows.clone();
         let mut engine = Engine::restore(self.record, queues.into_values(), tracked)
-            .with_topics(there(topics), there(bindings))
-            .with_transactions(there(transactions))
-            .with_producers(there(producers));
-        for (&(queue, sequence), &(id, at)) in &self.remembered {
+            .with_topics(existing(topics), existing(bindings))
+            .with_transactions(existing(transactions))
+            .with_producers(existing(producers));
+        for (&(queue, sequence), &(id, at)) in &self.deduplication_ids {
             if self.rows.queues[&queue].deduplication_start <= sequence {
                 engine.restore_deduplication_id(queue, sequence, at, id);
             }
@@ -133,14 +138,37 @@ impl Shadow {
     }
 }
 
-/// The rows that were not deleted.
-fn there<K, V>(rows: BTreeMap<K, Option<V>>) -> impl Iterator<Item = (K, V)> {
+/// The rows that were not removed.
+fn existing<K, V>(rows: BTreeMap<K, Option<V>>) -> impl Iterator<Item = (K, V)> {
     rows.into_iter().filter_map(|(key, value)| Some((key, value?)))
 }
 
-impl Keep for Shadow {
+impl MessageSource for MemoryStore {
+    fn lookup(&self, id: SubQueueId, sequence: Sequence) -> Lookup {
+        let found =
+            self.messages.get(&(id.queue, sequence)).filter(|(sub_queue, _)| *sub_queue == id.sub_queue);
+        found.map_or(Lookup::Gone, |(_, message)| Lookup::Hot(message.clone()))
+    }
+
+    fn cold_end(&self, _: SubQueueId) -> Sequence {
+        Sequence(0)
+    }
+
+    fn hot_from(&self, id: SubQueueId, from: Sequence) -> impl Iterator<Item = StoredMessage> {
+        let later = self.messages.range((id.queue, from)..=(id.queue, Sequence(u64::MAX)));
+        later
+            .filter(move |(_, (sub_queue, _))| *sub_queue == id.sub_queue)
+            .map(|(_, (_, message))| message.clone())
+    }
+}
+
+impl ScriptStore for MemoryStore {
     fn entry(&mut self, engine: &mut Engine, _: Timestamp, _: &[Command], effects: &Effects) {
-        self.keep(engine.record(), engine.take_dirty(), &effects.changes);
+        self.apply(engine.record(), engine.take_dirty(), &effects.changes);
+    }
+
+    fn messages(&self) -> &Self {
+        self
     }
 
     fn restart(&mut self) -> Engine {
@@ -148,15 +176,15 @@ impl Keep for Shadow {
     }
 
     fn content(&mut self, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
-        let (of, message) = self.messages.get(&(sub_queue.queue, sequence))?;
-        assert_eq!(*of, sub_queue.sub_queue, "{sequence} is in another lane");
+        let (other, message) = self.messages.get(&(sub_queue.queue, sequence))?;
+        assert_eq!(*other, sub_queue.sub_queue, "{sequence} is in another sub-queue");
         Some(message.clone())
     }
 
     fn verify(&mut self, engine: &Engine) {
         let restored = self.restored();
         restored.verify();
-        assert_eq!(digest(&restored), digest(engine), "restored, it is another engine");
+        assert_eq!(digest(&restored), digest(engine), "the restored engine differs");
         let mut count = 0;
         for queue in engine.queues() {
             let id = queue.record().id;
@@ -164,7 +192,7 @@ impl Keep for Shadow {
             for (&(_, sequence), (sub_queue, message)) in
                 self.messages.range((id, Sequence(0))..=(id, Sequence(u64::MAX)))
             {
-                let there = queue.delivery_state(sequence).is_some()
+                let exists = queue.delivery_state(sequence).is_some()
                     || queue.is_blocked(sequence)
                     || queue.is_untracked(*sub_queue, sequence);
                 count += 1;
@@ -172,14 +200,14 @@ impl Keep for Shadow {
                     deleted += 1;
                     continue;
                 }
-                assert!(there, "{sequence} is kept, but not in the queue");
+                assert!(exists, "{sequence} is in the store but not in the queue");
                 bytes += u64::from(message.content.size());
             }
             let depth = queue.depth();
-            assert_eq!(depth.bytes, bytes, "bytes are the sum of sizes");
-            let kept = self.messages.keys().filter(|&&(of, _)| of == id).count() as u64;
-            assert_eq!(depth.messages() + deleted, kept, "the messages kept are not those in the queue");
+            assert_eq!(depth.bytes, bytes, "wrong size total");
+            let stored = self.messages.keys().filter(|&&(other, _)| other == id).count() as u64;
+            assert_eq!(depth.messages() + deleted, stored, "wrong message count");
         }
-        assert_eq!(count, self.messages.len(), "messages are kept of queues that are gone");
+        assert_eq!(count, self.messages.len(), "the store has messages of deleted queues");
     }
 }

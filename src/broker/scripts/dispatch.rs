@@ -1,0 +1,257 @@
+//! Dispatch: consumer credit, round-robin and priorities.
+//!
+//! The last two tests check the script interpreter itself.
+
+use super::harness::check;
+
+#[test]
+fn messages_go_round_robin() {
+    check(
+        "queue q
+         join q s
+         join q t
+         join q u
+         publish q a b c d
+         dispatch q -> s:a#1 t:b#1 u:c#1 s:d#1
+         publish q e
+         dispatch q -> t:e#1
+         dispatch q -> none",
+    );
+}
+
+#[test]
+fn message_credit_is_enforced() {
+    check(
+        "queue q
+         join q s 2 messages
+         publish q a b c d e
+         dispatch q -> s:a#1 s:b#1
+         dispatch q -> none
+         ack b#1
+         dispatch q -> s:c#1
+         nack a#1
+         dispatch q -> s:a#2
+         extend 9s a#2
+         dispatch q -> none
+         advance 9s
+         dispatch q -> s:a#3",
+    );
+}
+
+#[test]
+fn byte_credit_is_enforced() {
+    check(
+        "queue q
+         join q s 10 bytes
+         publish q a:6 b:4 c:1
+         dispatch q -> s:a#1 s:b#1
+         ack b#1
+         dispatch q -> s:c#1",
+    );
+}
+
+#[test]
+fn one_message_always_fits() {
+    check(
+        "queue q
+         join q s 10 bytes
+         publish q a:50 b:50
+         dispatch q -> s:a#1
+         ack a#1
+         dispatch q -> s:b#1",
+    );
+}
+
+#[test]
+fn a_slow_consumer_does_not_block_others() {
+    check(
+        "queue q
+         join q slow 1 messages
+         join q fast 3 messages
+         publish q a b c d e
+         dispatch q -> slow:a#1 fast:b#1 fast:c#1 fast:d#1
+         ack b#1
+         dispatch q -> fast:e#1",
+    );
+}
+
+#[test]
+fn released_messages_are_dispatched_first() {
+    check(
+        "queue q
+         join q s
+         join q t
+         publish q a b c d
+         dispatch q  -> s:a#1 t:b#1 s:c#1 t:d#1
+         publish q e
+         release q s -> 2 released
+         dispatch q  -> t:a#2 t:c#2 t:e#1",
+    );
+}
+
+#[test]
+fn a_late_ack_returns_credit_only_once() {
+    check(
+        "queue q
+         join q s 1 messages
+         publish q a b
+         dispatch q -> s:a#1
+         advance 30s
+         ended      -> s:1
+         ack a#1
+         ended      -> none
+         dispatch q -> s:b#1
+         dispatch q -> none",
+    );
+}
+
+#[test]
+fn at_most_once_credit_returns_when_the_message_is_sent() {
+    check(
+        "queue q at-most-once
+         join q s 2 messages
+         publish q a b c d
+         dispatch q -> s:a#1 s:b#1
+         ended      -> none
+         dispatch q -> none
+         sent q s a
+         dispatch q -> s:c#1
+         dispatch q -> none",
+    );
+}
+
+#[test]
+fn deleting_a_queue_returns_no_credit() {
+    check(
+        "queue q
+         join q s 1 messages
+         publish q a b
+         dispatch q -> s:a#1
+         delete q   -> 2 gone
+         ended      -> none
+         dispatch q -> none",
+    );
+}
+
+#[test]
+fn higher_priorities_are_delivered_first() {
+    check(
+        "queue q
+         publish q a b!5 c!9 d!5 e
+         ready q   -> c b d a e
+         lease q 2 -> c#1 b#1
+         publish q f!9
+         depth q   -> 4 ready 2 leased 14 bytes
+         lease q 9 -> f#1 d#1 a#1 e#1",
+    );
+}
+
+#[test]
+fn a_requeued_message_goes_first_only_within_its_priority() {
+    check(
+        "queue q
+         publish q a!3 b!3 c d!7
+         lease q 4 -> d#1 a#1 b#1 c#1
+         publish q e!3 f g!7
+         nack c#1 b#1 a#1
+         ready q   -> g a#1 b#1 e c#1 f
+         restart   -> 1 released
+         ready q   -> d#1 g a#1 b#1 e c#1 f
+         lease q 3 -> d#2 g#1 a#2",
+    );
+}
+
+#[test]
+fn an_empty_sub_queue_restarts_at_its_next_message() {
+    check(
+        "queue q
+         publish q a!9
+         lease q     -> a#1
+         ack a#1
+         publish q b c d!9 e
+         lease q     -> d#1
+         grant q e   -> none
+         grant q b c -> b#1 c#1
+         publish q f!9 g
+         ready q     -> f e g
+         ack d#1 b#1 c#1",
+    );
+}
+
+#[test]
+fn a_purge_covers_all_priorities() {
+    check(
+        "queue q
+         publish q a b!1 c!2 d!1
+         lease q -> c#1
+         purge q -> 3 gone
+         depth q -> 0 ready 1 leased 3 bytes
+         publish q e!1 f
+         ready q -> e f
+         nack c#1
+         ready q -> c#1 e f",
+    );
+}
+
+/// Below the mark, the engine cannot tell an invented receipt from that of a removed message.
+#[test]
+fn receipts_below_the_high_water_mark_count_as_gone() {
+    check(
+        "queue q
+         publish q a b c!9 d
+         lease q  -> c#1
+         ack c#1
+         nack a#1 -> gone
+         ack a#1
+         nack d#1 -> invalid
+         ready q  -> a b d",
+    );
+}
+
+#[test]
+fn priorities_apply_to_at_most_once_queues() {
+    check(
+        "queue q at-most-once
+         publish q a b!4 c!4
+         lease q 2 -> b#1 c#1
+         depth q   -> 1 ready 0 leased 1 bytes
+         restart   -> 0 released
+         lease q   -> a#1",
+    );
+}
+
+#[test]
+fn overflow_can_drop_from_any_priority() {
+    check(
+        "queue q max:3 drop-oldest
+         publish q a!9 b c!9
+         publish q d -> full
+         drop q b    -> 1 gone
+         publish q d
+         drop q a    -> 1 gone
+         ready q     -> c d",
+    );
+}
+
+#[test]
+#[should_panic(expected = "`lease q -> b#1` gave a#1")]
+fn a_wrong_expectation_fails_the_script() {
+    check(
+        "queue q
+         publish q a
+         lease q -> b#1",
+    );
+}
+
+#[test]
+#[should_panic(expected = "`ack a#1` gave superseded")]
+fn an_unexpected_failure_fails_the_script() {
+    check(
+        "queue q
+         publish q a
+         lease q -> a#1
+         nack a#1
+         lease q -> a#2
+         ack a#1",
+    );
+}

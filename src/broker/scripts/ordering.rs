@@ -1,0 +1,380 @@
+//! `FIFO` and `BY_KEY` queues.
+//!
+//! In `a1@a`, `a1` is the label and `a` the ordering key. The envelope with the key takes 18 bytes.
+
+use super::harness::check;
+
+#[test]
+fn a_message_waits_for_the_previous_one() {
+    check(
+        "queue q fifo
+         publish q a b c
+         lease q by s -> a#1
+         lease q by t -> none
+         ack a#1
+         lease q by t -> b#1
+         lease q by s -> none
+         lease q by t -> c#1
+         ack c#1
+         publish q d
+         lease q by s -> none
+         ack b#1
+         lease q by s -> d#1",
+    );
+}
+
+#[test]
+fn a_grant_that_would_break_fifo_order_is_skipped() {
+    check(
+        "queue q fifo
+         publish q a b c
+         grant q b a c by s -> a#1
+         grant q b by t     -> none
+         grant q c by s     -> none
+         grant q b c by s   -> b#1 c#1",
+    );
+}
+
+#[test]
+fn a_nack_revokes_all_later_leases() {
+    check(
+        "queue q fifo attempts:2
+         publish q a b c d
+         lease q 3      -> a#1 b#1 c#1
+         ack a#1
+         nack b#1
+         ended          -> s:1 s:1
+         ready q        -> b#1 c#2 d
+         ack c#1        -> superseded
+         nack c#1       -> superseded
+         extend 5s c#1  -> superseded
+         lease q 3 by t -> b#2 c#3 d#1
+         uncounted b    -> 0
+         uncounted c    -> 2
+         ack c#1        -> superseded
+         ack b#2
+         nack c#3
+         lease q 2 by t -> c#4 d#3",
+    );
+}
+
+#[test]
+fn messages_nacked_together_are_not_revoked() {
+    check(
+        "queue q fifo
+         publish q a b c
+         lease q 3 -> a#1 b#1 c#1
+         nack a#1 b#1
+         ready q   -> a#1 b#1 c#2",
+    );
+}
+
+#[test]
+fn an_expired_lease_revokes_all_later_leases() {
+    check(
+        "queue q fifo
+         publish q a b c
+         lease q 30s   -> a#1
+         lease q 2 60s -> b#1 c#1
+         advance 30s
+         ready q       -> a#1 b#2 c#2
+         deadline      -> none
+         ack a#1
+         ack b#1       -> superseded",
+    );
+}
+
+/// The consumer can only have started on the first of its messages.
+#[test]
+fn a_closed_stream_uses_an_attempt_of_its_first_message_only() {
+    check(
+        "queue q fifo attempts:1
+         publish q a b c
+         lease q 3 by s -> a#1 b#1 c#1
+         ack a#1
+         release q s    -> 2 released
+         depth q        -> 1 ready 0 leased 1 bytes
+         lease q by t   -> c#2",
+    );
+}
+
+#[test]
+fn a_delayed_message_blocks_later_ones() {
+    check(
+        "queue q fifo
+         publish q a b
+         lease q   -> a#1
+         nack after 5s a#1
+         lease q   -> none
+         grant q b -> none
+         advance 5s
+         lease q 2 -> a#2 b#1",
+    );
+}
+
+#[test]
+fn a_dead_message_blocks_nothing() {
+    check(
+        "queue q fifo dead:dead
+         publish q a b c
+         lease q 2 by s -> a#1 b#1
+         nack dead a#1
+         depth q        -> 1 ready 1 leased 3 bytes 1 dead
+         lease q by t   -> none
+         ack b#1
+         lease q by t   -> c#1",
+    );
+}
+
+#[test]
+fn order_survives_a_restart() {
+    check(
+        "queue q fifo
+         publish q a b c
+         lease q 2      -> a#1 b#1
+         restart        -> 2 released
+         ready q        -> a#1 b#2 c
+         ack b#1        -> superseded
+         receive q by r -> a#2
+         restart        -> 0 released
+         lease q        -> none
+         ack a#2
+         lease q 2      -> b#3 c#1",
+    );
+}
+
+#[test]
+fn one_consumer_gets_consecutive_messages_while_the_others_wait() {
+    check(
+        "queue q fifo
+         join q s 2 messages
+         join q t 9 messages
+         publish q a b c
+         dispatch q  -> s:a#1 s:b#1
+         dispatch q  -> none
+         ack a#1
+         dispatch q  -> s:c#1
+         ack b#1 c#1
+         publish q d
+         dispatch q  -> t:d#1
+         release q t -> 1 released
+         dispatch q  -> s:d#2",
+    );
+}
+
+#[test]
+fn at_most_once_delivery_is_in_order() {
+    check(
+        "queue q fifo at-most-once
+         publish q a b c
+         grant q b by s -> none
+         lease q by s   -> a#1
+         lease q 2 by t -> b#1 c#1",
+    );
+}
+
+#[test]
+fn a_busy_key_does_not_block_other_keys() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a b1@b x
+         lease q by s   -> a1#1
+         lease q 2 by t -> b1#1 x#1
+         depth q        -> 0 ready 3 leased 55 bytes 1 blocked
+         lease q by t   -> none
+         ack a1#1
+         ready q        -> a2
+         lease q by t   -> a2#1",
+    );
+}
+
+/// In one batch or in several, as long as it holds all earlier messages of the key.
+#[test]
+fn the_owner_of_a_key_may_lease_more_of_it() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a a3@a
+         lease q 2 by s -> a1#1 a2#1
+         lease q by t   -> none
+         depth q        -> 0 ready 2 leased 54 bytes 1 blocked
+         ack a1#1 a2#1
+         publish q a4@a
+         lease q 5 by t -> a3#1 a4#1",
+    );
+}
+
+#[test]
+fn a_grant_that_would_break_key_order_is_skipped() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a b1@b
+         lease q by s    -> a1#1
+         grant q a2 by t -> none
+         lease q by t    -> b1#1
+         depth q         -> 0 ready 2 leased 54 bytes 1 blocked
+         grant q a2 by t -> none
+         grant q a2 by s -> a2#1",
+    );
+}
+
+#[test]
+fn a_nack_revokes_the_later_leases_of_its_key() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a b1@b a3@a
+         lease q 4 by s -> a1#1 a2#1 b1#1 a3#1
+         nack a1#1
+         ended          -> s:18 s:18 s:18
+         depth q        -> 1 ready 1 leased 72 bytes 2 blocked
+         ack a2#1       -> superseded
+         ack b1#1
+         uncounted a2   -> 2
+         lease q by t   -> a1#2
+         lease q by s   -> none
+         ack a1#2
+         lease q 2 by s -> a2#3
+         lease q 2 by s -> none
+         lease q by t   -> none",
+    );
+}
+
+#[test]
+fn a_retry_delay_holds_up_only_its_own_key() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a b1@b b2@b
+         lease q by s   -> a1#1
+         nack after 5s a1#1
+         lease q 9 by s -> b1#1 b2#1
+         depth q        -> 0 ready 2 leased 72 bytes 1 delayed 1 blocked
+         advance 5s
+         ready q        -> a1#1
+         lease q 9 by t -> a1#2 a2#1
+         nack a2#1
+         ack a1#2
+         lease q 9 by s -> a2#2",
+    );
+}
+
+#[test]
+fn expiry_and_release_preserve_key_order() {
+    check(
+        "queue q by-key attempts:1
+         publish q a1@a a2@a b1@b b2@b
+         lease q 4 by s   -> a1#1 a2#1 b1#1 b2#1
+         release q s      -> 4 released
+         depth q          -> 2 ready 0 leased 36 bytes
+         ready q          -> a2#1 b2#1
+         lease q 30s by t -> a2#2
+         advance 30s
+         ready q          -> b2#1",
+    );
+}
+
+#[test]
+fn a_dead_message_unblocks_its_key() {
+    check(
+        "queue q by-key attempts:2 dead:d
+         publish q a1@a a2@a
+         lease q by s  -> a1#1
+         nack a1#1
+         lease q by s  -> a1#2
+         nack a1#2
+         reason a1     -> max_attempts
+         lease q by t  -> a2#1
+         queue d by-key
+         dead-letter q -> a1'
+         lease d by s  -> a1'#1",
+    );
+}
+
+#[test]
+fn blocked_messages_survive_a_restart_and_can_be_purged() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a a3@a b1@b
+         receive q by r -> a1#1
+         lease q by s   -> b1#1
+         restart        -> 1 released
+         depth q        -> 1 ready 1 leased 72 bytes 2 blocked
+         lease q 9 by s -> b1#2
+         ack a1#1
+         lease q 1 by s -> a2#1
+         purge q        -> 1 gone
+         depth q        -> 0 ready 2 leased 36 bytes
+         publish q a4@a
+         ack a2#1
+         lease q by t   -> a4#1",
+    );
+}
+
+#[test]
+fn dropping_the_head_of_a_key_unblocks_the_next_message() {
+    check(
+        "queue q by-key
+         publish q a1@a a2@a a3@a b1@b
+         lease q by s -> a1#1
+         lease q by t -> b1#1
+         ack a1#1
+         drop q 1     -> 1 gone
+         ready q      -> a3
+         lease q by t -> a3#1",
+    );
+}
+
+#[test]
+fn an_at_most_once_queue_blocks_nothing() {
+    check(
+        "queue q by-key at-most-once
+         publish q a1@a a2@a b1@b
+         lease q by s   -> a1#1
+         lease q 2 by t -> a2#1 b1#1",
+    );
+}
+
+#[test]
+fn a_message_skipped_by_a_redrive_stays_first_of_its_key() {
+    check(
+        "queue d by-key
+         queue q dead:d
+         publish d k1@k k2@k
+         publish q a@k
+         lease q        -> a#1
+         nack dead a#1
+         dead-letter q  -> a'
+         redrive d 1    -> a''
+         lease d 9 by s -> k1#1
+         lease d 9 by s -> none
+         ack k1#1
+         lease d 9 by t -> k2#1",
+    );
+}
+
+#[test]
+fn a_dispatch_keeps_each_key_with_one_consumer() {
+    check(
+        "queue q by-key
+         join q s 2 messages
+         join q t 2 messages
+         publish q a1@a b1@b a2@a a3@a b2@b
+         dispatch q -> s:a1#1 t:b1#1 s:a2#1 blocked:a3 t:b2#1
+         ack b1#1 b2#1
+         dispatch q -> none
+         ack a1#1 a2#1
+         dispatch q -> s:a3#1",
+    );
+}
+
+#[test]
+fn an_expired_message_is_skipped_within_its_key() {
+    check(
+        "queue q by-key ttl:60s
+         publish q a1@a a2@a^1s a3@a
+         lease q by s   -> a1#1
+         lease q by t   -> none
+         ack a1#1
+         wait 1s
+         lease q 9 by t -> a3#1
+         depth q        -> 0 ready 1 leased 18 bytes",
+    );
+}
