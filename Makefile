@@ -1,7 +1,7 @@
-# Everything there is to do with this repository. `make` lists it.
+# Build, test and release tasks. `make` lists them.
 #
-# `make test` sets itself up: the four tools that it needs beside Rust go to BBQ_TOOLS, where every checkout finds
-# them again, each in a directory named by a checksum of its pins in tools/. V=1 shows all output.
+# `make test` installs the tools it needs into BBQ_TOOLS, which all checkouts share. Each tool's directory is named after
+# a checksum of its pinned version in tools/. V=1 shows all output.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -20,7 +20,7 @@ ENVOY := $(BBQ_TOOLS)/envoy-$(call pin,envoy.txt)/bin/envoy
 HELM := $(BBQ_TOOLS)/helm-$(call pin,helm.txt)/bin/helm
 VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)/bin/kubernetes-validate
 
-# The tests that drive the server with these find them here; without these variables they fail and say so.
+# Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
 export BBQ_TEST_GRPCURL := $(GRPCURL)
 export BBQ_TEST_PROMTOOL := $(PROMTOOL)
@@ -31,9 +31,10 @@ PEERS_NATS := $(BBQ_TOOLS)/nats-server-$(shell cat benches/peers/nats/go.mod ben
 
 SHA256SUM = $(if $(shell command -v sha256sum),sha256sum,shasum -a 256)
 STEP := @tools/step
-# What could not be run here, one line each; whoever leaves something out adds a line, and `make test` ends with them.
+CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
+# A check that cannot run on this machine appends a line to this file, which `make test` prints at the end.
 export BBQ_NOTICES := $(CURDIR)/target/notices.txt
-# Before a command: what it could not run is listed after it, also if it fails.
+# Prefix for a command: prints BBQ_NOTICES after it, even if it fails.
 NOTED := mkdir -p target; rm -f "$$BBQ_NOTICES"; trap 'if [ -s "$$BBQ_NOTICES" ]; then printf "\nNOT RUN on this machine:\n"; cat "$$BBQ_NOTICES"; fi' EXIT;
 # Rounds of kill -9 and recovery in `make soak`, of power cuts in `make powerloss`, and seeds of `make sim`.
 ROUNDS ?= 500
@@ -52,21 +53,27 @@ KEEP ?=
 BINARY ?=
 LONG_TEST = $(if $(BINARY),BBQ_BINARY=$(abspath $(BINARY))) cargo test --locked --workspace $(if $(BINARY),,--release) --test suite -- --nocapture
 
-.PHONY: help test test-clients packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
+.PHONY: help check test test-clients packages acceptance test-deploy generate released lint soak powerloss cluster-test sim hostile fuzz instructions bench bench-peers pictures build release sbom checksums fmt tools clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | expand -t 18
 
+check: ## The quick check after an edit: format, lints and unit tests; needs only Rust
+	$(STEP) 'format: Rust' cargo fmt --all --check
+	$(STEP) 'lint: Rust' $(CLIPPY)
+	$(STEP) 'unit tests' cargo test --locked --workspace --lib
+
 test: tools lint ## Everything that must hold before a commit: formats, lints, licences, all tests
+	$(STEP) 'build the tests' cargo test --locked --workspace --no-run
 	@$(NOTED) tools/step 'tests' cargo test --locked --workspace --no-fail-fast
 	@printf 'ok      all of make test       %7s\n' "$$(($$(date +%s) - $(STARTED)))s"
 
-test-clients: tools ## Every client, transport and scenario, with the whole numbers
+test-clients: tools ## Run every client, transport and scenario at full size
 	@$(NOTED) BBQ_CLIENTS=full cargo test --locked --workspace --test suite -- --nocapture clients::all_languages; \
 	tools/step 'C++: packages' clients/examples/cpp/install; \
 	tools/step 'C++: generated client' cargo test --locked --test other_languages
 
-packages: ## What is published of each client, in target/packages
+packages: ## Build each client's package in target/packages
 	@export BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients; for package in clients/*/package; do \
 	client=$$(dirname $$package); out=target/packages/$$(basename $$client); rm -rf $$out; \
 	tools/step "package: $$(basename $$client)" bash -c "$$client/conformance/prepare && $$package $$out" || exit 1; done
@@ -87,20 +94,20 @@ generate: $(BUF) ## Generate the clients' code from proto/ again
 	BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients clients/$$language/conformance/prepare || echo 'it may build once its code is generated'; \
 	clients/generate $$language || exit 1; done
 
-lint: $(BUF) $(CARGO_DENY) ## The parts of `make test` that run no code of ours
+lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API compatibility
 	$(STEP) 'format: Rust' cargo fmt --all --check
 	$(STEP) 'format: proto' $(BUF) format --diff --exit-code proto
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
 	@tools/advisories $(CARGO_DENY)
-	$(STEP) 'lint: Rust' cargo clippy --locked --workspace --all-targets -- -D warnings
+	$(STEP) 'lint: Rust' $(CLIPPY)
 
 soak: tools ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn, against the release build
 	@$(NOTED) BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/soak.svg \
 		$(LONG_TEST) kills:: soak::
 
-powerloss: ## ROUNDS=500 power cuts below the release build, on a disk that forgets; needs root and /dev/fuse
+powerloss: ## ROUNDS=500 power cuts below the release build, on a FUSE disk that drops unsynced writes; needs root and /dev/fuse
 	@$(NOTED) BBQ_POWERLOSS_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_POWERLOSS_SEED=$(SEED)) \
 		$(LONG_TEST) powerloss::
 
@@ -115,7 +122,7 @@ sim: ## Simulate seeds of broker, engine and store: the first is SEED=1, and ROU
 hostile: ## The attacks of tests/hostile/ ten times as long, against the release build
 	BBQ_HOSTILE=full $(LONG_TEST) hostile::
 
-fuzz: ## Fuzz what reads bytes of others, TIME=60 seconds each; TARGETS='entries frames' for some
+fuzz: ## Fuzz the parsers of untrusted input, TIME=60 seconds each; TARGETS='entries frames' for some
 	tools/fuzz $(TIME) $(TARGETS)
 
 instructions: ## Count the instructions of one publish, lease and ack (callgrind); KEEP=--keep keeps the new count
@@ -129,24 +136,24 @@ bench-peers: $(if $(BINARY),,release) ## Measure the build of `make release` bes
 	$(STEP) 'peers: driver' cargo build --locked --release --manifest-path benches/peers/Cargo.toml --target-dir target/peers
 	target/peers/release/bbq-peers --bbq $(or $(BINARY),target/packages/bbq) --nats-server $(PEERS_NATS)/bin/nats-server $(PEERS)
 
-pictures: ## Make the pictures of docs/web.md again
+pictures: ## Regenerate the screenshots in docs/web.md
 	BBQ_PICTURES=$(CURDIR)/docs cargo test --locked --test suite browser::the_web_page_passes
 
 build: ## The release binary, target/release/bbq
 	cargo build --locked --release
 
-release: ## The binary to publish, target/packages/bbq: optimised for tools/release-workload, with SBOM and checksums
+release: ## The binary to publish, target/packages/bbq: with LTO and PGO, with SBOM and checksums
 	@BBQ_TOOLS=$(BBQ_TOOLS) tools/release target/packages/bbq
 	@$(MAKE) checksums
 
-sbom: ## List what the binary is made of, in target/packages/bbq.cdx.json
+sbom: ## Write the software bill of materials to target/packages/bbq.cdx.json
 	@mkdir -p target/packages
 	$(STEP) 'SBOM' bash -c 'tools/sbom >target/packages/bbq.cdx.json'
 
 checksums: sbom ## Write target/packages/SHA256SUMS for all files there
 	@cd target/packages; find * -type f ! -name SHA256SUMS -exec $(SHA256SUM) {} + | LC_ALL=C sort -k 2 >SHA256SUMS
 
-released: $(BUF) ## Keep the API as it is now: `make lint` refuses changes that break it
+released: $(BUF) ## Record the current API as the baseline for `make lint`'s compatibility check
 	$(BUF) build proto --exclude-source-info -o proto/released.binpb
 
 fmt: $(BUF) ## Format Rust and proto files in place

@@ -2,13 +2,13 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --release --bin bbq
+RUN cargo build --locked --profile dist --bin bbq
 # A quarter of the size, but panics name no lines.
-RUN strip --strip-debug target/release/bbq
+RUN strip --strip-debug target/dist/bbq
 
 # The same Debian as above, because the binary uses its C library.
 FROM debian:bookworm-slim
-COPY --from=build /source/target/release/bbq /usr/local/bin/bbq
+COPY --from=build /source/target/dist/bbq /usr/local/bin/bbq
 RUN install -d -o 10001 -g 10001 /data
 # A numeric user, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
