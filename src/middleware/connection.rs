@@ -85,9 +85,6 @@ mod tests {
             assert_eq!(!response.headers().contains_key("grpc-status"), served, "{permission:?}");
         }
         let open = service.oneshot(call("/open/Check").body(Body::empty()).unwrap()).await.unwrap();
-        assert!(
-            !open.headers().contains_key("unauthenticated calls are not charged"),
-            "whoever has no token has no name to count for"
-        );
+        assert!(!open.headers().contains_key("grpc-status"), "unauthenticated calls are not charged");
     }
 }

@@ -133,7 +133,7 @@ fn digest(hasher: &mut Xxh3, encoded: &Bytes, decoded: &mut DecodedMessage) {
 
 fn message(index: usize, encoded: &Bytes, limits: &RequestLimits) -> Result<DecodedMessage, InvalidField> {
     let decoded = DecodedMessage::decode(encoded.clone()).map_err(|error| {
-        InvalidField::new(format!("not a valid Message: {error}"), format!("is not a Message: {error}"))
+        InvalidField::new(format!("messages[{index}]"), format!("not a valid Message: {error}"))
     })?;
     let (size, limit) = (decoded.body.len(), limits.message_bytes);
     if size > limit {
@@ -165,19 +165,15 @@ fn envelope(index: usize, decoded: &DecodedMessage) -> Result<Envelope, InvalidF
     let field = |name: &str| format!("messages[{index}].{name}");
     let key = id(&field("ordering_key"), ordering_key, ORDERING_KEY_MAX)?.map(OrderingKey::from);
     let deduplication = id(&field("deduplication_id"), deduplication_id, DEDUPLICATION_ID_MAX)?;
-    let priority = Priority::new(*priority).ok_or_else(|| {
-        InvalidField::new(
-            field("must be 0 to 9, got {priority}"),
-            format!("it is {priority}; it must be 0 to 9"),
-        )
-    })?;
+    let priority = Priority::new(*priority)
+        .ok_or_else(|| InvalidField::new(field("priority"), format!("must be 0 to 9, got {priority}")))?;
     let delay = self::delay(&field("delay"), *delay)?;
     let time_to_live = time_to_live.map(|time| duration(&field("time_to_live"), time)).transpose()?;
     if let Some(time) = time_to_live {
         if time == Duration::default() {
             return Err(InvalidField::new(
-                field("must not be 0; leave it unset for no limit"),
-                "it is 0; leave it unset for no limit",
+                field("time_to_live"),
+                "must not be 0; leave it unset for no limit",
             ));
         }
         if delay >= time {
@@ -325,10 +321,7 @@ pub(super) fn window(
     let from = match page_token {
         "" => 0,
         token => token.parse().map_err(|_| {
-            InvalidField::new(
-                "must be the next_page_token of the previous page, or empty",
-                "it must be the next_page_token of the page before, or empty",
-            )
+            InvalidField::new("page_token", "must be the next_page_token of the previous page, or empty")
         })?,
     };
     Ok(PageRequest { from: Sequence(from), count: usize::try_from(count).unwrap_or(1) })

@@ -217,7 +217,7 @@ mod tests {
         plain.write_all(b"GET /page HTTP/1.1\r\nhost: b\r\n\r\n").await.unwrap();
         let mut response = Vec::new();
         let _ = plain.read_to_end(&mut response).await;
-        assert!(!response.starts_with(b"a plaintext request was served"), "others could listen in");
+        assert!(!response.starts_with(b"HTTP"), "a plaintext request was served");
         drain.begin();
         context.await.unwrap();
         drain.finished().await;
