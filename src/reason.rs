@@ -157,7 +157,7 @@ reasons! {
     ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, None, [],
         "The cluster's state does not allow this change." => "Follow the error message.";
     UpgradeRequired = "UPGRADE_REQUIRED", FailedPrecondition, None, [],
-        "A node runs a version that does not support the call." => "Upgrade all nodes.";
+        "Reserved for rolling upgrades: a node runs a version that does not support the call." => "Upgrade all nodes.";
     StaleReceipt = "STALE_RECEIPT", Aborted, None, ["queue", "receipt", "failure"],
         "A receipt in the transaction is no longer valid. Nothing was applied."
             => "Discard the result of that work.";

@@ -42,11 +42,10 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    /// `feature_version` is the newest one that every node of the cluster supports.
-    pub(crate) fn new(replica: Replica, settings: BrokerSettings, feature_version: u32) -> Self {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
         Self {
             streams: Streams::new(settings.unsent_bytes_max),
-            state: State::new(replica, settings, feature_version),
+            state: State::new(replica, settings),
             publisher: Publisher::default(),
             dispatcher: Dispatcher::default(),
             expiry: Expiry::default(),
@@ -64,8 +63,8 @@ impl Coordinator {
         self.state.replica_mut()
     }
 
-    pub(crate) fn set_cluster_state(&mut self, peer_disk_space: PeerDiskSpace, feature_version: u32) {
-        self.state.set_cluster_state(peer_disk_space, feature_version);
+    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace) {
+        self.state.set_peer_disk_space(peer_disk_space);
     }
 
     /// Starts a new epoch, which ends the streams of earlier ones. Must be called before any request is

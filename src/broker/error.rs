@@ -96,11 +96,6 @@ pub enum BrokerError {
          (broker.tracked_messages_max); consume, delete or purge the older messages first"
     )]
     TooManyDeleted { queue: QueueName, deleted: usize },
-    #[error(
-        "a node of the cluster runs an earlier version that cannot delete, promote or redrive individual \
-         messages; update all nodes first (`bbq cluster status` shows their versions)"
-    )]
-    UpgradeRequired,
     #[error(transparent)]
     Quota(#[from] QuotaExceeded),
     #[error("queue {0} is full: {1}")]

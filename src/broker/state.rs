@@ -28,12 +28,10 @@ pub(crate) struct State {
     schedule: Schedule,
     usage: Usage,
     peer_disk_space: PeerDiskSpace,
-    /// The newest feature version that every node of the cluster supports.
-    feature_version: u32,
 }
 
 impl State {
-    pub(crate) fn new(replica: Replica, settings: BrokerSettings, feature_version: u32) -> Self {
+    pub(crate) fn new(replica: Replica, settings: BrokerSettings) -> Self {
         Self {
             replica,
             usage: Usage::new(settings.clone()),
@@ -41,7 +39,6 @@ impl State {
             consumers: Consumers::default(),
             schedule: Schedule::default(),
             peer_disk_space: PeerDiskSpace::NoAlternative,
-            feature_version,
         }
     }
 
@@ -240,8 +237,8 @@ impl State {
         self.usage.is_consistent_with(self.engine())
     }
 
-    pub(crate) fn set_cluster_state(&mut self, peer_disk_space: PeerDiskSpace, feature_version: u32) {
-        (self.peer_disk_space, self.feature_version) = (peer_disk_space, feature_version);
+    pub(crate) fn set_peer_disk_space(&mut self, peer_disk_space: PeerDiskSpace) {
+        self.peer_disk_space = peer_disk_space;
     }
 
     pub(crate) fn replica(&self) -> &Replica {
@@ -274,10 +271,6 @@ impl State {
 
     pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {
         self.peer_disk_space
-    }
-
-    pub(crate) fn feature_version(&self) -> u32 {
-        self.feature_version
     }
 
     pub(crate) fn schedule_mut(&mut self) -> &mut Schedule {

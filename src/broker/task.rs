@@ -98,7 +98,7 @@ impl Broker {
             clock: clock.view().clone(),
         });
         let broker = Self {
-            coordinator: Coordinator::new(replica, settings, driver.feature_version()),
+            coordinator: Coordinator::new(replica, settings),
             disk: DiskWatch::default(),
             queue_metrics: metrics_sender,
             stats,
@@ -358,7 +358,7 @@ impl Broker {
             DriverEvent::Tick => {
                 self.driver.on_tick(self.coordinator.state().store());
                 self.coordinator
-                    .set_cluster_state(self.driver.peer_disk_space(), self.driver.feature_version());
+                    .set_peer_disk_space(self.driver.peer_disk_space());
                 if !self.outbox.is_empty() {
                     // The previous ReadIndex request may have been lost.
                     self.driver.read_index();

@@ -19,7 +19,7 @@ use super::status::{self, ClusterStatus};
 use super::voters::{self, PeerDiskSpace, best_transferee, promotable_learners};
 use crate::raft::replica::Replica;
 use crate::raft::{
-    ClusterConfig, ConfChange, FEATURE_VERSION, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions,
+    ClusterConfig, ConfChange, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions,
     SyncState,
 };
 
@@ -212,11 +212,6 @@ impl RaftDriver {
             tracing::warn!(node = to, "disk is nearly full; transferring leadership to a node with space");
             node.transfer_leader(to);
         }
-    }
-
-    /// The feature version that all members support. A leader must not write entries that need a newer one.
-    pub(crate) fn feature_version(&self) -> u32 {
-        self.node.as_ref().map_or(FEATURE_VERSION, |node| node.config().feature_version)
     }
 
     pub(crate) fn peer_disk_space(&self) -> PeerDiskSpace {

@@ -83,7 +83,6 @@ impl From<BrokerError> for Status {
             BrokerError::TooManyDeleted { queue, .. } => {
                 over_share(Reason::TooManyDeletedMessages, "broker.tracked_messages_max").with("queue", queue)
             }
-            BrokerError::UpgradeRequired => new(Reason::UpgradeRequired),
             BrokerError::ClusterFull => new(Reason::DiskLow),
             BrokerError::Quota(quota) => new(Reason::QuotaExceeded).with("namespace", &quota.namespace),
             BrokerError::Full(queue, _) => new(Reason::QueueFull).with("queue", queue),

@@ -205,17 +205,11 @@ pub(crate) fn list(state: &State, window: &PageRequest<String>, prefix: &str) ->
     Page { items, next: queues.next().map(|queue| queue.record().name.clone()) }
 }
 
-/// The first cluster feature version that has commands for individual messages.
-const SINCE_VERSION: u32 = 2;
-
 /// Checks that individual messages may be removed from the middle of the queue.
 ///
 /// Deleting an untracked message leaves a tombstone until the cursor passes it. Tombstones count towards
 /// `broker.tracked_messages_max`.
 fn check_selective_removal(state: &State, name: &QueueName) -> Result<(), BrokerError> {
-    if state.feature_version() < SINCE_VERSION {
-        return Err(BrokerError::UpgradeRequired);
-    }
     let queue = state.queue_by_name(name)?;
     let deleted = queue.deleted_count();
     if deleted > 0 && state.capacity(queue.record().id).tracked == 0 {
