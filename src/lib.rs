@@ -1,7 +1,8 @@
 //! BBQ: a durable message queue over gRPC on HTTP/3.
 //!
-//! From the wire inwards: [`transport`], [`middleware`], [`service`], [`broker`], [`leader`], [`engine`] and [`store`], joined by
-//! [`server`]. `docs/architecture.md` says who may know whom.
+//! A call passes through [`transport`], [`middleware`] and [`service`] to the [`broker`], which applies it to
+//! the state machine ([`bbq_engine`]) and appends it to the journal ([`bbq_store`]), replicated by [`raft`].
+//! [`server`] assembles these parts. See `docs/architecture.md`.
 
 mod body;
 pub mod broker;

@@ -8,6 +8,7 @@ mod clients;
 mod corpora;
 mod hostile;
 mod kills;
+mod layers;
 mod links;
 mod migration_guide;
 mod powerloss;
