@@ -1,7 +1,7 @@
 //! `bbq apply`: creates and updates queues, topics and bindings to match a file.
 //!
-//! It plans every step and has the server validate the queue steps before it changes anything. It never
-//! deletes anything, and applying the same file again changes nothing.
+//! Before it changes anything, the command plans all steps and asks the server to validate those that concern
+//! queues. It never deletes anything, and applying the same file again changes nothing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use super::connection::with_client;
 use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
 use super::output::Output;
 use super::record::unquoted;
-use super::settings::{merge_backoff, settings as settings_json};
+use super::settings::{merge_backoff, settings_json};
 
 /// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
@@ -44,8 +44,7 @@ struct ApplyStep {
     changes: Vec<(String, Value, Value)>,
 }
 
-/// The boolean settings.
-const BOOLEANS: [&str; 2] = ["single_active_consumer", "paused"];
+const BOOLEAN_SETTINGS: [&str; 2] = ["single_active_consumer", "paused"];
 
 enum Operation {
     Nothing,
@@ -67,7 +66,7 @@ impl Apply {
             for (done, step) in steps.into_iter().enumerate() {
                 differs |= !matches!(step.operation, Operation::Nothing);
                 if !self.dry_run {
-                    let failed = || {
+                    let error_context = || {
                         let left = count - done;
                         format!(
                             "{done} of {count} steps are done, {left} are not; fix this and apply the \
@@ -75,7 +74,7 @@ impl Apply {
                             step.kind, step.name
                         )
                     };
-                    step.apply(&client).await.with_context(failed)?;
+                    step.apply(&client).await.with_context(error_context)?;
                 }
                 output.record(step.text(), &step.json(self.dry_run))?;
             }
@@ -87,7 +86,7 @@ impl Apply {
 
 async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep>> {
     let Declaration { queues, topics } = declaration;
-    let mut names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
+    let mut queue_names: BTreeSet<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let mut steps = Vec::new();
     for queue in queues {
         let existing = match client.get_queue(&queue.name).await {
@@ -99,27 +98,28 @@ async fn plan(client: &Client, declaration: Declaration) -> Result<Vec<ApplyStep
     }
     if !topics.is_empty() {
         let existing = client.all_topics().await?;
-        names.extend(client.all_queues("").await?.into_iter().map(|queue| queue.name));
+        queue_names.extend(client.all_queues("").await?.into_iter().map(|queue| queue.name));
         for topic in topics {
-            topic.check(&names)?;
-            let known = existing.iter().find(|known| known.name == topic.name);
-            steps.extend(topic_steps(topic, known));
+            topic.validate(&queue_names)?;
+            let existing_topic = existing.iter().find(|other| other.name == topic.name);
+            steps.extend(topic_steps(topic, existing_topic));
         }
     }
-    check(client, &steps).await?;
+    validate_steps(client, &steps).await?;
     Ok(steps)
 }
 
-/// Has the server validate each step, so that an invalid file changes nothing.
-async fn check(client: &Client, steps: &[ApplyStep]) -> Result<()> {
-    let mut rerouted = false;
+/// Asks the server to validate each step, so that an invalid file changes nothing.
+async fn validate_steps(client: &Client, steps: &[ApplyStep]) -> Result<()> {
+    let mut dead_letter_queue_changed = false;
     for step in steps {
-        match step.check(client).await {
-            // An earlier step may break the dead-letter cycle that the server sees now.
-            Err(error) if rerouted && error.reason() == Some("DEAD_LETTER_CYCLE") => {}
+        match step.validate(client).await {
+            // The server validates each step against its current state. A dead-letter cycle that it reports
+            // may be gone once the earlier steps have been applied.
+            Err(error) if dead_letter_queue_changed && error.reason() == Some("DEAD_LETTER_CYCLE") => {}
             checked => checked.with_context(|| format!("{} {}", step.kind, step.name))?,
         }
-        rerouted |=
+        dead_letter_queue_changed |=
             step.changes.iter().any(|(field, current, _)| field == "dead_letter_queue" && !current.is_null());
     }
     Ok(())
@@ -130,13 +130,14 @@ fn queue_step(declared: DeclaredQueue, existing: Option<&proto::QueueSettings>) 
     if let Some(existing) = existing {
         merge_backoff(&mut settings, existing);
     }
-    let (wanted, actual) = (settings_json(&settings), existing.map(settings_json).unwrap_or_default());
+    let (desired_settings, current_settings) =
+        (settings_json(&settings), existing.map(settings_json).unwrap_or_default());
     let mut changes = Vec::new();
     for field in fields {
         // The JSON form omits a boolean that is false.
-        let unset = if BOOLEANS.contains(&field.as_str()) { Value::Bool(false) } else { Value::Null };
-        let of = |settings: &Map<String, Value>| settings.get(&field).cloned().unwrap_or(unset.clone());
-        let (current, desired) = (of(&actual), of(&wanted));
+        let unset = if BOOLEAN_SETTINGS.contains(&field.as_str()) { Value::Bool(false) } else { Value::Null };
+        let value_in = |settings: &Map<String, Value>| settings.get(&field).cloned().unwrap_or(unset.clone());
+        let (current, desired) = (value_in(&current_settings), value_in(&desired_settings));
         if !satisfies(&current, &desired) {
             changes.push((field, current, desired));
         }
@@ -156,7 +157,7 @@ fn satisfies(current: &Value, desired: &Value) -> bool {
             desired.iter().all(|(key, value)| current.get(key) == Some(value))
         }
         // A duration of "0s" unsets the setting.
-        (Value::Null, Value::String(none)) if none == "0s" => true,
+        (Value::Null, Value::String(duration)) if duration == "0s" => true,
         (current, desired) => current == desired,
     }
 }
@@ -166,13 +167,13 @@ fn topic_steps(declared: DeclaredTopic, existing: Option<&proto::Topic>) -> Vec<
     let operation = if existing.is_some() { Operation::Nothing } else { Operation::CreateTopic };
     let mut steps = vec![ApplyStep { kind: "topic", name: name.clone(), operation, changes: Vec::new() }];
     for binding in bindings {
-        let bound = existing.is_some_and(|topic| topic.bindings.contains(&binding));
+        let is_bound = existing.is_some_and(|topic| topic.bindings.contains(&binding));
         let desired = json!({
             "queue": binding.queue, "pattern": binding.pattern, "attributes": binding.attributes,
         });
-        let current = if bound { desired.clone() } else { Value::Null };
-        let changes = if bound { Vec::new() } else { vec![("binding".to_owned(), current, desired)] };
-        let operation = if bound { Operation::Nothing } else { Operation::Bind(binding.clone()) };
+        let current = if is_bound { desired.clone() } else { Value::Null };
+        let changes = if is_bound { Vec::new() } else { vec![("binding".to_owned(), current, desired)] };
+        let operation = if is_bound { Operation::Nothing } else { Operation::Bind(binding.clone()) };
         let name = format!("{name} to {}", binding.queue);
         steps.push(ApplyStep { kind: "binding", name, operation, changes });
     }
@@ -181,7 +182,7 @@ fn topic_steps(declared: DeclaredTopic, existing: Option<&proto::Topic>) -> Vec<
 
 impl ApplyStep {
     /// Validates this step on the server without applying it.
-    async fn check(&self, client: &Client) -> Result<(), Error> {
+    async fn validate(&self, client: &Client) -> Result<(), Error> {
         match &self.operation {
             Operation::CreateQueue(settings) => {
                 client.check_create_queue(&self.name, settings.clone()).await.map(drop)
@@ -255,20 +256,19 @@ impl ApplyStep {
 
 /// Splits a change into one display row per nested field, omitting unchanged and empty ones.
 fn split_change(field: &str, current: &Value, desired: &Value) -> Vec<(String, Value, Value)> {
-    let none = Map::new();
+    let empty = Map::new();
     let (before, after) = match (current, desired) {
         (Value::Object(current), Value::Object(desired)) => (current, desired),
-        (Value::Null, Value::Object(desired)) => (&none, desired),
-        (Value::Object(current), Value::Null) => (current, &none),
+        (Value::Null, Value::Object(desired)) => (&empty, desired),
+        (Value::Object(current), Value::Null) => (current, &empty),
         _ => return vec![(field.to_owned(), current.clone(), desired.clone())],
     };
     // The step's name already shows the binding's queue.
     let is_redundant = |name: &&String| field == "binding" && name.as_str() == "queue";
     let names: BTreeSet<&String> =
         before.keys().chain(after.keys()).filter(|name| !is_redundant(name)).collect();
-    let of =
-        |split_change: &Map<String, Value>, name: &str| split_change.get(name).cloned().unwrap_or_default();
-    let changed = names.into_iter().map(|name| (name, of(before, name), of(after, name)));
+    let value_in = |fields: &Map<String, Value>, name: &str| fields.get(name).cloned().unwrap_or_default();
+    let changed = names.into_iter().map(|name| (name, value_in(before, name), value_in(after, name)));
     let prefix = if field == "retry_backoff" { "retry_" } else { "" };
     changed
         .filter(|(_, current, desired)| current != desired && !is_empty(desired))
@@ -279,7 +279,7 @@ fn split_change(field: &str, current: &Value, desired: &Value) -> Vec<(String, V
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::String(text) => text.is_empty(),
-        Value::Object(split_change) => split_change.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
         _ => false,
     }
 }
@@ -287,9 +287,9 @@ fn is_empty(value: &Value) -> bool {
 fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
-        Value::Object(split_change) => {
+        Value::Object(fields) => {
             let pairs: Vec<_> =
-                split_change.iter().map(|(key, value)| format!("{key}={}", unquoted(value))).collect();
+                fields.iter().map(|(key, value)| format!("{key}={}", unquoted(value))).collect();
             pairs.join(" ")
         }
         value => unquoted(value),
@@ -320,21 +320,17 @@ mod tests {
     fn only_declared_settings_that_differ_are_changed() {
         assert_eq!(step(None).action(), "create");
         let same = proto::QueueSettings { paused: false, ..settings(3, 2.0, Some(60)) };
-        assert_eq!(
-            step(Some(&same)).action(),
-            "undeclared settings must not change",
-            "what the file does not name is left alone"
-        );
+        assert_eq!(step(Some(&same)).action(), "none", "undeclared settings must not change");
         let update = step(Some(&settings(5, 2.0, None)));
         assert_eq!(update.text(), "~ queue q\n    max_attempts: 5 -> 3");
         assert_eq!(update.json(true)["changes"], json!({"max_attempts": {"from": 5, "to": 3}}));
-        let off = DeclaredQueue {
+        let unpause = DeclaredQueue {
             name: "q".into(),
             settings: proto::QueueSettings::default(),
             fields: vec!["paused".to_owned()],
         };
-        let off = queue_step(off, Some(&settings(3, 2.0, None)));
-        assert_eq!(off.text(), "~ queue q\n    paused: true -> false");
+        let unpause = queue_step(unpause, Some(&settings(3, 2.0, None)));
+        assert_eq!(unpause.text(), "~ queue q\n    paused: true -> false");
         let other = step(Some(&settings(3, 1.5, None)));
         assert_eq!(
             other.changes.iter().map(|(field, ..)| field.as_str()).collect::<Vec<_>>(),
@@ -361,10 +357,10 @@ mod tests {
         assert_eq!(step.text(), "~ queue q\n    retry_initial: 1s -> 2s");
         let Operation::UpdateQueue(settings) = step.operation else { panic!("expected an update") };
         assert_eq!(settings, backoff(2, 3.0, Some(10)));
-        let none = changed(proto::QueueSettings::default());
-        let gone = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    \
+        let removal = changed(proto::QueueSettings::default());
+        let expected = "~ queue q\n    retry_initial: 1s -> none\n    retry_max: 10s -> none\n    \
                     retry_multiplier: 3.0 -> none";
-        assert_eq!(none.text(), gone);
+        assert_eq!(removal.text(), expected);
     }
 
     #[test]

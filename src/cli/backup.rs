@@ -1,7 +1,8 @@
 //! `bbq backup`, `bbq restore` and `bbq check`.
 //!
 //! `backup` streams a running server's state into a file, and `restore` creates a data directory from that
-//! file. `check` verifies a stopped server's data directory: damage makes it fail, harmless leftovers do not.
+//! file. `check` verifies a stopped server's data directory. It fails if it finds damage, but only reports
+//! harmless leftovers.
 //!
 //! Invariant: a backup is written to `FILE.partial`, and renamed only after it is synced and verified.
 
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Global;
 use super::connection::{stop_signal, with_client};
-use super::output::{Output, bar};
+use super::output::{Output, byte_progress_bar};
 use super::record::{counted, time};
 use crate::server;
 
@@ -54,14 +55,14 @@ impl BackupArgs {
         with_client(global, async |client| {
             let stop = stop_signal()?;
             let backup = self.download(&client, &stop).await?;
-            let shown = self.file.display();
+            let path = self.file.display();
             let text = format!(
-                "{shown} holds entry {}: {}, {}",
+                "{path} holds entry {}: {}, {}",
                 backup.applied.index,
                 counted(backup.rows, "row"),
                 counted(backup.bytes, "byte")
             );
-            Output::new(global).record(text, &summary(&self.file, backup))
+            Output::new(global).record(text, &backup_json(&self.file, backup))
         })
         .await
     }
@@ -75,10 +76,10 @@ impl BackupArgs {
         let mut partial_name = name.to_owned();
         partial_name.push(".partial");
         let mut partial = PartialFile { path: path.with_file_name(partial_name), kept: false };
-        let failed = |what: &str| format!("cannot {what} {}", partial.path.display());
-        let mut file = create_private(&partial.path).with_context(|| failed("create"))?;
+        let error_context = |action: &str| format!("cannot {action} {}", partial.path.display());
+        let mut file = create_private(&partial.path).with_context(|| error_context("create"))?;
         let mut chunks = client.backup().await?;
-        let bar = bar();
+        let bar = byte_progress_bar();
         loop {
             let chunk = tokio::select! {
                 biased;
@@ -88,14 +89,14 @@ impl BackupArgs {
             let Some(chunk) = chunk else { break };
             bar.set_length(chunk.total_bytes);
             bar.inc(u64::try_from(chunk.data.len()).unwrap_or_default());
-            file.write_all(&chunk.data).with_context(|| failed("write"))?;
+            file.write_all(&chunk.data).with_context(|| error_context("write"))?;
         }
-        file.sync_all().with_context(|| failed("sync"))?;
+        file.sync_all().with_context(|| error_context("sync"))?;
         // Verify the file itself: a proxy may have ended the stream early, or the disk corrupted the data.
         let backup =
             verify(&partial.path, |_, _| {}).context("the received backup is incomplete or corrupt")?;
         bar.finish_and_clear();
-        fs::rename(&partial.path, path).with_context(|| failed("rename"))?;
+        fs::rename(&partial.path, path).with_context(|| error_context("rename"))?;
         partial.kept = true;
         sync_parent(path)?;
         Ok(backup)
@@ -107,7 +108,7 @@ impl Restore {
         let Self { file, data_dir } = self;
         let (from, to) = (file.clone(), data_dir.clone());
         let restored = tokio::task::spawn_blocking(move || {
-            let bar = bar();
+            let bar = byte_progress_bar();
             let restored = restore(&from, &to, &StoreOptions::default(), |read, total| {
                 bar.set_length(total);
                 bar.set_position(read);
@@ -116,13 +117,13 @@ impl Restore {
             restored
         });
         let restored = restored.await.context("the restore failed")??;
-        let shown = data_dir.display();
+        let path = data_dir.display();
         let text = format!(
-            "{shown} holds the state at entry {}; `bbq serve --data-dir {shown}` serves it",
+            "{path} holds the state at entry {}; `bbq serve --data-dir {path}` serves it",
             restored.applied.index
         );
-        let mut json = summary(&file, restored);
-        json["data_dir"] = shown.to_string().into();
+        let mut json = backup_json(&file, restored);
+        json["data_dir"] = path.to_string().into();
         Output::new(global).record(text, &json)
     }
 }
@@ -145,12 +146,12 @@ fn create_private(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn summary(file: &Path, backup: BackupInfo) -> serde_json::Value {
-    let made_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.created_at.0);
+fn backup_json(file: &Path, backup: BackupInfo) -> serde_json::Value {
+    let created_at = std::time::UNIX_EPOCH + Duration::from_millis(backup.created_at.0);
     json!({
         "file": file.display().to_string(),
         "applied_index": backup.applied.index,
-        "created_at": time(made_at),
+        "created_at": time(created_at),
         "rows": backup.rows,
         "bytes": backup.bytes,
     })
@@ -177,9 +178,9 @@ impl Check {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let path = self.data_dir.clone();
         let checked = tokio::task::spawn_blocking(move || {
-            let bar = bar();
-            let report = check(&path, |read, summary_json| {
-                bar.set_length(summary_json);
+            let bar = byte_progress_bar();
+            let report = check(&path, |read, total| {
+                bar.set_length(total);
                 bar.set_position(read);
             });
             bar.finish_and_clear();
@@ -197,14 +198,16 @@ impl Check {
                 output.record(finding_text(title, finding), &finding_json(kind, finding))?;
             }
         }
-        let shown = self.data_dir.display();
-        output
-            .record(summary_text(&report, &shown.to_string()), &summary_json(&report, &shown.to_string()))?;
+        let directory = self.data_dir.display();
+        output.record(
+            summary_text(&report, &directory.to_string()),
+            &summary_json(&report, &directory.to_string()),
+        )?;
         let Findings { count, .. } = report.damage;
         if count > 0 {
             bail!(
-                "{shown} is damaged in {count} {places}; see above what to do about each. A backup can be \
-                 restored into a new directory (`bbq restore`)",
+                "{directory} is damaged in {count} {places}; see above what to do about each. A backup can \
+                 be restored into a new directory (`bbq restore`)",
                 places = if count == 1 { "place" } else { "places" }
             );
         }
@@ -212,20 +215,20 @@ impl Check {
     }
 }
 
-fn finding_text(title: &str, Finding { file, location: place, problem: what, advice }: &Finding) -> String {
-    format!("{title}: {}, {place}: {what}; {advice}", file.display())
+fn finding_text(title: &str, Finding { file, location, problem, advice }: &Finding) -> String {
+    format!("{title}: {}, {location}: {problem}; {advice}", file.display())
 }
 
-fn finding_json(kind: &str, Finding { file, location: place, problem: what, advice }: &Finding) -> Value {
+fn finding_json(kind: &str, Finding { file, location, problem, advice }: &Finding) -> Value {
     let file = file.display().to_string();
-    json!({ "kind": kind, "file": file, "location": place, "problem": what, "advice": advice })
+    json!({ "kind": kind, "file": file, "location": location, "problem": problem, "advice": advice })
 }
 
-fn summary_text(report: &Report, shown: &str) -> String {
+fn summary_text(report: &Report, directory: &str) -> String {
     let Report { applied, last, queues, messages, chunks, entries, damage, leftovers } = report;
     let verdict = if damage.count == 0 { "no damage" } else { "DAMAGED" };
     format!(
-        "{shown}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",
+        "{directory}: {verdict}; {}, {} in {} at entry {}, {} in the journal up to {}, {} left over",
         counted(*queues, "queue"),
         counted(*messages, "message"),
         counted(*chunks, "chunk"),
@@ -236,10 +239,10 @@ fn summary_text(report: &Report, shown: &str) -> String {
     )
 }
 
-fn summary_json(report: &Report, shown: &str) -> Value {
+fn summary_json(report: &Report, directory: &str) -> Value {
     json!({
         "kind": "summary",
-        "data_dir": shown,
+        "data_dir": directory,
         "applied_index": report.applied.index,
         "last_index": report.last.index,
         "queues": report.queues,

@@ -76,10 +76,10 @@ impl ClusterCommand {
                 print_status(&client.with_deadline(STATUS_DEADLINE).cluster().await?, &mut output)
             }
             Self::Status { wait: true, timeout } => {
-                let healthy = wait_until_healthy(&client);
+                let until_healthy = wait_until_healthy(&client);
                 let status = match timeout {
-                    None => healthy.await?,
-                    Some(limit) => tokio::time::timeout(limit, healthy).await.context(
+                    None => until_healthy.await?,
+                    Some(limit) => tokio::time::timeout(limit, until_healthy).await.context(
                         "the cluster is not ready in time (--timeout); `bbq cluster status` shows which \
                          node is missing",
                     )??,
@@ -111,13 +111,13 @@ async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> 
     print_stderr(
         "run this on the new node within an hour; the join token gives full access, so keep it secret:",
     );
-    let command = format!("bbq serve --data-dir {} --join {join_token}", directory(node));
+    let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
     let json = object([("join_token", join_token.into()), ("expires_at", wire_time(expires_at).into())]);
     output.record(command, &json.into())
 }
 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
-    let rows = status.nodes.iter().map(|node| (cells(node), json(node).into())).collect::<Vec<_>>();
+    let rows = status.nodes.iter().map(|node| (cells(node), node_json(node).into())).collect::<Vec<_>>();
     let columns = ["NODE", "ADDRESS", "ROLE", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
     output.rows(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
     if !rows.is_empty() {
@@ -130,33 +130,34 @@ async fn force_new(data_dir: PathBuf, output: &mut Output) -> Result<()> {
     let directory = data_dir.clone();
     let forced =
         tokio::task::spawn_blocking(move || server::force_new_cluster(&directory, &StoreOptions::default()));
-    let server::ForcedCluster { node, last_index: last } = forced.await.context("force-new failed")??;
-    let shown = data_dir.display();
+    let server::ForcedCluster { node, last_index } = forced.await.context("force-new failed")??;
+    let path = data_dir.display();
     print_stderr(format_args!(
         "the other nodes were removed: never start them again, and give new nodes an empty data directory"
     ));
     let text = format!(
-        "node {node} is now the only node, with the log up to index {last}; start it: \
-         bbq serve --data-dir {shown}"
+        "node {node} is now the only node, with the log up to index {last_index}; start it: \
+         bbq serve --data-dir {path}"
     );
-    output.record(text, &json!({"node": node, "last_index": last, "data_dir": shown.to_string()}))
+    output.record(text, &json!({"node": node, "last_index": last_index, "data_dir": path.to_string()}))
 }
 
-/// Suggests an unused data directory name for a new node. A removed node on this machine may have left its
-/// own.
-fn directory(node: u64) -> String {
-    let first = format!("node-{node}");
-    let mut names = std::iter::once(first.clone()).chain((2..100).map(|more| format!("{first}-{more}")));
-    names.find(|name| !Path::new(name).exists()).unwrap_or(first)
+/// Suggests an unused data directory name for a new node. The obvious name may be taken, because a removed
+/// node may have left its directory on this machine.
+fn suggest_data_dir(node: u64) -> String {
+    let base_name = format!("node-{node}");
+    let mut names =
+        std::iter::once(base_name.clone()).chain((2..100).map(|suffix| format!("{base_name}-{suffix}")));
+    names.find(|name| !Path::new(name).exists()).unwrap_or(base_name)
 }
 
 /// Waits until all nodes are healthy and the cluster tolerates a failure, printing what it is waiting for.
 async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClusterResponse> {
-    let (mut reported, mut since, mut is_hint_shown) = (None, Instant::now(), false);
+    let (mut reported, mut unchanged_since, mut is_hint_shown) = (None, Instant::now(), false);
     loop {
         let (status, pending) = match client.with_deadline(STATUS_DEADLINE).cluster().await {
             Ok(status) => {
-                let pending = pending(&status);
+                let pending = pending_condition(&status);
                 (status, pending)
             }
             // An election may be in progress. Only `--timeout` ends the wait.
@@ -166,16 +167,16 @@ async fn wait_until_healthy(client: &bbq_client::Client) -> Result<proto::GetClu
             Err(error) => return Err(error.into()),
         };
         if pending != reported {
-            (reported, since, is_hint_shown) = (pending, Instant::now(), false);
+            (reported, unchanged_since, is_hint_shown) = (pending, Instant::now(), false);
             if let Some(pending) = &reported {
                 print_stderr(format_args!("waiting for {pending}"));
             }
         }
-        if reported.is_none() && since.elapsed() >= STABLE_FOR {
+        if reported.is_none() && unchanged_since.elapsed() >= STABLE_FOR {
             return Ok(status);
         }
         if let Some(node) = status.nodes.iter().find(|node| !node.reachable)
-            && since.elapsed() >= REMOVAL_HINT_AFTER
+            && unchanged_since.elapsed() >= REMOVAL_HINT_AFTER
             && !is_hint_shown
         {
             is_hint_shown = true;
@@ -194,7 +195,7 @@ fn is_healthy(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> 
 }
 
 /// Describes the first thing that `--wait` is still waiting for.
-fn pending(status: &proto::GetClusterResponse) -> Option<String> {
+fn pending_condition(status: &proto::GetClusterResponse) -> Option<String> {
     if let Some(node) = status.nodes.iter().find(|node| !is_healthy(node, status)) {
         let (id, address) = (node.id, &node.address);
         return Some(if node.reachable && node.disk_low {
@@ -213,7 +214,7 @@ fn pending(status: &proto::GetClusterResponse) -> Option<String> {
     (tolerance(status).0 == 0).then(|| "more voters".to_owned())
 }
 
-fn role(node: &proto::ClusterNode) -> &'static str {
+fn role_name(node: &proto::ClusterNode) -> &'static str {
     match node.role() {
         NodeRole::Leader => "leader",
         NodeRole::Follower => "follower",
@@ -227,7 +228,7 @@ fn cells(node: &proto::ClusterNode) -> [String; 6] {
     [
         node.id.to_string(),
         node.address.clone(),
-        role(node).to_owned(),
+        role_name(node).to_owned(),
         reachable.to_owned(),
         node.match_index.to_string(),
         match (node.disk_free_bytes, node.disk_low) {
@@ -238,11 +239,11 @@ fn cells(node: &proto::ClusterNode) -> [String; 6] {
     ]
 }
 
-fn json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
+fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
     object([
         ("node", node.id.into()),
         ("address", node.address.clone().into()),
-        ("role", role(node).into()),
+        ("role", role_name(node).into()),
         ("reachable", node.reachable.into()),
         ("match_index", node.match_index.into()),
         ("disk_free_bytes", node.disk_free_bytes.into()),
@@ -250,7 +251,7 @@ fn json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value>
     ])
 }
 
-/// Returns the number of further failures tolerated, of voters, and of healthy voters.
+/// Returns three counts: the further failures that the cluster tolerates, all voters, and healthy voters.
 fn tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));

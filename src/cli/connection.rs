@@ -16,9 +16,9 @@ use tracing_subscriber::filter::EnvFilter;
 use super::Global;
 use crate::config::trust::{self, FileOrigin};
 
-/// The log filter for the client. Failed settlements are not logged, because each command reports them
-/// itself.
-const LOGS: &str = "warn,bbq_client::settle=off";
+/// The log filter for the client library. Failed acks and nacks are not logged, because each command reports
+/// them itself.
+const LOG_FILTER: &str = "warn,bbq_client::settle=off";
 
 /// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) -> Result<()>) -> Result<()> {
@@ -27,11 +27,11 @@ pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) 
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
-        .with_env_filter(EnvFilter::new(LOGS))
+        .with_env_filter(EnvFilter::new(LOG_FILTER))
         .with_target(false)
         .try_init()
         .ok();
-    let (_, mut profile) = profile(global.profile.as_deref())?;
+    let (_, mut profile) = load_profile(global.profile.as_deref())?;
     if global.http2 {
         profile.transport = Transport::Http2;
     }
@@ -41,15 +41,16 @@ pub(super) async fn with_client(global: &Global, work: impl AsyncFnOnce(Client) 
     outcome
 }
 
-/// Loads the profile from `explicit`, else `BBQ_PROFILE`, else the default path. Returns it with its path.
-pub(super) fn profile(explicit: Option<&Path>) -> Result<(PathBuf, Profile)> {
-    let variable = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let (path, chosen) = match explicit.or(variable.as_deref()) {
+/// Loads the profile from `explicit_path`, else from `BBQ_PROFILE`, else from the default path. Returns the
+/// path and the profile.
+pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<(PathBuf, Profile)> {
+    let path_from_env = std::env::var_os(PROFILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let (path, origin) = match explicit_path.or(path_from_env.as_deref()) {
         Some(path) => (path, FileOrigin::Named),
         None => (Path::new(PROFILE_PATH), FileOrigin::Found),
     };
-    trust::verify(path, chosen)?;
-    Ok((path.to_owned(), Profile::find(explicit)?))
+    trust::verify(path, origin)?;
+    Ok((path.to_owned(), Profile::find(explicit_path)?))
 }
 
 /// Returns a token that the first SIGINT or SIGTERM cancels. A second signal exits immediately.
@@ -57,7 +58,7 @@ pub(super) fn stop_signal() -> Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot install a signal handler")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot install a signal handler")?;
     let stop = CancellationToken::new();
-    let stopping = stop.clone();
+    let stop_in_task = stop.clone();
     tokio::spawn(async move {
         loop {
             tokio::select! {
@@ -65,10 +66,10 @@ pub(super) fn stop_signal() -> Result<CancellationToken> {
                 Some(()) = terminate.recv() => {}
                 else => return,
             }
-            if stopping.is_cancelled() {
+            if stop_in_task.is_cancelled() {
                 std::process::exit(130);
             }
-            stopping.cancel();
+            stop_in_task.cancel();
         }
     });
     Ok(stop)

@@ -8,8 +8,8 @@
 //! bindings = [{ queue = "jobs", pattern = "eu.#" }]
 //! ```
 //!
-//! A queue's keys are the flags of `bbq queue create`, with `_` for `-`. An unknown key is an error that
-//! suggests a known one. Anything that the file omits stays unchanged.
+//! A queue's keys are the flags of `bbq queue create`, with `_` instead of `-`. An unknown key is an error,
+//! whose message suggests a similar valid key. Anything that the file omits stays unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(super) struct DeclaredTopic {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct DeclarationFile {
     #[serde(default)]
     queues: BTreeMap<String, SettingsArgs>,
     #[serde(default)]
@@ -74,14 +74,14 @@ impl Declaration {
     /// Reads a file, or standard input for `-`. Blocks.
     pub(super) fn read(path: &Path) -> Result<Self> {
         let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-        let File { queues, topics } = read_toml(path)?;
+        let DeclarationFile { queues, topics } = read_toml(path)?;
         let mut declared = Vec::new();
         for (name, settings) in queues {
             if settings.lacks_initial_delay() {
                 let path = path.display();
                 bail!("{path}: queues.{name} has retry_multiplier or retry_max; give retry_initial too");
             }
-            let fields = settings.named();
+            let fields = settings.given_field_names();
             declared.push(DeclaredQueue { name, settings: settings.into(), fields });
         }
         let topics = topics.into_iter().map(|(name, topic)| DeclaredTopic {
@@ -104,26 +104,28 @@ impl From<DeclaredBinding> for proto::Binding {
 }
 
 /// Sorts queues topologically, so that a dead-letter queue comes before the queues that use it.
-fn dead_letter_queues_first(mut rest: Vec<DeclaredQueue>) -> Result<Vec<DeclaredQueue>> {
-    let mut ordered = Vec::with_capacity(rest.len());
-    while !rest.is_empty() {
+fn dead_letter_queues_first(mut unsorted: Vec<DeclaredQueue>) -> Result<Vec<DeclaredQueue>> {
+    let mut sorted = Vec::with_capacity(unsorted.len());
+    while !unsorted.is_empty() {
         let has_no_dependency = |queue: &DeclaredQueue| {
             let target = &queue.settings.dead_letter_queue;
-            *target == queue.name || rest.iter().all(|other| other.name != *target)
+            *target == queue.name || unsorted.iter().all(|other| other.name != *target)
         };
-        let Some(next) = rest.iter().position(has_no_dependency) else {
+        let Some(next) = unsorted.iter().position(has_no_dependency) else {
             // The server cannot detect this cycle, because its queues may not exist yet.
-            let edges = rest.iter().map(|it| format!("{} -> {}", it.name, it.settings.dead_letter_queue));
+            let edges = unsorted
+                .iter()
+                .map(|queue| format!("{} -> {}", queue.name, queue.settings.dead_letter_queue));
             bail!("the dead-letter queues form a cycle: {}", edges.collect::<Vec<_>>().join(", "));
         };
-        ordered.push(rest.remove(next));
+        sorted.push(unsorted.remove(next));
     }
-    Ok(ordered)
+    Ok(sorted)
 }
 
 impl DeclaredTopic {
     /// Validates the topic and its bindings. `queues` are the existing and the declared queues.
-    pub(super) fn check(&self, queues: &BTreeSet<String>) -> Result<()> {
+    pub(super) fn validate(&self, queues: &BTreeSet<String>) -> Result<()> {
         let topic: TopicName = self.name.parse().with_context(|| format!("topic {:?}", self.name))?;
         for proto::Binding { queue, pattern, .. } in &self.bindings {
             let location = || format!("topic {topic}, binding of queue {queue}");

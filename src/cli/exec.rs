@@ -2,7 +2,8 @@
 //!
 //! The body goes to standard input and the metadata into the environment; see [`EXEC_HELP`].
 //!
-//! Invariant: a message is settled only after its command has exited, according to the exit code.
+//! Invariant: a message is settled (acked, nacked or dead-lettered) only after its command has exited. The
+//! exit code decides which of the three happens.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -50,7 +51,7 @@ omitted.";
 
 /// Runs `sh -c command` for a delivery and waits for it to exit. Dropping the future kills the command.
 pub(super) async fn exec(command: &str, delivery: &Delivery) -> Result<ExitStatus> {
-    let mut variables = attributes(delivery.attributes());
+    let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
     variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
@@ -108,7 +109,7 @@ impl Drop for ProcessGroup {
 
 /// Converts attributes to environment variables, sorted by key so that name collisions resolve
 /// deterministically. Skips values with a NUL byte, which the environment cannot hold.
-fn attributes(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
+fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
     let name = |key: &str| {
         let part = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         format!("BBQ_ATTR_{}", key.chars().map(part).collect::<String>())
@@ -131,12 +132,12 @@ pub(super) struct CommandRunner {
 struct Results {
     output: Output,
     tracker: Option<SettlementTracker>,
-    failed: Result<()>,
+    first_error: Result<()>,
 }
 
 impl CommandRunner {
     pub(super) fn new(command: &str, count: Option<u64>, output: Output) -> Arc<Self> {
-        let results = Results { output, tracker: Some(SettlementTracker::start()), failed: Ok(()) };
+        let results = Results { output, tracker: Some(SettlementTracker::start()), first_error: Ok(()) };
         Arc::new(Self {
             command: command.to_owned(),
             remaining: Mutex::new(count),
@@ -163,7 +164,7 @@ impl CommandRunner {
             if let Err(error) = settled {
                 runner.done.cancel();
                 let mut results = runner.results();
-                results.failed = std::mem::replace(&mut results.failed, Ok(())).and(Err(error));
+                results.first_error = std::mem::replace(&mut results.first_error, Ok(())).and(Err(error));
             }
             Ok(())
         }
@@ -176,7 +177,7 @@ impl CommandRunner {
             Some(tracker) => tracker.finish().await,
             None => 0,
         };
-        std::mem::replace(&mut self.results().failed, Ok(()))?;
+        std::mem::replace(&mut self.results().first_error, Ok(()))?;
         let has_count = self.remaining.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if has_count && unsettled > 0 {
             bail!("{} not settled and will be redelivered", counted_was(unsettled, "message"));
@@ -201,8 +202,9 @@ impl Results {
             Ok(status) => status,
             Err(error) => {
                 tracker.send(delivery.nack());
-                let lost = if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
-                return Err(anyhow!("message {sequence}: {error:#}{lost}"));
+                let loss_note =
+                    if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
+                return Err(anyhow!("message {sequence}: {error:#}{loss_note}"));
             }
         };
         let (outcome, note) = match (status.code(), is_redeliverable) {
@@ -228,7 +230,7 @@ impl Results {
             ("outcome", outcome.into()),
             ("exit_code", status.code().into()),
         ]);
-        self.output.note(&json.into())
+        self.output.json_only(&json.into())
     }
 }
 
@@ -240,14 +242,14 @@ pub(super) struct SettlementTracker {
 
 impl SettlementTracker {
     pub(super) fn start() -> Self {
-        // Bounded by the deliveries in flight, which are bounded by credit.
+        // The channel cannot grow without bound, because the server limits the deliveries in flight.
         let (settlements, mut inbox) = mpsc::unbounded_channel::<Settlement>();
         let task = tokio::spawn(async move {
             let (mut failed, mut last_warning) = (0, String::new());
             while let Some(settlement) = inbox.recv().await {
                 if let Err(error) = settlement.await {
                     let message = error.to_string();
-                    // A batch fails for one reason, so print it only once.
+                    // All settlements of a batch fail with the same error, so skip repeated warnings.
                     if message != last_warning {
                         print_stderr(format_args!("warning: {message}"));
                         last_warning = message;
@@ -282,7 +284,7 @@ mod tests {
     fn variables_of(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         let map: HashMap<_, _> =
             pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-        attributes(&map)
+        attribute_variables(&map)
     }
 
     #[test]

@@ -104,8 +104,8 @@ impl Scalar {
         }
     }
 
-    /// Builds the error. `read_toml` adds the key and quotes a string value, so only other values are shown
-    /// here.
+    /// Builds the error for an invalid value. The caller, `read_toml`, adds the key to the message, and also
+    /// the value if it is a string. Values of other types are therefore added here.
     fn error<E: Error>(&self, problem: &str) -> E {
         match self {
             Self::Text(_) => E::custom(problem),

@@ -21,7 +21,7 @@ const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
-const PEEKED: [Column; 8] = [
+const PEEK_COLUMNS: [Column; 8] = [
     Number("SEQUENCE"),
     Text("STATE"),
     Number("ATTEMPTS"),
@@ -31,7 +31,7 @@ const PEEKED: [Column; 8] = [
     Text("WHY DEAD"),
     Text("BODY"),
 ];
-const LEASES: [Column; 8] = [
+const LEASE_COLUMNS: [Column; 8] = [
     Number("SEQUENCE"),
     Number("ATTEMPT"),
     Text("CONSUMER"),
@@ -79,12 +79,13 @@ pub(super) enum StateFlag {
 
 impl Peek {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        let filter = filter(self.state, self.attributes);
+        let filter = message_filter(self.state, self.attributes);
         with_client(global, async |client| {
-            let page_of = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
-            let Page { items, next_page_token } = collect(self.count, self.page_token, page_of).await?;
-            let rows = items.iter().map(peeked).collect::<Vec<_>>();
-            Output::new(global).rows(PEEKED, &rows, "no such messages")?;
+            let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
+            let Page { items, next_page_token } =
+                collect_pages(self.count, self.page_token, fetch_page).await?;
+            let rows = items.iter().map(peeked_row).collect::<Vec<_>>();
+            Output::new(global).rows(PEEK_COLUMNS, &rows, "no such messages")?;
             if !next_page_token.is_empty() {
                 print_stderr(format_args!(
                     "more may follow: --page-token {next_page_token} continues, --count N shows more"
@@ -96,7 +97,10 @@ impl Peek {
     }
 }
 
-pub(super) fn filter(state: Option<StateFlag>, attributes: Vec<(String, String)>) -> proto::MessageFilter {
+pub(super) fn message_filter(
+    state: Option<StateFlag>,
+    attributes: Vec<(String, String)>,
+) -> proto::MessageFilter {
     let state = match state {
         None => proto::MessageState::Unspecified,
         Some(StateFlag::Ready) => proto::MessageState::Ready,
@@ -111,25 +115,25 @@ pub(super) fn filter(state: Option<StateFlag>, attributes: Vec<(String, String)>
 impl Leases {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client: Client| {
-            let page_of = async |page| client.leases(&self.queue, page).await;
-            let leases = collect(u32::MAX, String::new(), page_of).await?.items;
-            let rows = leases.iter().map(lease).collect::<Vec<_>>();
-            Output::new(global).rows(LEASES, &rows, "no messages are leased")
+            let fetch_page = async |page| client.leases(&self.queue, page).await;
+            let leases = collect_pages(u32::MAX, String::new(), fetch_page).await?.items;
+            let rows = leases.iter().map(lease_row).collect::<Vec<_>>();
+            Output::new(global).rows(LEASE_COLUMNS, &rows, "no messages are leased")
         })
         .await
     }
 }
 
 /// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
-async fn collect<T>(
+async fn collect_pages<T>(
     count: u32,
     mut token: String,
-    page_of: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
+    fetch_page: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
 ) -> Result<Page<T>, Error> {
     let mut items = Vec::new();
     loop {
         let remaining = count.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
-        let page = page_of(PageRequest { size: remaining.min(PAGE_MAX), token }).await?;
+        let page = fetch_page(PageRequest { size: remaining.min(PAGE_MAX), token }).await?;
         items.extend(page.items);
         token = page.next_page_token;
         let is_enough = u32::try_from(items.len()).map_or(true, |collected| collected >= count);
@@ -139,7 +143,7 @@ async fn collect<T>(
     }
 }
 
-fn peeked(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let published = wire_time(peeked.published_at);
     let state = record::state(peeked);
@@ -166,14 +170,14 @@ fn peeked(peeked: &proto::PeekedMessage) -> ([String; 8], Value) {
 /// Returns the start of a body as one escaped line.
 pub(super) fn preview(body: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(body) else { return format!("({} bytes)", body.len()) };
-    let shown = escape(text);
-    if shown.chars().count() <= PREVIEW_CHARACTERS {
-        return shown;
+    let escaped = escape(text);
+    if escaped.chars().count() <= PREVIEW_CHARACTERS {
+        return escaped;
     }
-    shown.chars().take(PREVIEW_CHARACTERS - 1).chain(['…']).collect()
+    escaped.chars().take(PREVIEW_CHARACTERS - 1).chain(['…']).collect()
 }
 
-fn lease(lease: &proto::Lease) -> ([String; 8], Value) {
+fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
     let kind = if lease.via_receive { "receive" } else { "stream" };
     let since = wire_time(lease.leased_at);
     let expires = wire_time(lease.expires_at);
@@ -218,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_peeked_message_has_the_same_values_in_text_and_json() {
-        let (cells, json) = peeked(&proto::PeekedMessage {
+        let (cells, json) = peeked_row(&proto::PeekedMessage {
             sequence: 7,
             state: proto::MessageState::Leased.into(),
             attempt: 2,
@@ -241,9 +245,9 @@ mod tests {
             let next = first + page.size.min(3);
             Ok(Page { next_page_token: if next < 20 { next.to_string() } else { String::new() }, items })
         };
-        let seven = collect(7, String::new(), pages).await.unwrap();
+        let seven = collect_pages(7, String::new(), pages).await.unwrap();
         assert_eq!((seven.items, seven.next_page_token.as_str()), ((0..7).collect(), "7"));
-        let rest = collect(u32::MAX, seven.next_page_token, pages).await.unwrap();
+        let rest = collect_pages(u32::MAX, seven.next_page_token, pages).await.unwrap();
         assert_eq!((rest.items, rest.next_page_token.as_str()), ((7..22).collect(), ""));
     }
 }

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use super::Global;
 use super::argument::{attribute, integer};
 use super::connection::with_client;
-use super::inspect::{StateFlag, filter};
+use super::inspect::{StateFlag, message_filter};
 use super::output::{Output, escape, print_stderr};
 use super::record::{counted, counted_was, object};
 
@@ -80,27 +80,27 @@ impl Explain {
 impl Message {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         with_client(global, async |client| {
-            let (selection, done, verb) = match self {
+            let (selection, affected, verb) = match self {
                 Self::Delete(selection) => {
-                    let done = selection.for_each_page(async |page| delete(&client, page).await).await?;
-                    (selection, done, "deleted")
+                    let affected = selection.for_each_page(async |page| delete(&client, page).await).await?;
+                    (selection, affected, "deleted")
                 }
                 Self::Promote(selection) => {
-                    let done = selection.for_each_page(async |page| promote(&client, page).await).await?;
-                    (selection, done, "promoted")
+                    let affected = selection.for_each_page(async |page| promote(&client, page).await).await?;
+                    (selection, affected, "promoted")
                 }
             };
-            warn_if_incomplete(&selection.queue, &selection.messages, done);
-            let json = object([("queue", selection.queue.as_str().into()), (verb, done.into())]);
-            Output::new(global).record(format!("{} {verb}", counted(done, "message")), &json.into())
+            warn_if_incomplete(&selection.queue, &selection.messages, affected);
+            let json = object([("queue", selection.queue.as_str().into()), (verb, affected.into())]);
+            Output::new(global).record(format!("{} {verb}", counted(affected, "message")), &json.into())
         })
         .await
     }
 }
 
 /// Prints a hint if fewer messages were affected than the user listed.
-pub(super) fn warn_if_incomplete(queue: &str, named: &[u64], done: u64) {
-    if done < named.len() as u64 {
+pub(super) fn warn_if_incomplete(queue: &str, listed: &[u64], affected: u64) {
+    if affected < listed.len() as u64 {
         print_stderr(format_args!(
             "some messages were missing or in another state; `bbq explain {queue} MESSAGE` shows where one is"
         ));
@@ -117,21 +117,21 @@ impl SelectionArgs {
         let mut request = proto::DeleteMessagesRequest {
             queue: self.queue.clone(),
             sequences: self.messages.clone(),
-            filter: by_filter.then(|| filter(self.state, self.attributes.clone())),
+            filter: by_filter.then(|| message_filter(self.state, self.attributes.clone())),
             page_token: String::new(),
         };
-        let mut done = 0;
+        let mut affected = 0;
         loop {
             let page = act(request.clone()).await;
-            let page = if done == 0 {
+            let page = if affected == 0 {
                 page?
             } else {
-                page.with_context(|| format!("{} done", counted_was(done, "message")))?
+                page.with_context(|| format!("{} done", counted_was(affected, "message")))?
             };
-            done += page.messages;
+            affected += page.messages;
             request.page_token = page.next_page_token;
             if request.page_token.is_empty() {
-                return Ok(done);
+                return Ok(affected);
             }
         }
     }

@@ -52,71 +52,78 @@ impl<W: Write> Output<W> {
     /// Prints one result.
     pub(super) fn record(&mut self, text: impl Display, json: &Value) -> Result<()> {
         match self.format {
-            Format::Text => self.show(text.to_string().as_bytes()),
-            Format::Json => self.line(json.to_string().as_bytes()),
+            Format::Text => self.write_untrusted(text.to_string().as_bytes()),
+            Format::Json => self.write_line(json.to_string().as_bytes()),
         }
     }
 
     /// Prints a message: its raw bytes as text, or all its fields as JSON.
     pub(super) fn message(&mut self, text: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
         match self.format {
-            Format::Text => self.show(text),
-            Format::Json => self.line(json().to_string().as_bytes()),
+            Format::Text => self.write_untrusted(text),
+            Format::Json => self.write_line(json().to_string().as_bytes()),
         }
     }
 
     /// Prints a result only with `--json`.
-    pub(super) fn note(&mut self, json: &Value) -> Result<()> {
+    pub(super) fn json_only(&mut self, json: &Value) -> Result<()> {
         match self.format {
             Format::Text => Ok(()),
-            Format::Json => self.line(json.to_string().as_bytes()),
+            Format::Json => self.write_line(json.to_string().as_bytes()),
         }
     }
 
-    /// Prints a table, or one JSON line per row. An empty table is replaced by the hint `none`.
+    /// Prints a table, or one JSON line per row. An empty table is replaced by the hint `empty_hint`.
     pub(super) fn rows<const N: usize>(
         &mut self,
         columns: [Column; N],
         rows: &[([String; N], Value)],
-        none: &str,
+        empty_hint: &str,
     ) -> Result<()> {
         match self.format {
-            Format::Json => rows.iter().try_for_each(|(_, json)| self.line(json.to_string().as_bytes())),
+            Format::Json => {
+                rows.iter().try_for_each(|(_, json)| self.write_line(json.to_string().as_bytes()))
+            }
             Format::Text if rows.is_empty() => {
-                print_stderr(none);
+                print_stderr(empty_hint);
                 Ok(())
             }
-            Format::Text => self.line(table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes()),
+            Format::Text => {
+                self.write_line(format_table(columns, rows.iter().map(|(cells, _)| cells)).as_bytes())
+            }
         }
     }
 
-    /// Prints a periodic table. On a terminal it replaces the previous one and is cut to fit.
-    pub(super) fn screen<const N: usize>(
+    /// Prints one update of a table that is refreshed regularly. On a terminal, the update replaces the
+    /// previous one and is truncated to the terminal's height.
+    pub(super) fn redraw_table<const N: usize>(
         &mut self,
-        note: &str,
+        heading: &str,
         columns: [Column; N],
         rows: &[[String; N]],
         json: impl FnOnce() -> Value,
     ) -> Result<()> {
         if self.format == Format::Json {
-            return self.line(json().to_string().as_bytes());
+            return self.write_line(json().to_string().as_bytes());
         }
         let Some(height) = self.height else {
-            return self.line(format!("{note}\n{}\n", table(columns, rows.iter())).as_bytes());
+            return self
+                .write_line(format!("{heading}\n{}\n", format_table(columns, rows.iter())).as_bytes());
         };
-        let fitting = rows.len().min(height.saturating_sub(3));
-        let cut = if fitting < rows.len() { "\n…" } else { "" };
+        let visible_rows = rows.len().min(height.saturating_sub(3));
+        let ellipsis = if visible_rows < rows.len() { "\n…" } else { "" };
+        let table = format_table(columns, rows[..visible_rows].iter());
         // Move the cursor home and clear the screen, in the same write as the table to avoid flicker.
-        let frame = format!("\x1b[H\x1b[2J{note}\n{}{cut}", table(columns, rows[..fitting].iter()));
-        self.line(frame.as_bytes())
+        let frame = format!("\x1b[H\x1b[2J{heading}\n{table}{ellipsis}");
+        self.write_line(frame.as_bytes())
     }
 
     /// Prints untrusted text, escaped if the output is a terminal.
-    fn show(&mut self, text: &[u8]) -> Result<()> {
-        if self.is_terminal { self.line(escape_bytes(text).as_bytes()) } else { self.line(text) }
+    fn write_untrusted(&mut self, text: &[u8]) -> Result<()> {
+        if self.is_terminal { self.write_line(escape_bytes(text).as_bytes()) } else { self.write_line(text) }
     }
 
-    fn line(&mut self, text: &[u8]) -> Result<()> {
+    fn write_line(&mut self, text: &[u8]) -> Result<()> {
         // Write the line in one call, so that it does not interleave with other writers of the pipe.
         let mut line = Vec::with_capacity(text.len() + 1);
         line.extend_from_slice(text);
@@ -128,8 +135,8 @@ impl<W: Write> Output<W> {
     }
 }
 
-/// A column's title and alignment. The alignment is declared, so that a body of digits is not mistaken for a
-/// number.
+/// A column's title and alignment. The alignment is declared instead of guessed from the cells, so that text
+/// which happens to consist of digits is not aligned like a number.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Column {
     /// Left-aligned.
@@ -140,7 +147,10 @@ pub(super) enum Column {
 
 /// Formats a table without a trailing newline. Escapes control characters, and omits columns that are empty
 /// in every row.
-fn table<'a, const N: usize>(columns: [Column; N], rows: impl Iterator<Item = &'a [String; N]>) -> String {
+fn format_table<'a, const N: usize>(
+    columns: [Column; N],
+    rows: impl Iterator<Item = &'a [String; N]>,
+) -> String {
     let rows: Vec<[String; N]> =
         rows.map(|cells| std::array::from_fn(|column| escape(&cells[column]))).collect();
     let titles = columns.map(|(Column::Text(title) | Column::Number(title))| title.to_owned());
@@ -205,7 +215,7 @@ pub fn print_stderr(text: impl Display) {
 }
 
 /// Returns a progress bar for bytes, drawn on standard error if that is a terminal.
-pub(super) fn bar() -> ProgressBar {
+pub(super) fn byte_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style)
@@ -275,7 +285,7 @@ mod tests {
         let rows = [["a".to_owned()], ["b".to_owned()], ["c".to_owned()]];
         let drawn = |format, height| {
             let mut output = Output { format, out: Vec::new(), height, is_terminal: height.is_some() };
-            output.screen("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
+            output.redraw_table("now", [Column::Text("NAME")], &rows, || json!({"n": 3})).unwrap();
             String::from_utf8(output.out).unwrap()
         };
         assert_eq!(drawn(Format::Json, Some(5)), "{\"n\":3}\n");
@@ -300,7 +310,7 @@ mod tests {
 NAME  READY  NOTE
 jobs      9  a
 grün   1200";
-        assert_eq!(table([Text("NAME"), Number("READY"), Text("NOTE")], rows.iter()), expected);
+        assert_eq!(format_table([Text("NAME"), Number("READY"), Text("NOTE")], rows.iter()), expected);
     }
 
     #[test]
@@ -310,28 +320,28 @@ grün   1200";
 BODY  READY
 1         5
 12     1234";
-        assert_eq!(table([Text("BODY"), Number("READY")], rows.iter()), expected);
+        assert_eq!(format_table([Text("BODY"), Number("READY")], rows.iter()), expected);
     }
 
     #[test]
     fn an_empty_column_is_omitted() {
         let rows = [["a", "", ""], ["b", "", "1"]].map(|cells| cells.map(str::to_owned));
         let columns = [Text("NAME"), Number("DEAD"), Number("SIZE")];
-        assert_eq!(table(columns, rows.iter()), "NAME  SIZE\na\nb        1");
-        assert_eq!(table(columns, [].iter()), "NAME  DEAD  SIZE");
+        assert_eq!(format_table(columns, rows.iter()), "NAME  SIZE\na\nb        1");
+        assert_eq!(format_table(columns, [].iter()), "NAME  DEAD  SIZE");
     }
 
     #[test]
     fn control_characters_in_a_cell_are_escaped() {
         let rows = [["\u{1b}[2J\n".to_owned()]];
-        assert_eq!(table([Text("BODY")], rows.iter()), "BODY\n\\u{1b}[2J\\n");
+        assert_eq!(format_table([Text("BODY")], rows.iter()), "BODY\n\\u{1b}[2J\\n");
     }
 
     #[test]
     fn only_newlines_and_tabs_stay_unescaped() {
         assert_eq!(escape_bytes("grün\t日本 \u{1f525}\n".as_bytes()), "grün\t日本 \u{1f525}\n");
-        let driving = escape_bytes(b"\x1b]0;title\x07\x1b[2J\r\x7f");
-        assert_eq!(driving, r"\u{1b}]0;title\u{7}\u{1b}[2J\r\u{7f}");
+        let escaped = escape_bytes(b"\x1b]0;title\x07\x1b[2J\r\x7f");
+        assert_eq!(escaped, r"\u{1b}]0;title\u{7}\u{1b}[2J\r\u{7f}");
         assert_eq!(escape_bytes("\u{9b}2J \u{202e}exe.txt".as_bytes()), r"\u{9b}2J \u{202e}exe.txt");
         assert_eq!(escape_bytes(b"a\x9b2J\xff"), r"a\x9b2J\xff");
     }

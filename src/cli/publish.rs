@@ -1,6 +1,7 @@
 //! `bbq publish`: publishes arguments, standard input or the lines of a file to a queue or a topic.
 //!
-//! A single set of bodies is published in one atomic call. `--count` and `--lines` use batches.
+//! By default, all bodies are published in one atomic call. With `--count` or `--lines`, they are published
+//! in batches, and each batch is a separate call.
 //!
 //! Invariant: only confirmed messages are reported as published. The first failure ends the command, and the
 //! error says how many were published before it.
@@ -114,18 +115,19 @@ impl Publish {
             return self.publish_to_topic(topic, global).await;
         }
         if let Some(path) = self.lines.take() {
-            return with_client(global, async |client| self.lines(client, &path, global).await).await;
+            return with_client(global, async |client| self.publish_lines(client, &path, global).await).await;
         }
-        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.take_bodies() };
+        let bodies =
+            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
         with_client(global, async |client| match self.count {
             1 => self.publish_atomically(client, &bodies, global).await,
-            _ => self.repeated(client, &bodies, global).await,
+            _ => self.publish_repeatedly(client, &bodies, global).await,
         })
         .await
     }
 
-    /// Rejects one deduplication id for several messages: all but the first would be confirmed but not
-    /// stored.
+    /// Fails if `--deduplication-id` would apply to several messages. The server would confirm all of them,
+    /// but store only the first.
     fn reject_shared_deduplication_id(&self) -> Result<()> {
         let body_in_queue_position = usize::from(self.topic.is_some() && self.queue.is_some());
         if self.properties.deduplication_id.is_empty()
@@ -133,9 +135,9 @@ impl Publish {
         {
             return Ok(());
         }
-        let other = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
+        let conflict = if self.count == 1 { "several bodies" } else { "'--count <COUNT>'" };
         let message = format!(
-            "the argument '--deduplication-id <ID>' cannot be used with {other}: only the first message \
+            "the argument '--deduplication-id <ID>' cannot be used with {conflict}: only the first message \
              would be stored; publish each with its own id"
         );
         Err(usage_error(ErrorKind::ArgumentConflict, message).into())
@@ -150,12 +152,13 @@ impl Publish {
         }
         let target = TopicTarget { topic, routing_key: std::mem::take(&mut self.routing_key) };
         if let Some(path) = self.lines.take() {
-            let mut reader = source(&path).await?;
-            let next = async || Ok(line(&mut reader).await?.map(|body| self.properties.message(body)));
+            let mut reader = open_input(&path).await?;
+            let next = async || Ok(read_line(&mut reader).await?.map(|body| self.properties.message(body)));
             return with_client(global, async |client| target.publish_batched(client, next, global).await)
                 .await;
         }
-        let bodies = if self.bodies.is_empty() { vec![standard_input().await?] } else { self.take_bodies() };
+        let bodies =
+            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
         let messages = bodies.into_iter().map(|body| self.properties.message(body)).collect::<Vec<_>>();
         with_client(global, async |client| match self.count {
             1 => target.publish_atomically(client, messages, global).await,
@@ -189,16 +192,16 @@ impl Publish {
         Ok(())
     }
 
-    async fn repeated(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
+    async fn publish_repeatedly(&self, client: Client, bodies: &[Bytes], global: &Global) -> Result<()> {
         let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
         let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
         let next = async || Ok(pending.next());
         self.publish_batched(client, next, ProgressBar::new(total), global).await
     }
 
-    async fn lines(&self, client: Client, path: &Path, global: &Global) -> Result<()> {
-        let mut reader = source(path).await?;
-        let next = async || line(&mut reader).await;
+    async fn publish_lines(&self, client: Client, path: &Path, global: &Global) -> Result<()> {
+        let mut reader = open_input(path).await?;
+        let next = async || read_line(&mut reader).await;
         self.publish_batched(client, next, ProgressBar::no_length(), global).await
     }
 
@@ -211,19 +214,19 @@ impl Publish {
         global: &Global,
     ) -> Result<()> {
         let started = Instant::now();
-        progress.set_style(style(&progress));
+        progress.set_style(progress_style(&progress));
         let publisher = client.publisher(self.queue());
-        let (sent, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
+        let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
         let feed = async move {
             while let Some(body) = next().await? {
                 let confirmation = publisher.publish(self.properties.message(body)).await;
-                if sent.send(confirmation).await.is_err() {
+                if confirmations.send(confirmation).await.is_err() {
                     break;
                 }
             }
             Ok::<(), anyhow::Error>(())
         };
-        let mut tally = ConfirmedCount::default();
+        let mut tally = PublishTally::default();
         let collect = async {
             while let Some(confirmation) = unconfirmed.recv().await {
                 tally.add(confirmation.await)?;
@@ -242,11 +245,11 @@ impl Publish {
 
 /// Builds an error in clap's style, with the usage of `bbq publish`.
 fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
-    let mut all = Cli::command();
-    all.build();
-    match all.find_subcommand_mut("publish") {
+    let mut cli = Cli::command();
+    cli.build();
+    match cli.find_subcommand_mut("publish") {
         Some(publish) => publish.error(kind, message),
-        None => all.error(kind, message),
+        None => cli.error(kind, message),
     }
 }
 
@@ -265,32 +268,32 @@ async fn feed_and_collect(
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct ConfirmedCount {
+struct PublishTally {
     published: u64,
     duplicates: u64,
-    first: Option<u64>,
-    last: Option<u64>,
+    first_sequence: Option<u64>,
+    last_sequence: Option<u64>,
 }
 
-impl ConfirmedCount {
+impl PublishTally {
     fn add(&mut self, published: Result<Published, bbq_client::Error>) -> Result<()> {
         let Published { sequence, duplicate } =
             published.with_context(|| format!("message {}", self.published + 1))?;
         self.published += 1;
         self.duplicates += u64::from(duplicate);
-        self.first = self.first.min(Some(sequence)).or(Some(sequence));
-        self.last = self.last.max(Some(sequence));
+        self.first_sequence = self.first_sequence.min(Some(sequence)).or(Some(sequence));
+        self.last_sequence = self.last_sequence.max(Some(sequence));
         Ok(())
     }
 
-    fn print(&self, queue: &str, took: Duration, global: &Global) -> Result<()> {
-        let seconds = took.as_secs_f64();
+    fn print(&self, queue: &str, elapsed: Duration, global: &Global) -> Result<()> {
+        let seconds = elapsed.as_secs_f64();
         let json = object([
             ("queue", queue.into()),
             ("published", self.published.into()),
             ("duplicates", self.duplicates.into()),
-            ("first_sequence", self.first.into()),
-            ("last_sequence", self.last.into()),
+            ("first_sequence", self.first_sequence.into()),
+            ("last_sequence", self.last_sequence.into()),
             ("seconds", seconds.into()),
         ]);
         let text = self.text(queue, seconds);
@@ -310,7 +313,7 @@ impl ConfirmedCount {
     }
 }
 
-fn style(progress: &ProgressBar) -> ProgressStyle {
+fn progress_style(progress: &ProgressBar) -> ProgressStyle {
     let template = match progress.length() {
         Some(_) => "{wide_bar} {human_pos} of {human_len} messages, {rate}, {eta} to go",
         None => "{spinner} {human_pos} messages, {rate}",
@@ -318,17 +321,17 @@ fn style(progress: &ProgressBar) -> ProgressStyle {
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     style.with_key("rate", |state: &ProgressState, line: &mut dyn fmt::Write| {
         // A failure to draw the progress bar must not stop the publishing.
-        let _ = line.write_str(&rate(state.per_sec()));
+        let _ = line.write_str(&format_rate(state.per_sec()));
     })
 }
 
 /// Formats messages per second, with one decimal below 10.
-fn rate(per_second: f64) -> String {
+fn format_rate(per_second: f64) -> String {
     if per_second < 10.0 { format!("{per_second:.1}/s") } else { format!("{per_second:.0}/s") }
 }
 
 /// Opens a file, or standard input for `-`.
-async fn source(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpin>>> {
+async fn open_input(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpin>>> {
     let source: Box<dyn AsyncRead + Send + Unpin> = if path == Path::new("-") {
         Box::new(tokio::io::stdin())
     } else {
@@ -338,7 +341,7 @@ async fn source(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpi
     Ok(BufReader::new(source))
 }
 
-async fn standard_input() -> Result<Bytes> {
+async fn read_standard_input() -> Result<Bytes> {
     if io::stdin().is_terminal() {
         let message = "nothing to publish: give BODY or --lines, or pipe one message into it";
         return Err(usage_error(ErrorKind::MissingRequiredArgument, message).into());
@@ -353,11 +356,11 @@ async fn standard_input() -> Result<Bytes> {
 }
 
 /// Reads the next line without its `\n`, which the last line may lack. Returns `None` at the end of input.
-async fn line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
+async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
     let mut line = Vec::new();
     let mut limited = reader.take(BODY_BYTES_MAX + 1);
-    let read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
-    if read == 0 {
+    let bytes_read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
+    if bytes_read == 0 {
         return Ok(None);
     }
     if line.last() == Some(&b'\n') {
@@ -368,8 +371,9 @@ async fn line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>>
     Ok(Some(line.into()))
 }
 
-/// A batch for a topic is sent when it reaches this many messages or bytes.
+/// A batch for a topic is sent when it reaches this many messages.
 const BATCH_MESSAGES: usize = 500;
+/// A batch for a topic is also sent when its bodies reach this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The destination of `bbq publish --topic`.
@@ -388,11 +392,13 @@ impl TopicTarget {
     ) -> Result<()> {
         let mut output = Output::new(global);
         for routed in client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await? {
-            let to: Vec<_> = routed
-                .iter()
-                .map(|routed_json| format!("{} {}", routed_json.queue, routed_json.sequence))
-                .collect();
-            let text = if to.is_empty() { "no binding matched".to_owned() } else { to.join(", ") };
+            let destinations: Vec<_> =
+                routed.iter().map(|copy| format!("{} {}", copy.queue, copy.sequence)).collect();
+            let text = if destinations.is_empty() {
+                "no binding matched".to_owned()
+            } else {
+                destinations.join(", ")
+            };
             let json = object([
                 ("topic", self.topic.as_str().into()),
                 ("routing_key", self.routing_key.as_str().into()),
@@ -415,12 +421,12 @@ impl TopicTarget {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         loop {
             let message = next().await?;
-            let last = message.is_none();
+            let is_end_of_input = message.is_none();
             if let Some(message) = message {
                 bytes += message.body.len();
                 batch.push(message);
             }
-            if last || batch.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
+            if is_end_of_input || batch.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES {
                 let messages = std::mem::take(&mut batch);
                 bytes = 0;
                 let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
@@ -432,7 +438,7 @@ impl TopicTarget {
                     unroutable += u64::from(routed.is_empty());
                 }
             }
-            if last {
+            if is_end_of_input {
                 break;
             }
         }
@@ -469,7 +475,7 @@ mod tests {
         ] {
             let mut reader = text.as_bytes();
             let mut lines = Vec::new();
-            while let Some(line) = line(&mut reader).await.unwrap() {
+            while let Some(line) = read_line(&mut reader).await.unwrap() {
                 lines.push(String::from_utf8(line.to_vec()).unwrap());
             }
             assert_eq!(lines, expected, "{text:?}");
@@ -478,11 +484,14 @@ mod tests {
 
     #[test]
     fn the_tally_names_the_message_that_failed() {
-        let mut tally = ConfirmedCount::default();
+        let mut tally = PublishTally::default();
         for sequence in [5, 6, 4] {
             tally.add(Ok(Published { sequence, duplicate: sequence == 4 })).unwrap();
         }
-        assert_eq!(tally, ConfirmedCount { published: 3, duplicates: 1, first: Some(4), last: Some(6) });
+        assert_eq!(
+            tally,
+            PublishTally { published: 3, duplicates: 1, first_sequence: Some(4), last_sequence: Some(6) }
+        );
         assert_eq!(tally.text("q", 0.04), "3 messages published to q in 0.0 s: 2 stored, 1 duplicate");
         let error = tally.add(Err(bbq_client::Error::Profile("no".into()))).unwrap_err();
         assert_eq!(format!("{error:#}"), "message 4: no");
@@ -490,6 +499,6 @@ mod tests {
 
     #[test]
     fn a_rate_has_a_decimal_only_below_ten() {
-        assert_eq!([0.0, 3.26, 1055.3235].map(rate), ["0.0/s", "3.3/s", "1055/s"]);
+        assert_eq!([0.0, 3.26, 1055.3235].map(format_rate), ["0.0/s", "3.3/s", "1055/s"]);
     }
 }

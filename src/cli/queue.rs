@@ -19,7 +19,7 @@ use super::output::{
     Output, print_stderr,
 };
 use super::record::{counted, empty_list_hint, object, unquoted, wire_time};
-use super::settings::{SettingsArgs, as_flags, merge_backoff, settings};
+use super::settings::{SettingsArgs, as_flags, merge_backoff, settings_json};
 
 /// The columns of `list`. BLOCKED, DEAD, STATE and DESCRIPTION appear only if some queue has a value.
 const COLUMNS: [Column; 10] = [
@@ -94,7 +94,7 @@ pub(super) enum QueueCommand {
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("what").required(true),
-    // A new queue has no initial delay for these to build on.
+    // A new queue has no stored initial delay, so these flags need `--retry-initial`.
     mut_arg("retry_multiplier", |arg| arg.requires("retry_initial")),
     mut_arg("retry_max", |arg| arg.requires("retry_initial")),
 )]
@@ -130,15 +130,15 @@ impl QueueCommand {
             Self::Create(CreateQueueArgs { name, settings, from: None }) => {
                 let name = name.unwrap_or_default();
                 let queue = client.create_queue(&name, settings.into()).await?;
-                output.record(format_args!("queue {name} is ready"), &json(&queue))
+                output.record(format_args!("queue {name} is ready"), &queue_json(&queue))
             }
             Self::Show { name } => {
                 let queue = client.get_queue(&name).await?;
-                output.record(text(&queue), &json(&queue))
+                output.record(queue_text(&queue), &queue_json(&queue))
             }
             Self::List { prefix } => {
                 let queues = client.all_queues(&prefix).await?;
-                let rows = queues.iter().map(|queue| (cells(queue), json(queue))).collect::<Vec<_>>();
+                let rows = queues.iter().map(|queue| (cells(queue), queue_json(queue))).collect::<Vec<_>>();
                 output.rows(COLUMNS, &rows, &empty_list_hint(&prefix, "queue"))
             }
             Self::Watch(_) => Ok(()),
@@ -146,12 +146,12 @@ impl QueueCommand {
             Self::Pause { name } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.record(format_args!("queue {name} is paused"), &json(&queue))
+                output.record(format_args!("queue {name} is paused"), &queue_json(&queue))
             }
             Self::Resume { name } => {
                 let settings = proto::QueueSettings::default();
                 let queue = client.update_queue(&name, settings, vec!["paused".to_owned()]).await?;
-                output.record(format_args!("queue {name} is resumed"), &json(&queue))
+                output.record(format_args!("queue {name} is resumed"), &queue_json(&queue))
             }
             Self::Delete { name } => {
                 client.delete_queue(&name).await?;
@@ -171,7 +171,7 @@ async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result
     let Declaration { queues, topics } = Declaration::read(file)?;
     for DeclaredQueue { name, settings, .. } in queues {
         let queue = client.create_queue(&name, settings).await?;
-        output.record(format_args!("queue {name} is ready"), &json(&queue))?;
+        output.record(format_args!("queue {name} is ready"), &queue_json(&queue))?;
     }
     if !topics.is_empty() {
         let file = file.display();
@@ -184,7 +184,7 @@ async fn create_all(client: &Client, file: &Path, output: &mut Output) -> Result
 }
 
 async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mut Output) -> Result<()> {
-    let mask = settings.named();
+    let mask = settings.given_field_names();
     if mask.is_empty() {
         bail!("nothing to change; name a setting, such as --max-attempts 5 (`bbq queue update --help`)");
     }
@@ -196,15 +196,15 @@ async fn update(client: &Client, name: &str, settings: SettingsArgs, output: &mu
         bail!("queue {name} has no initial retry delay; give --retry-initial too");
     }
     let queue = client.update_queue(name, settings, mask).await?;
-    output.record(format_args!("queue {name} is changed"), &json(&queue))
+    output.record(format_args!("queue {name} is changed"), &queue_json(&queue))
 }
 
-fn json(queue: &proto::Queue) -> Value {
+fn queue_json(queue: &proto::Queue) -> Value {
     let stats = queue.stats.unwrap_or_default();
     object([
         ("name", queue.name.clone().into()),
         ("created_at", wire_time(queue.created_at).into()),
-        ("settings", queue.settings.as_ref().map(settings).into()),
+        ("settings", queue.settings.as_ref().map(settings_json).into()),
         ("ready", stats.ready.into()),
         ("delayed", stats.delayed.into()),
         ("leased", stats.leased.into()),
@@ -229,9 +229,9 @@ fn cells(queue: &proto::Queue) -> [String; 10] {
     [queue.name.clone(), ready, delayed, leased, blocked, dead, consumers, size, state, description]
 }
 
-/// Formats the fields of `json` one per line, with settings under the names of their flags.
-fn text(queue: &proto::Queue) -> String {
-    let Value::Object(mut fields) = json(queue) else { return queue.name.clone() };
+/// Formats the fields of `queue_json` one per line, with settings under the names of their flags.
+fn queue_text(queue: &proto::Queue) -> String {
+    let Value::Object(mut fields) = queue_json(queue) else { return queue.name.clone() };
     if let Some(Value::Object(settings)) = fields.remove("settings") {
         fields.extend(settings.into_iter().flat_map(as_flags));
     }
@@ -275,29 +275,33 @@ mod tests {
             "name": "jobs", "ready": 7, "delayed": 0, "leased": 0, "bytes": 2048, "consumers": 0,
             "settings": {"delivery": "at-most-once", "lease_duration": "1m 30s", "max_attempts": 3},
         });
-        assert_eq!(json(&queue), expected);
+        assert_eq!(queue_json(&queue), expected);
         assert_eq!(cells(&queue), ["jobs", "7", "0", "0", "", "", "0", "2.00 KiB", "", ""]);
-        let text = text(&queue);
+        let text = queue_text(&queue);
         assert!(text.contains("delivery                at-most-once"), "{text}");
         assert!(text.contains("ready                   7"), "{text}");
         assert!(text.starts_with("name                    jobs\nready "), "{text}");
     }
     #[test]
     fn every_field_is_shown_in_order_under_its_flag_name() {
-        let length = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+        let duration = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let settings = proto::QueueSettings {
             ordering: 1,
             delivery: 1,
             durability: 1,
-            lease_duration: length(30),
+            lease_duration: duration(30),
             max_attempts: 3,
-            retry_backoff: Some(proto::RetryBackoff { initial: length(1), multiplier: 2.0, max: length(60) }),
+            retry_backoff: Some(proto::RetryBackoff {
+                initial: duration(1),
+                multiplier: 2.0,
+                max: duration(60),
+            }),
             dead_letter_queue: "dead".into(),
-            time_to_live: length(60),
+            time_to_live: duration(60),
             max_messages: 1,
             max_bytes: 1,
             overflow: 1,
-            deduplication_window: length(60),
+            deduplication_window: duration(60),
             single_active_consumer: true,
             paused: true,
             description: "work".into(),
@@ -310,7 +314,7 @@ mod tests {
             created_at: at,
             stats: Some(stats),
         };
-        let text = text(&queue);
+        let text = queue_text(&queue);
         let names: Vec<_> = text.lines().filter_map(|line| line.split_whitespace().next()).collect();
         let settings = setting_names().filter(|name| !LEADING_FIELDS.contains(name));
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());

@@ -1,7 +1,7 @@
 //! Formats API values as JSON and as text: messages, times, durations, counts and grants.
 //!
-//! JSON keys are the protobuf field names, and unset fields are omitted. A body is `body` if it is UTF-8,
-//! else `body_base64`.
+//! JSON keys are the protobuf field names, and unset fields are omitted. A message's body has the key `body`
+//! if it is valid UTF-8, and the key `body_base64` otherwise.
 
 use std::time::{Duration, SystemTime};
 
@@ -80,7 +80,7 @@ pub(super) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {}", plural(noun)) }
 }
 
-/// Like [`counted`], followed by the verb: `1 message was`, `2 messages counted_was`.
+/// Like [`counted`], followed by the verb: `1 message was`, `2 messages were`.
 pub(super) fn counted_was(count: u64, noun: &str) -> String {
     format!("{} {}", counted(count, noun), if count == 1 { "was" } else { "were" })
 }

@@ -17,7 +17,7 @@ use super::output::{Output, print_stderr};
 use super::record::{counted, counted_was, object};
 
 /// The attribute that names a dead letter's source queue.
-const SOURCE: &str = "bbq-dead-letter-queue";
+const SOURCE_ATTRIBUTE: &str = "bbq-dead-letter-queue";
 /// How many remaining messages are sampled to explain why they were not moved.
 const SAMPLE_SIZE: u32 = 1000;
 
@@ -44,15 +44,18 @@ pub(super) struct Redrive {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Remaining {
     ready: u64,
-    /// Messages that are leased, delayed, or blocked behind another of their ordering key.
-    busy: u64,
+    /// The number of messages that are leased, delayed, or waiting for an earlier message with the same
+    /// ordering key.
+    not_ready: u64,
     /// The sampled messages by source queue; `None` for those published directly to this queue.
-    by_source: BTreeMap<Option<String>, Origin>,
+    by_source: BTreeMap<Option<String>, SourceSample>,
 }
 
+/// The sampled messages that came from one source queue.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Origin {
+struct SourceSample {
     count: u64,
+    /// Whether the source queue has been deleted.
     is_gone: bool,
 }
 
@@ -65,9 +68,9 @@ impl Redrive {
             let remaining = match self.count {
                 Some(count) if moved >= count => None,
                 None if !self.messages.is_empty() => None,
-                Some(_) | None => Some(self.remaining(&client).await?),
+                Some(_) | None => Some(self.inspect_remaining(&client).await?),
             };
-            let left = remaining.as_ref().map(Remaining::left);
+            let left = remaining.as_ref().map(Remaining::total);
             let json =
                 object([("queue", queue.as_str().into()), ("moved", moved.into()), ("left", left.into())]);
             let text = format!("{} moved out of {queue}", counted(moved, "message"));
@@ -102,22 +105,22 @@ impl Redrive {
         Ok(moved)
     }
 
-    async fn remaining(&self, client: &Client) -> Result<Remaining> {
+    async fn inspect_remaining(&self, client: &Client) -> Result<Remaining> {
         let stats = client.get_queue(&self.queue).await?.stats.unwrap_or_default();
-        let busy = stats.leased + stats.delayed + stats.blocked;
-        let mut remaining = Remaining { ready: stats.ready, busy, by_source: BTreeMap::new() };
+        let not_ready = stats.leased + stats.delayed + stats.blocked;
+        let mut remaining = Remaining { ready: stats.ready, not_ready, by_source: BTreeMap::new() };
         if remaining.ready == 0 {
             return Ok(remaining);
         }
         let page = PageRequest { size: SAMPLE_SIZE, token: String::new() };
         for peeked in client.peek(&self.queue, proto::MessageState::Ready, page).await?.items {
-            let source = peeked.message.and_then(|mut message| message.attributes.remove(SOURCE));
+            let source = peeked.message.and_then(|mut message| message.attributes.remove(SOURCE_ATTRIBUTE));
             remaining.by_source.entry(source).or_default().count += 1;
         }
-        for (source, origin) in &mut remaining.by_source {
+        for (source, sample) in &mut remaining.by_source {
             if let Some(source) = source {
                 // Only NOT_FOUND proves that the queue is gone; the token may merely lack permission.
-                origin.is_gone = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
+                sample.is_gone = matches!(client.get_queue(source).await, Err(Error::NotFound(_)));
             }
         }
         Ok(remaining)
@@ -125,21 +128,22 @@ impl Redrive {
 }
 
 impl Remaining {
-    fn left(&self) -> u64 {
-        self.ready + self.busy
+    fn total(&self) -> u64 {
+        self.ready + self.not_ready
     }
     /// Returns a heading and one line per reason, or nothing if the queue is empty.
     fn reasons(&self, source_filter: &str, target: &str) -> Vec<String> {
-        if self.left() == 0 {
+        if self.total() == 0 {
             return Vec::new();
         }
-        let sampled: u64 = self.by_source.values().map(|origin| origin.count).sum();
-        let among = if sampled < self.ready { format!("; of the first {sampled}") } else { String::new() };
-        let mut lines = vec![format!("{} left there{among}:", counted_was(self.left(), "message"))];
-        if self.busy > 0 {
-            lines.push(format!("  {} leased or delayed; redrive again when they are ready", self.busy));
+        let sampled: u64 = self.by_source.values().map(|sample| sample.count).sum();
+        let sample_note =
+            if sampled < self.ready { format!("; of the first {sampled}") } else { String::new() };
+        let mut lines = vec![format!("{} left there{sample_note}:", counted_was(self.total(), "message"))];
+        if self.not_ready > 0 {
+            lines.push(format!("  {} leased or delayed; redrive again when they are ready", self.not_ready));
         }
-        for (source, Origin { count, is_gone }) in &self.by_source {
+        for (source, SourceSample { count, is_gone }) in &self.by_source {
             let reason = match source {
                 None if source_filter.is_empty() && target.is_empty() => {
                     "published there directly; --target QUEUE moves them".to_owned()
@@ -175,13 +179,13 @@ mod tests {
 
     #[test]
     fn remaining_messages_are_listed_with_a_reason_and_a_remedy() {
-        let origin = |count, is_gone| Origin { count, is_gone };
+        let sample = |count, is_gone| SourceSample { count, is_gone };
         let by_source = [
-            (None, origin(1, false)),
-            (Some("gone".to_owned()), origin(2, true)),
-            (Some("jobs".to_owned()), origin(3, false)),
+            (None, sample(1, false)),
+            (Some("gone".to_owned()), sample(2, true)),
+            (Some("jobs".to_owned()), sample(3, false)),
         ];
-        let remaining = Remaining { ready: 6, busy: 4, by_source: by_source.into() };
+        let remaining = Remaining { ready: 6, not_ready: 4, by_source: by_source.into() };
         let expected = [
             "10 messages were left there:",
             "  4 leased or delayed; redrive again when they are ready",

@@ -54,27 +54,28 @@ impl Serve {
             return print(&config.to_toml());
         }
         let data_dir = config.data_dir.clone();
-        let read = |file: PathBuf| {
+        let read_token_file = |file: PathBuf| {
             std::fs::read_to_string(&file)
                 .with_context(|| format!("cannot read {} (--join-file)", file.display()))
         };
-        let join_token = self.join_file.map(read).transpose()?.or(self.join);
+        let join_token = self.join_file.map(read_token_file).transpose()?.or(self.join);
         let join_token = join_token.as_deref().map(str::trim);
         // A closed standard output must not stop the server.
         server::run(config, join_token, |addresses| _ = print(&banner(addresses, &data_dir))).await
     }
 
-    /// The overrides from the flags. A named flag such as `--listen` wins over `--set`.
+    /// The overrides from the flags. A dedicated flag such as `--listen` wins over `--set`.
     fn overrides(&self) -> Result<Vec<Override>, config::ConfigError> {
         let mut overrides = self.set.iter().map(|pair| Override::set(pair)).collect::<Result<Vec<_>, _>>()?;
-        let named = [
+        let dedicated_flags = [
             ("--listen", "listen", &self.listen),
             ("--operations-listen", "operations_listen", &self.operations_listen),
             ("--data-dir", "data_dir", &self.data_dir),
             ("--log-level", "log.level", &self.log_level),
             ("--log-format", "log.format", &self.log_format),
         ];
-        let given = named.into_iter().filter_map(|(flag, key, value)| Some((flag, key, value.as_ref()?)));
+        let given =
+            dedicated_flags.into_iter().filter_map(|(flag, key, value)| Some((flag, key, value.as_ref()?)));
         overrides.extend(given.map(|(flag, key, value)| Override::flag(flag, key, value)));
         Ok(overrides)
     }
@@ -102,8 +103,8 @@ fn banner(addresses: &Addresses, data_dir: &Path) -> String {
         return text;
     }
     // Client commands find the default profile without a flag.
-    let found = data_dir == Path::new("bbq-data");
-    let flag = if found { String::new() } else { format!("--profile {} ", profile.display()) };
+    let is_default_directory = data_dir == Path::new("bbq-data");
+    let flag = if is_default_directory { String::new() } else { format!("--profile {} ", profile.display()) };
     let commands = ["queue create jobs", "publish jobs hello", "subscribe jobs --count 1", "web"];
     for command in commands.iter().take(if web.is_some() { 4 } else { 3 }) {
         let _ = writeln!(text, "  bbq {flag}{command}");

@@ -17,11 +17,14 @@ pub(super) struct ServerArgs {}
 
 impl ServerArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        with_client(global, async |client| show(client.get_server().await?, &mut Output::new(global))).await
+        with_client(global, async |client| {
+            print_server_info(client.get_server().await?, &mut Output::new(global))
+        })
+        .await
     }
 }
 
-fn show(server: proto::GetServerResponse, output: &mut Output) -> Result<()> {
+fn print_server_info(server: proto::GetServerResponse, output: &mut Output) -> Result<()> {
     let proto::GetServerResponse { version, limits, token_name, grants } = server;
     let limits = limits.unwrap_or_default();
     let grants: Vec<_> = grants.iter().map(record::grant).collect();

@@ -120,7 +120,7 @@ impl SettingsArgs {
     }
 
     /// The API field names of the given settings, for an update mask.
-    pub(super) fn named(&self) -> Vec<String> {
+    pub(super) fn given_field_names(&self) -> Vec<String> {
         let given = [
             ("ordering", self.ordering.is_some()),
             ("delivery", self.delivery.is_some()),
@@ -208,7 +208,7 @@ pub(super) fn merge_backoff(desired: &mut proto::QueueSettings, existing: &proto
 }
 
 /// Returns the settings as JSON, omitting unset ones.
-pub(super) fn settings(settings: &proto::QueueSettings) -> serde_json::Map<String, Value> {
+pub(super) fn settings_json(settings: &proto::QueueSettings) -> serde_json::Map<String, Value> {
     let count = |count: u64| if count == 0 { Value::Null } else { count.into() };
     let choice = |name: &str, prefix| match enum_name(name, prefix).as_str() {
         "unspecified" => Value::Null,

@@ -1,7 +1,8 @@
 //! `bbq receive`, and `bbq ack|nack|extend QUEUE RECEIPT..` for the receipts that it prints.
 //!
-//! `receive` is one long poll. Its leases outlive the process and end only by expiry or a settlement. The
-//! other commands process all receipts, and then fail if the server rejected any.
+//! `receive` makes one long poll and prints a receipt for each message that it leases. The leases outlive the
+//! process, and end only when they expire or their messages are acked or nacked. The other commands process
+//! all given receipts, and then fail if the server rejected any of them.
 
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ impl Ack {
         let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.ack(&queue, &receipts).await?;
-            report(Output::new(global), "acked", &receipts, &failed)
+            report_outcomes(Output::new(global), "acked", &receipts, &failed)
         })
         .await
     }
@@ -68,10 +69,10 @@ impl Ack {
 impl Nack {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
         let Self { receipts: ReceiptArgs { queue, receipts }, delay, dead_letter, reason } = self;
-        let how = bbq_client::Nack { delay, dead_letter, reason, unstarted: false };
+        let options = bbq_client::Nack { delay, dead_letter, reason, unstarted: false };
         with_client(global, async |client| {
-            let failed = client.nack(&queue, &receipts, &how).await?;
-            report(Output::new(global), "nacked", &receipts, &failed)
+            let failed = client.nack(&queue, &receipts, &options).await?;
+            report_outcomes(Output::new(global), "nacked", &receipts, &failed)
         })
         .await
     }
@@ -82,26 +83,31 @@ impl Extend {
         let ReceiptArgs { queue, receipts } = self.receipts;
         with_client(global, async |client| {
             let failed = client.extend(&queue, &receipts, self.lease_duration).await?;
-            report(Output::new(global), "extended", &receipts, &failed)
+            report_outcomes(Output::new(global), "extended", &receipts, &failed)
         })
         .await
     }
 }
 
-fn report(mut output: Output, done: &str, receipts: &[String], failed: &[FailedReceipt]) -> Result<()> {
+fn report_outcomes(
+    mut output: Output,
+    success_label: &str,
+    receipts: &[String],
+    failed: &[FailedReceipt],
+) -> Result<()> {
     for receipt in receipts {
         let outcome = failed
             .iter()
             .find(|failed| failed.receipt == *receipt)
-            .map_or(done, |failed| outcome_name(failed.reason));
+            .map_or(success_label, |failed| outcome_name(failed.reason));
         let json = json!({"receipt": receipt, "outcome": outcome});
         output.record(format_args!("{receipt} {outcome}"), &json)?;
     }
     match failed {
         [] => Ok(()),
-        [one] => bail!("receipt {}: {}", one.receipt, one.reason),
+        [failure] => bail!("receipt {}: {}", failure.receipt, failure.reason),
         [first, ..] => bail!(
-            "{} of {} receipts changed nothing, such as {}: {}",
+            "{} of {} receipts were rejected; the first is {}: {}",
             failed.len(),
             receipts.len(),
             first.receipt,

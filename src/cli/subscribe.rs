@@ -1,11 +1,12 @@
 //! `bbq subscribe`: consumes messages, and prints each or runs a command for it.
 //!
-//! Messages normally come from a Subscribe stream. Receive is polled instead where a stream's prefetch would
-//! do harm: when printing with `--count`, which would lease surplus messages, and with `--exec` on an
-//! at-most-once queue, which would lose them. `--no-ack` and a single active consumer need a stream.
+//! Messages normally come from a Subscribe stream, which prefetches them. The command polls with Receive
+//! instead in two cases. When printing with `--count`, a stream would lease more messages than are needed.
+//! With `--exec` on an at-most-once queue, prefetched messages would be lost at exit. `--no-ack` and queues
+//! with a single active consumer work only with a stream.
 //!
-//! Invariants: a message is settled only after it was printed or its command exited, and the command returns
-//! only after all settlements have completed.
+//! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
+//! exited. `bbq subscribe` exits only after all settlements have completed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use super::output::Output;
 use super::record::{self, counted_was};
 
 /// The long-poll time of one Receive call.
-const WAIT: Duration = Duration::from_secs(20);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
 /// The server's limit on messages per Receive call.
 const RECEIVE_MAX: u64 = 1000;
 /// The delay before retrying after a lost connection.
@@ -82,8 +83,8 @@ struct Poller {
     queue: String,
     lease: Option<Duration>,
     /// The most messages per call.
-    batch: u64,
-    taken: VecDeque<Delivery>,
+    batch_size: u64,
+    buffered: VecDeque<Delivery>,
 }
 
 impl Subscribe {
@@ -94,63 +95,73 @@ impl Subscribe {
             let mut output = Output::new(global);
             match &self.exec {
                 Some(command) => {
-                    self.work(client, CommandRunner::new(command, self.count, output), stop).await
+                    self.run_commands(client, CommandRunner::new(command, self.count, output), stop).await
                 }
-                None => self.take(self.source(client).await?, &stop, &mut output).await,
+                None => self.print_messages(self.open_source(client).await?, &stop, &mut output).await,
             }
         })
         .await
     }
 
     /// Runs commands until `--count` is reached or `stop` is cancelled.
-    async fn work(&self, client: Client, runner: Arc<CommandRunner>, stop: CancellationToken) -> Result<()> {
+    async fn run_commands(
+        &self,
+        client: Client,
+        runner: Arc<CommandRunner>,
+        stop: CancellationToken,
+    ) -> Result<()> {
         let done = runner.done.clone();
-        let until = async move {
+        let shutdown = async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = done.cancelled() => {}
             }
         };
-        let worked = if self.settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
-            self.work_at_most_once(client, &runner, until).await
+        let work_result = if self.fetch_settings(&client).await?.delivery() == DeliveryMode::AtMostOnce {
+            self.run_commands_at_most_once(client, &runner, shutdown).await
         } else {
             let handler = {
                 let runner = Arc::clone(&runner);
                 move |delivery| runner.start(delivery)
             };
             let mut work = client.work(&self.queue, handler).concurrency(self.parallel).grace(self.grace);
-            work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(until);
+            work = work.max_in_flight(self.max_in_flight.unwrap_or(self.parallel)).until(shutdown);
             if let Some(lease) = self.lease_duration {
                 work = work.lease_duration(lease);
             }
             work.await
         };
-        let finished = runner.finish().await;
-        worked?;
-        finished
+        let finish_result = runner.finish().await;
+        work_result?;
+        finish_result
     }
 
-    /// Runs commands for an at-most-once queue. A fetched message cannot be returned, so it fetches one only
-    /// when a command slot is free.
-    async fn work_at_most_once(
+    /// Runs commands for an at-most-once queue. A fetched message cannot be returned to such a queue, so the
+    /// next message is fetched only when fewer than `--parallel` commands are running.
+    async fn run_commands_at_most_once(
         &self,
         client: Client,
         runner: &Arc<CommandRunner>,
-        until: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()>,
     ) -> Result<(), Error> {
-        let mut polls =
-            Poller { client, queue: self.queue.clone(), lease: None, batch: 1, taken: VecDeque::new() };
+        let mut poller = Poller {
+            client,
+            queue: self.queue.clone(),
+            lease: None,
+            batch_size: 1,
+            buffered: VecDeque::new(),
+        };
         let parallel = usize::try_from(self.parallel).unwrap_or(1);
         let mut running = JoinSet::new();
-        tokio::pin!(until);
-        let taken = 'taking: loop {
+        tokio::pin!(shutdown);
+        let result = 'taking: loop {
             // Keep this future alive when a command finishes: dropping it could lose a fetched message.
-            let next = polls.next(1);
+            let next = poller.next(1);
             tokio::pin!(next);
             let delivery = loop {
                 tokio::select! {
                     biased;
-                    () = &mut until => break 'taking Ok(()),
+                    () = &mut shutdown => break 'taking Ok(()),
                     Some(_) = running.join_next() => {}
                     delivery = &mut next, if running.len() < parallel => break delivery,
                 }
@@ -160,31 +171,31 @@ impl Subscribe {
                 Err(error) => break Err(error),
             };
         };
-        let ended = async { while running.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(self.grace, ended).await;
-        taken
+        let all_commands_exited = async { while running.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(self.grace, all_commands_exited).await;
+        result
     }
 
-    async fn settings(&self, client: &Client) -> Result<proto::QueueSettings> {
+    async fn fetch_settings(&self, client: &Client) -> Result<proto::QueueSettings> {
         Ok(client.get_queue(&self.queue).await?.settings.unwrap_or_default())
     }
 
-    async fn source(&self, client: Client) -> Result<DeliverySource> {
-        if self.polls(&client).await? {
-            let batch = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
+    async fn open_source(&self, client: Client) -> Result<DeliverySource> {
+        if self.should_poll(&client).await? {
+            let batch_size = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
             let (queue, lease) = (self.queue.clone(), self.lease_duration);
             return Ok(DeliverySource::Poller(Poller {
                 client,
                 queue,
                 lease,
-                batch,
-                taken: VecDeque::new(),
+                batch_size,
+                buffered: VecDeque::new(),
             }));
         }
-        // Credit is never replenished with --no-ack, so it must cover the whole count.
-        let wanted = self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
+        // With --no-ack, no message ever leaves the in-flight window, so the window must fit the whole count.
+        let window_for_count = self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
         let mut builder = client.subscribe(&self.queue);
-        if let Some(in_flight) = self.max_in_flight.or(wanted) {
+        if let Some(in_flight) = self.max_in_flight.or(window_for_count) {
             builder = builder.max_in_flight(in_flight);
         }
         if let Some(lease) = self.lease_duration {
@@ -194,56 +205,56 @@ impl Subscribe {
     }
 
     /// Whether to poll with Receive instead of streaming; see the module documentation.
-    async fn polls(&self, client: &Client) -> Result<bool> {
+    async fn should_poll(&self, client: &Client) -> Result<bool> {
         if self.count.is_none() && !self.no_ack {
             return Ok(false);
         }
-        let settings = self.settings(client).await?;
-        let once = settings.delivery() == DeliveryMode::AtMostOnce;
-        if once && self.no_ack {
+        let settings = self.fetch_settings(client).await?;
+        let is_at_most_once = settings.delivery() == DeliveryMode::AtMostOnce;
+        if is_at_most_once && self.no_ack {
             bail!(
                 "queue {0} delivers at most once, so --no-ack cannot keep its messages; inspect them with \
                  `bbq peek {0}`, or omit --no-ack",
                 self.queue
             );
         }
-        Ok(once || self.count.is_some() && !self.no_ack && !settings.single_active_consumer)
+        Ok(is_at_most_once || self.count.is_some() && !self.no_ack && !settings.single_active_consumer)
     }
 
     /// Prints messages until `--count` is reached or `stop` is cancelled, then waits for the settlements.
-    async fn take(
+    async fn print_messages(
         &self,
         mut source: DeliverySource,
         stop: &CancellationToken,
         output: &mut Output,
     ) -> Result<()> {
         let tracker = SettlementTracker::start();
-        let mut held = Vec::new();
+        let mut unacked = Vec::new();
         let mut remaining = self.count;
-        let mut taken = Ok(());
-        while remaining != Some(0) && taken.is_ok() {
-            taken = tokio::select! {
+        let mut result = Ok(());
+        while remaining != Some(0) && result.is_ok() {
+            result = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 delivery = source.next(remaining) => match delivery {
-                    Ok(delivery) => self.print(delivery, &tracker, &mut held, output),
+                    Ok(delivery) => self.print(delivery, &tracker, &mut unacked, output),
                     Err(error) => Err(error.into()),
                 },
             };
             remaining = remaining.map(|remaining| remaining - 1);
         }
         source.requeue_buffered(&tracker);
-        let failed = tracker.finish().await;
+        let failed_count = tracker.finish().await;
         if let DeliverySource::Stream(subscription) = source {
             // Closing also requeues the messages that --no-ack left leased.
-            drop(held);
+            drop(unacked);
             subscription.close().await;
         }
-        taken?;
-        match (failed, self.count) {
+        result?;
+        match (failed_count, self.count) {
             (0, _) | (_, None) => Ok(()),
-            (failed, Some(_)) => {
-                bail!("{} not settled and will be redelivered", counted_was(failed, "message"))
+            (failed_count, Some(_)) => {
+                bail!("{} not settled and will be redelivered", counted_was(failed_count, "message"))
             }
         }
     }
@@ -252,7 +263,7 @@ impl Subscribe {
         &self,
         delivery: Delivery,
         tracker: &SettlementTracker,
-        held: &mut Vec<Delivery>,
+        unacked: &mut Vec<Delivery>,
         output: &mut Output,
     ) -> Result<()> {
         let printed = output.message(delivery.body(), || record::delivery(&delivery));
@@ -263,7 +274,7 @@ impl Subscribe {
         if !self.no_ack {
             tracker.send(delivery.ack());
         } else if !delivery.receipt().is_empty() {
-            held.push(delivery);
+            unacked.push(delivery);
         }
         Ok(())
     }
@@ -278,14 +289,15 @@ impl DeliverySource {
                 Some(delivery) => delivery,
                 None => std::future::pending().await,
             },
-            Self::Poller(polls) => polls.next(remaining.unwrap_or(u64::MAX)).await,
+            Self::Poller(poller) => poller.next(remaining.unwrap_or(u64::MAX)).await,
         }
     }
 
-    /// Nacks polled messages that were never printed. A stream requeues its own when it closes.
+    /// Nacks polled messages that were never printed. A stream needs no such step, because closing it
+    /// requeues its messages.
     fn requeue_buffered(&mut self, tracker: &SettlementTracker) {
-        if let Self::Poller(polls) = self {
-            for delivery in polls.taken.drain(..) {
+        if let Self::Poller(poller) = self {
+            for delivery in poller.buffered.drain(..) {
                 tracker.send(delivery.nack_with(Nack::unstarted()));
             }
         }
@@ -295,12 +307,12 @@ impl DeliverySource {
 impl Poller {
     async fn next(&mut self, remaining: u64) -> Result<Delivery, Error> {
         loop {
-            if let Some(delivery) = self.taken.pop_front() {
+            if let Some(delivery) = self.buffered.pop_front() {
                 return Ok(delivery);
             }
-            let max = u32::try_from(remaining.min(self.batch)).unwrap_or(1);
-            match self.client.receive(&self.queue, max, WAIT, self.lease).await {
-                Ok(deliveries) => self.taken.extend(deliveries),
+            let max = u32::try_from(remaining.min(self.batch_size)).unwrap_or(1);
+            match self.client.receive(&self.queue, max, LONG_POLL_WAIT, self.lease).await {
+                Ok(deliveries) => self.buffered.extend(deliveries),
                 Err(error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_))) => {
                     tracing::warn!(%error, "trying again");
                     tokio::time::sleep(RETRY_DELAY).await;

@@ -60,21 +60,22 @@ impl TokenCommand {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
             Self::Create(CreateTokenArgs { name, grants, ttl, certificate: None }) => {
-                show_secret(&mut output, client.create_token(&name, grants, ttl).await?)
+                print_secret(&mut output, client.create_token(&name, grants, ttl).await?)
             }
             Self::Create(CreateTokenArgs { name, grants, ttl, certificate: Some(pattern) }) => {
                 let token = client.create_token_for(&pattern, &name, grants, ttl).await?;
                 let text = format!("token {} is for client certificates of {pattern}", token.id);
-                output.record(text, &json(&token).into())
+                output.record(text, &token_json(&token).into())
             }
             Self::Rotate { id, overlap } => {
                 let rotated = client.rotate_token(&id, overlap).await?;
                 print_stderr(format_args!("token {id} expires within {}", record::format_duration(overlap)));
-                show_secret(&mut output, rotated)
+                print_secret(&mut output, rotated)
             }
             Self::List => {
                 let tokens = client.all_tokens().await?;
-                let rows = tokens.iter().map(|token| (cells(token), json(token).into())).collect::<Vec<_>>();
+                let rows =
+                    tokens.iter().map(|token| (cells(token), token_json(token).into())).collect::<Vec<_>>();
                 output.rows(
                     ["ID", "NAME", "GRANTS", "CREATED", "EXPIRES", "LAST USED", "FOR"].map(Column::Text),
                     &rows,
@@ -90,15 +91,16 @@ impl TokenCommand {
     }
 }
 
-fn show_secret(output: &mut Output, (token, secret): (proto::Token, String)) -> Result<()> {
-    let mut json = json(&token);
+fn print_secret(output: &mut Output, (token, secret): (proto::Token, String)) -> Result<()> {
+    let mut json = token_json(&token);
     json.insert("secret".to_owned(), secret.clone().into());
-    let end = wire_time(token.expires_at).map(|end| format!(", valid until {end}")).unwrap_or_default();
-    print_stderr(format_args!("token {}{end}; save this secret, it is shown only once:", token.id));
+    let expiry =
+        wire_time(token.expires_at).map(|expiry| format!(", valid until {expiry}")).unwrap_or_default();
+    print_stderr(format_args!("token {}{expiry}; save this secret, it is shown only once:", token.id));
     output.record(secret, &json.into())
 }
 
-fn json(token: &proto::Token) -> Map<String, Value> {
+fn token_json(token: &proto::Token) -> Map<String, Value> {
     let grants = token.grants.iter().map(record::grant).collect::<Vec<_>>();
     object([
         ("id", token.id.clone().into()),

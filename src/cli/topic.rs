@@ -62,7 +62,7 @@ impl TopicSubcommand {
             Self::List { prefix } => {
                 let mut topics = client.all_topics().await?;
                 topics.retain(|topic| topic.name.starts_with(&prefix));
-                let rows: Vec<_> = topics.iter().flat_map(rows).collect();
+                let rows: Vec<_> = topics.iter().flat_map(topic_rows).collect();
                 let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES"].map(Column::Text);
                 output.rows(columns, &rows, &empty_list_hint(&prefix, "topic"))
             }
@@ -71,7 +71,7 @@ impl TopicSubcommand {
                 output.record(format_args!("topic {name} is deleted"), &json!({"deleted": name}))
             }
             Self::Bind(binding) => {
-                let (topic, queue, binding_proto) = binding.parts();
+                let (topic, queue, binding_proto) = binding.into_parts();
                 client.create_binding(&topic, binding_proto.clone()).await?;
                 output.record(
                     format_args!("queue {queue} is bound to {topic}"),
@@ -79,7 +79,7 @@ impl TopicSubcommand {
                 )
             }
             Self::Unbind(binding) => {
-                let (topic, queue, binding_proto) = binding.parts();
+                let (topic, queue, binding_proto) = binding.into_parts();
                 client.delete_binding(&topic, binding_proto.clone()).await?;
                 let json = json!({"unbound": binding_json(&topic, &binding_proto)});
                 output.record(format_args!("queue {queue} is unbound from {topic}"), &json)
@@ -90,14 +90,14 @@ impl TopicSubcommand {
 }
 
 impl BindingArgs {
-    fn parts(self) -> (String, String, proto::Binding) {
+    fn into_parts(self) -> (String, String, proto::Binding) {
         let Self { topic, queue, pattern, attributes } = self;
         let attributes = attributes.into_iter().collect();
         (topic, queue.clone(), proto::Binding { queue, pattern, attributes })
     }
 }
 
-fn attributes(binding: &proto::Binding) -> Value {
+fn attributes_json(binding: &proto::Binding) -> Value {
     if binding.attributes.is_empty() { Value::Null } else { json!(binding.attributes) }
 }
 
@@ -107,7 +107,7 @@ fn binding_json(topic: &str, binding: &proto::Binding) -> Value {
         ("topic", topic.into()),
         ("queue", queue.as_str().into()),
         ("pattern", pattern.as_str().into()),
-        ("attributes", attributes(binding)),
+        ("attributes", attributes_json(binding)),
     ])
     .into()
 }
@@ -117,7 +117,7 @@ fn topic_json(topic: &proto::Topic) -> Value {
         object([
             ("queue", binding.queue.as_str().into()),
             ("pattern", binding.pattern.as_str().into()),
-            ("attributes", attributes(binding)),
+            ("attributes", attributes_json(binding)),
         ])
     };
     let bindings: Vec<_> = topic.bindings.iter().map(binding).collect();
@@ -130,7 +130,7 @@ fn topic_json(topic: &proto::Topic) -> Value {
 }
 
 /// Returns one row per binding, or a single row for a topic without bindings.
-fn rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
+fn topic_rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
     let name = &topic.name;
     if topic.bindings.is_empty() {
         return vec![([name.clone(), String::new(), String::new(), String::new()], json!({"topic": name}))];
@@ -156,13 +156,13 @@ mod tests {
             attributes: [("k".to_owned(), "v".to_owned()), ("b".to_owned(), "w".to_owned())].into(),
         };
         let topic = proto::Topic { name: "t".into(), bindings: vec![binding], created_at: None };
-        let [(cells, json)] = rows(&topic).try_into().unwrap();
+        let [(cells, json)] = topic_rows(&topic).try_into().unwrap();
         assert_eq!(cells, ["t", "q", "a.#", "b=w k=v"]);
         assert_eq!(
             json,
             json!({"topic": "t", "queue": "q", "pattern": "a.#", "attributes": {"k": "v", "b": "w"}})
         );
-        let [(cells, json)] = rows(&proto::Topic { bindings: Vec::new(), ..topic }).try_into().unwrap();
+        let [(cells, json)] = topic_rows(&proto::Topic { bindings: Vec::new(), ..topic }).try_into().unwrap();
         assert_eq!((cells[0].as_str(), json), ("t", json!({"topic": "t"})));
     }
 }

@@ -31,8 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long the set of paused queues is cached. Stats reports do not include it.
 const PAUSED_CACHE_TTL: Duration = Duration::from_secs(1);
 
-const COLUMNS: usize = 13;
-const TITLES: [Column; COLUMNS] = [
+const COLUMN_COUNT: usize = 13;
+const COLUMNS: [Column; COLUMN_COUNT] = [
     Text("NAME"),
     Number("READY"),
     Number("DELAYED"),
@@ -65,9 +65,9 @@ pub(super) struct WatchArgs {
     count: Option<u64>,
 }
 
-/// The paused queues, among those that the caller may see.
+/// A cache of the names of the paused queues that the caller may see.
 #[derive(Default)]
-struct Paused {
+struct PausedQueues {
     names: HashSet<String>,
     refreshed_at: Option<Instant>,
 }
@@ -78,8 +78,8 @@ impl WatchArgs {
             let stop = stop_signal()?;
             if !global.json && self.count.is_none() && io::stdin().is_terminal() && io::stdout().is_terminal()
             {
-                let shown = (self.prefix.as_str(), self.name.as_deref());
-                return live::run(&client, shown, self.interval, &stop).await;
+                let queue_selection = (self.prefix.as_str(), self.name.as_deref());
+                return live::run(&client, queue_selection, self.interval, &stop).await;
             }
             self.watch(&client, &stop, &mut Output::new(global)).await
         })
@@ -90,7 +90,7 @@ impl WatchArgs {
     async fn watch(&self, client: &Client, stop: &CancellationToken, output: &mut Output) -> Result<()> {
         let mut remaining = self.count;
         while remaining != Some(0) && !stop.is_cancelled() {
-            match self.stream(client, stop, &mut remaining, output).await {
+            match self.print_stream(client, stop, &mut remaining, output).await {
                 Ok(()) => return Ok(()),
                 Err(error) => match error.downcast_ref::<Error>() {
                     Some(Error::Unavailable(_) | Error::Connect { .. }) => {
@@ -107,7 +107,7 @@ impl WatchArgs {
         Ok(())
     }
 
-    async fn stream(
+    async fn print_stream(
         &self,
         client: &Client,
         stop: &CancellationToken,
@@ -119,7 +119,7 @@ impl WatchArgs {
             interval: Some(to_proto(self.interval)),
             prefix: self.prefix.clone(),
         };
-        let mut paused = Paused::default();
+        let mut paused = PausedQueues::default();
         let mut reports = client.watch_stats(request).await?;
         while *remaining != Some(0) {
             let report = tokio::select! {
@@ -133,54 +133,63 @@ impl WatchArgs {
                 () = stop.cancelled() => return Ok(()),
                 () = paused.refresh(client, self) => {}
             }
-            show(&report, &paused.names, output)?;
+            print_report(&report, &paused.names, output)?;
             *remaining = remaining.map(|remaining| remaining - 1);
         }
         Ok(())
     }
 }
 
-impl Paused {
+impl PausedQueues {
     /// Reloads the set if the cache has expired. Cancel safe. Errors are ignored: the token may lack the
     /// permission to list queues, and the stats stream reports a lost connection.
-    async fn refresh(&mut self, client: &Client, watch: &WatchArgs) {
+    async fn refresh(&mut self, client: &Client, args: &WatchArgs) {
         if self.refreshed_at.is_some_and(|at| at.elapsed() < PAUSED_CACHE_TTL) {
             return;
         }
-        let queues = match &watch.name {
+        let queues = match &args.name {
             Some(name) => client.get_queue(name).await.map(|queue| vec![queue]),
-            None => client.all_queues(&watch.prefix).await,
+            None => client.all_queues(&args.prefix).await,
         };
         if let Ok(queues) = queues {
-            let is_paused = |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|set| set.paused);
+            let is_paused =
+                |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|settings| settings.paused);
             self.names = queues.into_iter().filter(is_paused).map(|queue| queue.name).collect();
         }
         self.refreshed_at = Some(Instant::now());
     }
 }
 
-fn show(report: &proto::WatchStatsResponse, paused: &HashSet<String>, output: &mut Output) -> Result<()> {
-    let at = report.at.and_then(|at| SystemTime::try_from(at).ok());
+fn print_report(
+    report: &proto::WatchStatsResponse,
+    paused: &HashSet<String>,
+    output: &mut Output,
+) -> Result<()> {
+    let report_time = report.at.and_then(|at| SystemTime::try_from(at).ok());
     let rows: Vec<_> =
-        report.queues.iter().map(|queue| cells(queue, at, paused.contains(&queue.queue))).collect();
-    let mut note = wire_time(report.at).unwrap_or_default();
+        report.queues.iter().map(|queue| cells(queue, report_time, paused.contains(&queue.queue))).collect();
+    let mut heading = wire_time(report.at).unwrap_or_default();
     if report.truncated {
-        note += &format!(", the first {} queues", rows.len());
+        heading += &format!(", the first {} queues", rows.len());
     }
-    output.screen(&note, TITLES, &rows, || {
+    output.redraw_table(&heading, COLUMNS, &rows, || {
         let queues: Vec<_> =
             report.queues.iter().map(|queue| queue_json(queue, paused.contains(&queue.queue))).collect();
         json!({"at": wire_time(report.at), "queues": queues, "truncated": report.truncated})
     })
 }
 
-fn cells(report: &proto::QueueReport, at: Option<SystemTime>, is_paused: bool) -> [String; COLUMNS] {
+fn cells(
+    report: &proto::QueueReport,
+    report_time: Option<SystemTime>,
+    is_paused: bool,
+) -> [String; COLUMN_COUNT] {
     let stats = report.stats.unwrap_or_default();
     let oldest = stats.oldest_published_at.and_then(|oldest| SystemTime::try_from(oldest).ok());
-    let age = at.zip(oldest).map(|(at, oldest)| at.duration_since(oldest).unwrap_or_default());
+    let age = report_time.zip(oldest).map(|(now, oldest)| now.duration_since(oldest).unwrap_or_default());
     let [ready, delayed, leased, consumers] =
         [stats.ready, stats.delayed, stats.leased, stats.consumers].map(|count| count.to_string());
-    // Empty cells hide these columns unless some queue has such messages.
+    // A column whose cells are all empty is hidden, so these appear only if some count is not zero.
     let [blocked, dead] =
         [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
     let [published, delivered, acked] =

@@ -1,4 +1,5 @@
-//! `bbq web`: prints the address of the server's web page, with the token, and opens it in a browser.
+//! `bbq web`: prints the address of the server's web page, and opens it in a browser. The address contains
+//! the access token, which logs the user in.
 //!
 //! Other users can see a process's arguments, so the address is never passed to the browser directly. The
 //! browser gets a private HTML file that redirects to it.
@@ -15,13 +16,13 @@ use http::Uri;
 use tokio::process::Command;
 
 use super::Global;
-use super::connection::profile;
+use super::connection::load_profile;
 use super::output::Output;
 use super::record::object;
 use crate::config::Config;
 use crate::server::PAGE;
 
-/// The redirect file, created beside the profile.
+/// The name of the redirect file, which is created in the client profile's directory.
 const REDIRECT_FILE: &str = "web.html";
 
 #[derive(Debug, Args)]
@@ -33,10 +34,10 @@ pub(super) struct WebArgs {
 
 impl WebArgs {
     pub(super) async fn run(self, global: &Global) -> Result<()> {
-        let (path, profile) = profile(global.profile.as_deref())?;
-        let page = match fs::read_to_string(path.with_file_name(PAGE)) {
-            Ok(page) => page.trim().to_owned(),
-            // The profile was copied from another machine.
+        let (path, profile) = load_profile(global.profile.as_deref())?;
+        let page_url = match fs::read_to_string(path.with_file_name(PAGE)) {
+            Ok(page_url) => page_url.trim().to_owned(),
+            // The server writes that file next to the profile, so this profile was probably copied here.
             Err(_) => guess_address(&profile.url).ok_or_else(|| {
                 anyhow!(
                     "{} does not give the web page's address; open it in a browser and log in with the token",
@@ -46,13 +47,14 @@ impl WebArgs {
         };
         let token = profile.token_file.map(std::fs::read_to_string).transpose()?.or(profile.token);
         // Never send the token to a guessed address without TLS: another program could be listening there.
-        let token = token.filter(|_| page.starts_with("https:") || path.with_file_name(PAGE).exists());
-        let address = token.map_or_else(|| page.clone(), |token| format!("{page}/#token={}", token.trim()));
+        let token = token.filter(|_| page_url.starts_with("https:") || path.with_file_name(PAGE).exists());
+        let address =
+            token.map_or_else(|| page_url.clone(), |token| format!("{page_url}/#token={}", token.trim()));
         Output::new(global).record(&address, &object([("address", address.as_str().into())]).into())?;
         let has_browser = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
         if !self.no_open && (has_browser || cfg!(target_os = "macos")) {
             // Not fatal, because the address has been printed.
-            if let Err(error) = open(&path.with_file_name(REDIRECT_FILE), &address).await {
+            if let Err(error) = open_in_browser(&path.with_file_name(REDIRECT_FILE), &address).await {
                 super::print_stderr(format_args!("cannot open a browser: {error}"));
             }
         }
@@ -69,8 +71,8 @@ fn guess_address(url: &str) -> Option<String> {
     Some(format!("http{}://{host}:{port}", if is_loopback { "" } else { "s" }))
 }
 
-async fn open(file: &Path, address: &str) -> io::Result<()> {
-    // An existing file may be readable by others.
+async fn open_in_browser(file: &Path, address: &str) -> io::Result<()> {
+    // Remove any existing file instead of overwriting it, because it may be readable by others.
     let _ = fs::remove_file(file);
     let mut html = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
     write!(html, "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={address}\">")?;

@@ -26,7 +26,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// Keeps concurrent joins from getting the same node id.
 #[derive(Default)]
 pub(super) struct JoinState {
-    /// The highest id predicted by an invitation. Only a hint: the id is assigned when the node joins.
+    /// The highest node id that an invitation has predicted for its node. The prediction is only a hint,
+    /// because the real id is assigned when the node joins.
     last_invited_id: AtomicU64,
     /// Serializes bootstrapping and joins.
     mutex: tokio::sync::Mutex<()>,
@@ -44,7 +45,7 @@ impl ClusterAdmin {
         if config.cluster_id != 0 {
             return self.update_address(&config).await;
         }
-        let failed = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
+        let not_ready = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         if !cluster.data_dir().join("ca.key").exists() {
             return Err(ClusterError::NotReady(
                 "this server has no ca.key, so it cannot issue certificates for other nodes. If it was \
@@ -53,14 +54,14 @@ impl ClusterAdmin {
                     .into(),
             ));
         }
-        let address = cluster.context.address().map_err(|error| failed(&error))?;
+        let address = cluster.context.address().map_err(|error| not_ready(&error))?;
         let id = super::new_cluster_id();
         let membership = Membership::new(id, FIRST_NODE_ID, address, cluster.context.listen, Vec::new());
         let directory = cluster.data_dir();
         let saved = membership.clone();
         let saved = tokio::task::spawn_blocking(move || saved.save(&directory)).await;
-        saved.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-        let tokens = cluster.authenticator.table.contents().map_err(|error| failed(&error))?;
+        saved.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))?;
+        let tokens = cluster.authenticator.table.contents().map_err(|error| not_ready(&error))?;
         cluster.peers.set_identity(id, FIRST_NODE_ID);
         let (reply, bootstrapped) = oneshot::channel();
         cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, tokens), reply));
@@ -69,7 +70,7 @@ impl ClusterAdmin {
                 let directory = cluster.data_dir();
                 let marked =
                     tokio::task::spawn_blocking(move || membership.mark_initialized(&directory)).await;
-                marked.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+                marked.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))
             }
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
             Err(_) => Err(ClusterError::Unavailable("the server is shutting down".into())),
@@ -92,18 +93,19 @@ impl ClusterAdmin {
     async fn create_join_token(&self) -> Result<proto::InviteNodeResponse, ClusterError> {
         let cluster = &self.0;
         self.bootstrap().await?;
-        let failed = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
+        let not_ready = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         let (tokens, now) =
             (Arc::clone(&cluster.authenticator.table), std::time::SystemTime::UNIX_EPOCH + unix_time());
-        let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };
+        let admin_grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
         let created = tokio::task::spawn_blocking(move || {
-            tokens.create("invited node", vec![all], Some(JOIN_TOKEN_TTL), now)
+            tokens.create("invited node", vec![admin_grant], Some(JOIN_TOKEN_TTL), now)
         });
-        let (_, secret) = created.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        let (_, secret) =
+            created.await.map_err(|error| not_ready(&error))?.map_err(|error| not_ready(&error))?;
         let config = cluster.config();
         let ca =
-            std::fs::read_to_string(cluster.data_dir().join("ca.pem")).map_err(|error| failed(&error))?;
-        let ca = JoinToken::ca_from_pem(&ca).ok_or_else(|| failed(&"ca.pem contains no certificate"))?;
+            std::fs::read_to_string(cluster.data_dir().join("ca.pem")).map_err(|error| not_ready(&error))?;
+        let ca = JoinToken::ca_from_pem(&ca).ok_or_else(|| not_ready(&"ca.pem contains no certificate"))?;
         let addresses = config.nodes.iter().map(|node| node.address.clone()).collect();
         let join_token =
             JoinToken { cluster: config.cluster_id, addresses, ca, token: secret.expose().to_owned() };
@@ -125,17 +127,17 @@ impl ClusterAdmin {
         request: proto::JoinClusterRequest,
     ) -> Result<proto::JoinClusterResponse, ClusterError> {
         let cluster = &self.0;
-        let invalid = |field, problem: String| ClusterError::Invalid { field, problem };
+        let invalid_field = |field, problem: String| ClusterError::Invalid { field, problem };
         let proto::JoinClusterRequest { address, names, clock } = request;
         let node_time = clock.map_or(0, |clock| u64::try_from(clock.seconds).unwrap_or(0) * 1000);
         let skew = node_time.abs_diff(wall_clock().0);
         if skew > CLOCK_SKEW_MAX_MS {
             let problem =
                 format!("the new node's clock is off by {} s; correct it and join again", skew / 1000);
-            return Err(invalid("clock", problem));
+            return Err(invalid_field("clock", problem));
         }
         let Some((host, _)) = address.rsplit_once(':') else {
-            return Err(invalid("address", format!("{address:?} is not of the form host:port")));
+            return Err(invalid_field("address", format!("{address:?} is not of the form host:port")));
         };
         let _guard = cluster.joins.mutex.lock().await;
         let config = cluster.config();
@@ -152,7 +154,7 @@ impl ClusterAdmin {
             )));
         }
         let names: Vec<_> = [host.trim_matches(['[', ']']).to_owned()].into_iter().chain(names).collect();
-        let created = tls::issue(&cluster.data_dir(), &names)
+        let certificates = tls::issue(&cluster.data_dir(), &names)
             .map_err(|error| ClusterError::NotReady(error.to_string()))?;
         let id = config.next_node_id;
         let node = raft::Node { id, address };
@@ -161,10 +163,10 @@ impl ClusterAdmin {
             cluster: config.cluster_id,
             node: id,
             addresses: config.nodes.into_iter().map(|node| node.address).collect(),
-            ca: created.ca,
-            ca_key: created.ca_key,
-            certificate: created.certificate,
-            key: created.key,
+            ca: certificates.ca,
+            ca_key: certificates.ca_key,
+            certificate: certificates.certificate,
+            key: certificates.key,
         })
     }
 
@@ -184,8 +186,8 @@ impl ClusterAdmin {
             return Ok(());
         }
         let mut route = cluster.route();
-        // The target ignores the transfer until it has learned that it is a voter, so retry. Only once,
-        // because each attempt pauses publishing.
+        // The target ignores the transfer until it has learned that it is a voter, so the first attempt may
+        // fail. Retry only once, because each attempt pauses publishing.
         for _ in 0..2 {
             cluster.send_command(NodeCommand::TransferLeader(Some(to).filter(|&to| to != 0)));
             if timeout(CONF_CHANGE_TIMEOUT / 2, route.wait_for(|route| !matches!(route, Route::Local(_))))
@@ -203,7 +205,7 @@ impl ClusterAdmin {
 
     async fn remove_node(&self, id: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        // Otherwise a node that has just died would still count as reachable below.
+        // Without this delay, a node that has just died would still count as reachable below.
         sleep(FAILURE_DETECTION_DELAY).await;
         let status = cluster.status().await?;
         let ClusterStatus { config, leader, .. } = &status;
@@ -215,14 +217,14 @@ impl ClusterAdmin {
             return Err(ClusterError::NotReady(reason));
         }
         let is_reachable = |node: u64| status.node(node).is_some_and(|node| node.is_reachable);
-        let remaining: Vec<u64> = config.voters.iter().copied().filter(|&voter| voter != id).collect();
+        let remaining_voters: Vec<u64> = config.voters.iter().copied().filter(|&voter| voter != id).collect();
         let reachable =
-            remaining.iter().filter(|node| *leader == Some(**node) || is_reachable(**node)).count();
-        if reachable * 2 <= remaining.len() {
+            remaining_voters.iter().filter(|node| *leader == Some(**node) || is_reachable(**node)).count();
+        if reachable * 2 <= remaining_voters.len() {
             return Err(ClusterError::NotReady(format!(
                 "removing node {id} would leave {} voters, of which only {reachable} can be reached, so the \
                  cluster would lose its quorum; bring the other nodes back first",
-                remaining.len()
+                remaining_voters.len()
             )));
         }
         cluster.propose(&ConfChange::Members(vec![(node, None)])).await

@@ -1,7 +1,7 @@
 //! Forwarding: a follower proxies calls to the leader over HTTP/2, without decoding them.
 //!
-//! Each token name gets its own connection, so a client that stops reading and exhausts the flow control
-//! window does not stall other clients.
+//! Calls are grouped by the name of their access token, and each group gets its own connection. A client that
+//! stops reading and exhausts the flow control window therefore does not stall other clients.
 //!
 //! Invariants: a call is forwarded at most once, and is never retried.
 
@@ -46,7 +46,7 @@ impl Forwarder {
         Self { dialer, address, pool: LeaderPool::default(), retired: CancellationToken::new() }
     }
 
-    /// Fails the calls that are still open after [`RETIRE_GRACE`].
+    /// Called when the leader has changed. Calls that are still open [`RETIRE_GRACE`] later will fail.
     pub(super) fn retire(&self) {
         let retired = self.retired.clone();
         tokio::spawn(async move {
@@ -55,15 +55,15 @@ impl Forwarder {
         });
     }
 
-    async fn connection(&self, caller: ForwardedCaller) -> std::io::Result<SendRequest<Body>> {
+    async fn get_or_connect(&self, caller: ForwardedCaller) -> std::io::Result<SendRequest<Body>> {
         let slot = self.pool.slot(caller);
         let mut connection = slot.lock().await;
         match &*connection {
-            Some(open) if !open.is_closed() => Ok(open.clone()),
+            Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let open = self.dialer.connect_grpc(&self.address, self.retired.clone()).await?;
-                *connection = Some(open.clone());
-                Ok(open)
+                let sender = self.dialer.connect_grpc(&self.address, self.retired.clone()).await?;
+                *connection = Some(sender.clone());
+                Ok(sender)
             }
         }
     }
@@ -71,9 +71,9 @@ impl Forwarder {
     /// Forwards a call and returns the leader's response, or an error status.
     pub(super) async fn send(&self, authenticator: &Authenticator, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let caller = caller(authenticator, &head).await;
+        let caller = identify_caller(authenticator, &head).await;
         let mut request = Request::from_parts(head, body);
-        let connected = self.retired.run_until_cancelled(self.connection(caller)).await;
+        let connected = self.retired.run_until_cancelled(self.get_or_connect(caller)).await;
         let mut connection = match connected
             .unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into()))
         {
@@ -91,8 +91,8 @@ impl Forwarder {
         uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
-        let sending = connection.send_request(request).map_err(std::io::Error::other);
-        let result = self.retired.run_until_cancelled(sending).await;
+        let pending_response = connection.send_request(request).map_err(std::io::Error::other);
+        let result = self.retired.run_until_cancelled(pending_response).await;
         match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
             Ok(mut response) => {
                 if let Ok(address) = HeaderValue::from_str(&self.address) {
@@ -161,7 +161,7 @@ type ConnectionSlot = Arc<tokio::sync::Mutex<Option<SendRequest<Body>>>>;
 struct LeaderPool(Mutex<HashMap<ForwardedCaller, (ConnectionSlot, Instant)>>);
 
 /// The pool key for a call. This is not authorization: the leader checks the token again.
-async fn caller(authenticator: &Authenticator, head: &Parts) -> ForwardedCaller {
+async fn identify_caller(authenticator: &Authenticator, head: &Parts) -> ForwardedCaller {
     let peer = head.extensions.get::<PeerInfo>()?;
     let caller = authenticator.caller(&head.headers, peer.certificate.as_ref()).ok()?;
     Some(authenticator.verify(caller, &Owner::from_address(peer.address)).await.ok()?.owner.clone())

@@ -41,22 +41,22 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         );
     }
     let address = context.address()?;
-    let is_local = |address: &String| address.starts_with("127.") || address.starts_with("localhost:");
-    if is_local(&address) && !join_token.addresses.iter().any(is_local) {
+    let is_loopback = |address: &String| address.starts_with("127.") || address.starts_with("localhost:");
+    if is_loopback(&address) && !join_token.addresses.iter().any(is_loopback) {
         bail!(
             "the other nodes are on other machines ({}) and cannot reach this one at {address}; add \
              --listen 0.0.0.0:6789 --set advertise=HOST:6789 with this machine's address",
             join_token.addresses.join(", ")
         );
     }
-    let client = Client::connect_lazily(&profile(&join_token)?)?;
+    let client = Client::connect_lazily(&join_profile(&join_token)?)?;
     let clock = prost_types::Timestamp { seconds: i64::try_from(unix_time().as_secs())?, nanos: 0 };
     let request =
         JoinClusterRequest { address: address.clone(), names: config.tls.names.clone(), clock: Some(clock) };
     // Check the directory first. Failing after the join would leave a dead member in the cluster.
     let (path, options) = (directory.clone(), config.store.clone());
     tokio::task::spawn_blocking(move || store::init_directory(&path, &options)).await??;
-    let joined = client.join_cluster(request).await.map_err(|error| match error {
+    let response = client.join_cluster(request).await.map_err(|error| match error {
         bbq_client::Error::Unauthenticated(_) if error.reason().is_some() => {
             anyhow::anyhow!(
                 "the join token has expired or was revoked; `bbq cluster invite` prints a new one"
@@ -71,25 +71,25 @@ pub async fn join(context: &NodeContext, join_token: &str) -> anyhow::Result<()>
         }
         error => anyhow::Error::new(error).context("cannot join the cluster"),
     })?;
-    let membership = Membership::new(joined.cluster, joined.node, address, *listen, joined.addresses);
+    let membership = Membership::new(response.cluster, response.node, address, *listen, response.addresses);
     let certificates = CertificateSet {
-        ca: joined.ca,
-        ca_key: joined.ca_key,
-        certificate: joined.certificate,
-        key: joined.key,
+        ca: response.ca,
+        ca_key: response.ca_key,
+        certificate: response.certificate,
+        key: response.key,
     };
     tokio::task::spawn_blocking(move || {
         tls::install(&directory, &certificates)?;
         anyhow::Ok(membership.save(&directory)?)
     })
     .await??;
-    tracing::info!(node = joined.node, "joined the cluster");
+    tracing::info!(node = response.node, "joined the cluster");
     Ok(())
 }
 
 /// The client profile for the join call. It trusts the CA in the join token, and takes any further CA and
 /// the client certificate from the profile in `BBQ_PROFILE`.
-fn profile(join_token: &JoinToken) -> anyhow::Result<Profile> {
+fn join_profile(join_token: &JoinToken) -> anyhow::Result<Profile> {
     let base = std::env::var_os(PROFILE_VARIABLE).filter(|path| std::path::Path::new(path).exists());
     let base = base.map(Profile::load).transpose()?.unwrap_or_else(|| Profile::new(""));
     let other_ca = base.ca.map(|ca| ca.text("ca")).transpose()?.unwrap_or_default();
@@ -131,8 +131,8 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
         }
         Some(membership) if !membership.seeds.is_empty() && !store::has_cluster_config(directory) => {
             peers.set_identity(membership.cluster, membership.node);
-            let fetched = snapshot::fetch_initial(context, peers, &membership).await;
-            let started = snapshot::install(context, peers, (fetched, None)).await?;
+            let first_snapshot = snapshot::fetch_initial(context, peers, &membership).await;
+            let started = snapshot::install(context, peers, (first_snapshot, None)).await?;
             membership.mark_initialized(directory)?;
             Ok(started)
         }

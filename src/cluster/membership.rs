@@ -1,7 +1,7 @@
 //! This node's identity in its cluster, stored as `node.json` in the data directory.
 //!
-//! A standalone server has no such file. It lies outside the journal, so a node can tell that it has lost
-//! its journal and must not vote again.
+//! A standalone server has no such file. The file is kept outside the journal directory, so that a node can
+//! tell that it has lost its journal and must not vote again.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft;
 
-const FILE: &str = "node.json";
-const VERSION: u32 = 1;
+const FILE_NAME: &str = "node.json";
+const FORMAT_VERSION: u32 = 1;
 
 /// The contents of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,8 @@ pub struct Membership {
     /// created the cluster.
     #[serde(rename = "others")]
     pub seeds: Vec<String>,
-    /// Whether the node has had the cluster's state. From then on, the cluster relies on its journal.
+    /// Whether the node has ever held the cluster's state. From then on, the cluster relies on the entries in
+    /// this node's journal.
     #[serde(default, rename = "is_settled")]
     pub is_initialized: bool,
     /// Whether the node lost acknowledged entries. Its vote could then elect a leader that lacks them.
@@ -49,7 +50,7 @@ impl Membership {
     #[must_use]
     pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr, seeds: Vec<String>) -> Self {
         Self {
-            version: VERSION,
+            version: FORMAT_VERSION,
             cluster,
             node,
             address,
@@ -61,7 +62,8 @@ impl Membership {
         }
     }
 
-    /// Whether this node is or was a member of `cluster`. An old join token may still be on its command line.
+    /// Whether this node is or was a member of `cluster`. Former membership counts because the node may still
+    /// be started with the old cluster's join token.
     #[must_use]
     pub fn joined(&self, cluster: u64) -> bool {
         self.cluster == cluster || self.previous_cluster == Some(cluster)
@@ -78,7 +80,7 @@ impl Membership {
     /// # Errors
     /// If the file cannot be read, is malformed, or has an unknown version.
     pub fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
-        let path = directory.join(FILE);
+        let path = directory.join(FILE_NAME);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -90,7 +92,7 @@ impl Membership {
                 path.display()
             )
         })?;
-        if membership.version != VERSION {
+        if membership.version != FORMAT_VERSION {
             bail!(
                 "{} has format version {}, which this bbq does not support; use the bbq that wrote it",
                 path.display(),
@@ -122,7 +124,7 @@ impl Membership {
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.as_file().sync_all()?;
-        file.persist(directory.join(FILE)).map_err(io::Error::from)?;
+        file.persist(directory.join(FILE_NAME)).map_err(io::Error::from)?;
         fs::File::open(directory)?.sync_all()
     }
 }
@@ -154,7 +156,7 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     let opened = store::open(directory, options)?;
     let (node, last_index) = (membership.node, opened.journal.last_id().index);
     let cluster = super::new_cluster_id();
-    // With a new cluster id, an old member that comes back and this node reject each other.
+    // The new cluster id makes this node and any returning old member reject each other's connections.
     let membership = membership.into_forced_cluster(cluster);
     membership.save(directory).with_context(|| format!("cannot write to {path}"))?;
     let member = raft::Node { id: node, address: membership.address };

@@ -1,8 +1,8 @@
 //! Everything around Raft that a cluster needs: connections between nodes, joining, snapshots, and
 //! forwarding calls to the leader. Consensus itself is in [`raft`](crate::raft).
 //!
-//! [`Cluster`] supervises the local node and publishes where calls should go. A standalone server has one
-//! too, with a cluster id of 0, so that it can become a cluster without a restart.
+//! [`Cluster`] supervises the local node and decides whether calls are handled here or forwarded. A
+//! standalone server also has a `Cluster`, with the id 0, so that it can form a cluster without a restart.
 
 mod admin;
 mod forward;
@@ -82,7 +82,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Also makes changes to the token table go through the Raft log.
+    /// Creates the handle, and hooks into `authenticator` so that changes to its token table are replicated
+    /// through the Raft log.
     #[must_use]
     pub fn new(
         context: NodeContext,
@@ -107,16 +108,16 @@ impl Cluster {
                 return Ok(());
             };
             let change = ConfChange::Tokens(contents.to_vec().into());
-            let changed = tokio::runtime::Handle::current().block_on(cluster.propose(&change));
-            changed.map_err(std::io::Error::other)
+            let result = tokio::runtime::Handle::current().block_on(cluster.propose(&change));
+            result.map_err(std::io::Error::other)
         })));
         cluster
     }
 
     /// Ends the forwarded calls, so that they do not delay shutdown.
     pub fn stop_forwarding(&self) {
-        if let Route::Forward(leader) = &*self.route.borrow() {
-            leader.retire();
+        if let Route::Forward(forwarder) = &*self.route.borrow() {
+            forwarder.retire();
         }
     }
 
@@ -192,7 +193,7 @@ impl Cluster {
         FrameHandler(Arc::new(move |frames| {
             let cluster = Arc::clone(&cluster);
             Box::pin(async move {
-                if let Some(frames) = cluster.peers.receive(frames).await
+                if let Some(frames) = cluster.peers.serve_inbound(frames).await
                     && let Err(error) = snapshot::serve(&cluster, frames).await
                 {
                     tracing::info!("cannot send a snapshot to another node: {error:#}");
@@ -220,11 +221,11 @@ impl Cluster {
             if self.is_stopping.load(Ordering::SeqCst) {
                 self.send_command(NodeCommand::Stop);
             }
-            let _watching =
+            let _watch_task =
                 AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).watch_node(leadership, config)));
-            let mut running = std::pin::pin!(node.run());
-            let fetched = tokio::select! {
-                exit = &mut running => {
+            let mut node_run = std::pin::pin!(node.run());
+            let new_snapshot = tokio::select! {
+                exit = &mut node_run => {
                     if let Err(Stopped::LostEntries(_)) = &exit
                         && let Err(error) = Membership::mark_lost_entries(&self.data_dir())
                     {
@@ -242,14 +243,14 @@ impl Cluster {
                 ),
             };
             self.send_command(NodeCommand::Stop);
-            let last = match running.await? {
+            let last_index = match node_run.await? {
                 ExitRole::Leader => u64::MAX,
-                ExitRole::Follower(last) => last,
+                ExitRole::Follower(last_index) => last_index,
             };
             if self.is_stopping.load(Ordering::SeqCst) {
                 return Ok(());
             }
-            started = snapshot::install(&self.context, &self.peers, (fetched, Some(last))).await?;
+            started = snapshot::install(&self.context, &self.peers, (new_snapshot, Some(last_index))).await?;
         }
     }
 
@@ -258,11 +259,12 @@ impl Cluster {
         leadership: watch::Receiver<Leadership>,
         config: watch::Receiver<ClusterConfig>,
     ) {
-        let checks = self.check_membership_while_leaderless(leadership.clone());
-        tokio::join!(self.watch_leadership(leadership), self.watch_config(config), checks);
+        let membership_checks = self.check_membership_while_leaderless(leadership.clone());
+        tokio::join!(self.watch_leadership(leadership), self.watch_config(config), membership_checks);
     }
 
-    /// A node that was removed while it was down receives no messages, so it has to ask.
+    /// Periodically asks the peers whether this node is still a member, as long as no leader is known. A node
+    /// that was removed while it was down receives no messages, so it cannot find out otherwise.
     async fn check_membership_while_leaderless(&self, mut leadership: watch::Receiver<Leadership>) {
         while leadership.wait_for(|leadership| matches!(leadership, Leadership::Unknown)).await.is_ok() {
             tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
@@ -285,7 +287,7 @@ impl Cluster {
             let route = match current {
                 Leadership::Unknown if matches!(&*self.route.borrow(), Route::Local(_)) => Route::Deposed,
                 Leadership::Unknown => Route::NoLeader,
-                Leadership::Remote(leader) => self.leader(leader).await,
+                Leadership::Remote(leader) => self.route_to_leader(leader).await,
                 Leadership::Local(handle) => match (self.hooks.build_stack)(handle, Arc::clone(self)) {
                     Ok(stack) => Route::Local(stack),
                     Err(error) => {
@@ -304,7 +306,7 @@ impl Cluster {
     }
 
     /// The route to the leader `node`.
-    async fn leader(&self, node: u64) -> Route {
+    async fn route_to_leader(&self, node: u64) -> Route {
         let Some(dialer) = self.peers.dialer() else { return Route::NoLeader };
         // This node may not have applied the entry with the leader's address yet.
         for _ in 0..50 {
@@ -344,26 +346,26 @@ impl Cluster {
 
     /// Proposes `change` and waits until it is committed. Retries while another change is in progress.
     async fn propose(&self, change: &ConfChange) -> Result<(), ClusterError> {
-        let busy = || {
+        let busy_error = || {
             ClusterError::Unavailable(
                 "the cluster is busy with another configuration change; try again".into(),
             )
         };
-        let changed = timeout(CONF_CHANGE_TIMEOUT, async {
+        let proposal = timeout(CONF_CHANGE_TIMEOUT, async {
             loop {
-                let (reply, changed) = oneshot::channel();
+                let (reply, response) = oneshot::channel();
                 self.send_command(NodeCommand::ProposeConfChange(change.clone(), reply));
-                match changed.await {
+                match response.await {
                     Ok(Err(ProposeError::Pending)) => sleep(Duration::from_millis(50)).await,
                     Ok(Err(error @ ProposeError::NotLeader)) => {
                         return Err(ClusterError::Unavailable(format!("{error}; try again")));
                     }
                     Ok(Ok(())) => return Ok(()),
-                    Err(_) => return Err(busy()),
+                    Err(_) => return Err(busy_error()),
                 }
             }
         });
-        changed.await.unwrap_or_else(|_| Err(busy()))
+        proposal.await.unwrap_or_else(|_| Err(busy_error()))
     }
 
     fn data_dir(&self) -> PathBuf {

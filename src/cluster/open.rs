@@ -64,7 +64,8 @@ pub(super) async fn open(
     membership: Option<Membership>,
 ) -> anyhow::Result<StartedNode> {
     let config = Arc::clone(&context.config);
-    let mailbox = Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.inbox() };
+    let mailbox =
+        Mailbox { transport: Arc::new(PeerTransport(Arc::clone(peers))), inbound: peers.create_inbox() };
     let options = match &membership {
         Some(membership) => {
             peers.set_identity(membership.cluster, membership.node);
@@ -92,8 +93,8 @@ pub(super) async fn open(
     opened.await.context("cannot open the data directory")?
 }
 
-/// Calls `open`. If `wait` is set, retries while this process itself holds the lock: readers of the previous
-/// node may still be using its files.
+/// Calls `open`. If `wait` is set, retries while this process itself holds the data directory's lock. That
+/// happens after a snapshot download, while readers of the stopped node are still using its files.
 pub(super) fn retry_while_locked<T>(
     mut open: impl FnMut() -> Result<T, OpenError>,
     wait: bool,

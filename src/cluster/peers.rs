@@ -1,8 +1,8 @@
 //! The connections that carry Raft messages between nodes.
 //!
 //! A node opens two connections to each peer, one for messages with entries and one for the rest, so that a
-//! large append cannot delay a heartbeat. Each starts with a [`Hello`] frame. Messages are dropped when a
-//! queue is full or a connection breaks; Raft retransmits them.
+//! large append cannot delay a heartbeat. Each connection starts with a [`Hello`] frame. Messages are dropped
+//! when a queue is full or a connection breaks; Raft retransmits them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -27,7 +27,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The frame sent to a node that was removed from the cluster.
-pub(super) const REMOVED: &[u8] = b"removed";
+pub(super) const REMOVED_FRAME: &[u8] = b"removed";
 
 /// The first frame on every connection.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -107,18 +107,18 @@ impl PeerConnections {
     }
 
     /// Creates the inbox for a newly started node, replacing the previous one.
-    pub(super) fn inbox(&self) -> mpsc::Receiver<RaftMessage> {
+    pub(super) fn create_inbox(&self) -> mpsc::Receiver<RaftMessage> {
         let (inbox, messages) = mpsc::channel(QUEUE_CAPACITY);
         *lock(&self.inbox) = Some(inbox);
         messages
     }
 
     /// Serves an inbound connection until it closes. If the peer wants a snapshot, returns the connection.
-    pub(super) async fn receive(&self, mut frames: FramedConnection) -> Option<FramedConnection> {
+    pub(super) async fn serve_inbound(&self, mut frames: FramedConnection) -> Option<FramedConnection> {
         let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, frames.next()).await else { return None };
         let Hello { cluster, from, to, wants_snapshot } = Hello::decode(hello).ok()?;
         let identity = *self.identity.borrow();
-        // A new node knows only addresses, so it requests its snapshot from node 0.
+        // A new node does not know its peers' ids yet, so its snapshot request has 0 as the recipient.
         if (cluster, to) != identity && !(wants_snapshot && (cluster, to) == (identity.0, 0)) {
             let mut last_warning = lock(&self.last_warning);
             if last_warning.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
@@ -139,7 +139,7 @@ impl PeerConnections {
         }
         loop {
             if self.is_removed(from) {
-                _ = frames.send(Bytes::from_static(REMOVED)).await;
+                _ = frames.send(Bytes::from_static(REMOVED_FRAME)).await;
                 // Closing with unread data would reset the connection and could discard the reply.
                 _ = timeout(HANDSHAKE_TIMEOUT, async { while let Some(Ok(_)) = frames.next().await {} })
                     .await;
@@ -175,19 +175,19 @@ impl PeerConnections {
     }
 
     /// The outbound queue for `key`. The first call starts its sender task.
-    fn queue(self: &Arc<Self>, key: ConnectionKey) -> mpsc::Sender<RaftMessage> {
-        let open = || {
+    fn outbound_queue(self: &Arc<Self>, key: ConnectionKey) -> mpsc::Sender<RaftMessage> {
+        let start_sender = || {
             let (sender, messages) = mpsc::channel(QUEUE_CAPACITY);
             tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
             sender
         };
-        lock(&self.outbound).entry(key).or_insert_with(open).clone()
+        lock(&self.outbound).entry(key).or_insert_with(start_sender).clone()
     }
 
     /// Sends queued messages to node `to`, reconnecting after each failure.
     async fn run_sender(self: Arc<Self>, to: u64, mut messages: mpsc::Receiver<RaftMessage>) {
         while let Some(first) = messages.recv().await {
-            if let Err(error) = self.send(to, first, &mut messages).await {
+            if let Err(error) = self.connect_and_send(to, first, &mut messages).await {
                 tracing::debug!(to, %error, "connection to a peer failed");
             }
             sleep(RECONNECT_DELAY).await;
@@ -209,14 +209,14 @@ impl PeerConnections {
         Ok(frames)
     }
 
-    /// Asks each peer whether this node is still a member. A peer replies only if it is not.
+    /// Asks each peer whether this node is still a member. A peer replies only if this node was removed.
     pub(super) async fn check_membership(&self) {
-        let identity = self.identity.borrow().1;
+        let own_id = self.identity.borrow().1;
         let nodes = self.config.borrow().nodes.clone();
-        for node in nodes.iter().filter(|node| node.id != identity) {
+        for node in nodes.iter().filter(|node| node.id != own_id) {
             let Ok(mut frames) = self.connect((node.id, &node.address), false).await else { continue };
             let reply = timeout(HANDSHAKE_TIMEOUT, frames.next()).await;
-            if matches!(reply, Ok(Some(Ok(reply))) if reply == REMOVED) {
+            if matches!(reply, Ok(Some(Ok(reply))) if reply == REMOVED_FRAME) {
                 return self.mark_removed();
             }
         }
@@ -232,7 +232,7 @@ impl PeerConnections {
     }
 
     /// Opens one connection, and sends `first` and all following messages until it fails.
-    async fn send(
+    async fn connect_and_send(
         &self,
         to: u64,
         first: RaftMessage,
@@ -251,7 +251,7 @@ impl PeerConnections {
                     tokio::select! {
                         message = messages.recv() => message,
                         reply = frames.next() => {
-                            if reply.is_some_and(|reply| reply.is_ok_and(|reply| reply == REMOVED)) {
+                            if reply.is_some_and(|reply| reply.is_ok_and(|reply| reply == REMOVED_FRAME)) {
                                 self.mark_removed();
                             }
                             return Err(std::io::ErrorKind::ConnectionReset.into());
@@ -269,6 +269,6 @@ pub(super) struct PeerTransport(pub(super) Arc<PeerConnections>);
 
 impl Transport for PeerTransport {
     fn send(&self, message: RaftMessage) {
-        _ = self.0.queue((message.to(), message.has_entries())).try_send(message);
+        _ = self.0.outbound_queue((message.to(), message.has_entries())).try_send(message);
     }
 }

@@ -23,7 +23,8 @@ use crate::transport::{PeerInfo, Transport, origin};
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// The wait on a node that has just lost leadership. It is probably partitioned, so clients should move on.
+/// Replaces [`LEADER_WAIT`] on a node that has just lost leadership. Such a node is probably cut off from the
+/// others, so its clients should try another node soon.
 const LEADER_WAIT_DEPOSED: Duration = Duration::from_millis(300);
 
 /// Response header with the addresses of all nodes. Clients fail over to them.
@@ -74,8 +75,8 @@ impl Router {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
                 // Never forward twice. The forwarding node will learn of the new leader itself.
-                Route::Forward(leader) if !is_forwarded => {
-                    return leader.send(&self.cluster.authenticator, request).await;
+                Route::Forward(forwarder) if !is_forwarded => {
+                    return forwarder.send(&self.cluster.authenticator, request).await;
                 }
                 Route::Forward(_) | Route::NoLeader | Route::Deposed => {}
             }
@@ -108,21 +109,21 @@ impl Service<Request<Body>> for Router {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         origin::resolve(&mut request, &self.cluster.context.config.auth.proxies);
-        let local = match &*self.route.borrow() {
+        let local_stack = match &*self.route.borrow() {
             Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
             Route::Local(_) | Route::Forward(_) | Route::NoLeader | Route::Deposed => None,
         };
         let is_ready =
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
-        let response: ResponseFuture = match local.and_then(|mut stack| is_ready(&mut stack).then_some(stack))
-        {
-            Some(mut stack) => stack.call(request),
-            None => {
-                let router = self.clone();
-                Box::pin(async move { Ok(router.respond(request).await) })
-            }
-        };
-        // Fast path: a single node adds no header, and so needs no further future.
+        let response: ResponseFuture =
+            match local_stack.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
+                Some(mut stack) => stack.call(request),
+                None => {
+                    let router = self.clone();
+                    Box::pin(async move { Ok(router.respond(request).await) })
+                }
+            };
+        // Fast path: a one-node cluster adds no header, so the response future needs no wrapper.
         let Some(nodes) = self.nodes.borrow().clone() else { return response };
         Box::pin(async move {
             let mut response = response.await?;

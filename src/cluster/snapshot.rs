@@ -1,9 +1,9 @@
 //! Snapshot transfer (Raft paper, §7): a node that is new or too far behind downloads the leader's latest
 //! checkpoint, and then catches up from the log.
 //!
-//! The follower pulls the snapshot over its own connection, and keeps voting meanwhile, because the cluster
-//! may need it for a quorum. The leader retains the journal after the snapshot for as long as that connection
-//! is open, so the follower closes it only when it has caught up.
+//! The follower downloads the snapshot over a dedicated connection. It keeps voting meanwhile, because the
+//! cluster may need its vote for a quorum. While that connection is open, the leader does not purge the log
+//! entries that follow the snapshot, so the follower closes the connection only when it has caught up.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::membership::Membership;
 use super::open::{self, NodeContext, StartedNode};
-use super::peers::{PeerConnections, REMOVED};
+use super::peers::{PeerConnections, REMOVED_FRAME};
 use super::{Cluster, Leadership, NodeCommand};
 use crate::raft::{ClusterConfig, SyncState};
 use crate::service;
@@ -30,7 +30,8 @@ const DOWNLOAD_FILE: &str = "install.backup";
 
 /// The delay after the other node failed to provide a snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay after a local failure, typically a full disk. Longer, because each attempt downloads everything.
+/// The delay after a local failure, typically a full disk. It is longer than [`RETRY_DELAY`], because each
+/// attempt downloads the whole snapshot again.
 const RETRY_DELAY_LOCAL_ERROR: Duration = Duration::from_secs(15);
 /// How often a new node warns that it is still waiting for a snapshot.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,7 +41,7 @@ pub(super) struct Snapshot {
     /// The encoded [`ClusterConfig`].
     cluster_config: Bytes,
     /// The index of the last entry that the snapshot includes.
-    applied: u64,
+    applied_index: u64,
     /// The connection to the leader, which retains its journal while this is open.
     source: FramedConnection,
 }
@@ -61,26 +62,26 @@ impl From<anyhow::Error> for FetchError {
 /// Sends a snapshot if this node is the leader: the cluster configuration, a backup in chunks, and an empty
 /// frame. Then retains the journal until the follower closes the connection.
 pub(super) async fn serve(cluster: &Cluster, mut frames: FramedConnection) -> anyhow::Result<()> {
-    let journal = Arc::new(());
+    let journal_pin = Arc::new(());
     let (reply, exported) = oneshot::channel();
     cluster.send_command(NodeCommand::Snapshot(BackupRequest {
         data_pin: Arc::new(()),
-        journal_pin: Some(Arc::clone(&journal)),
+        journal_pin: Some(Arc::clone(&journal_pin)),
         created_at: super::wall_clock(),
         messages_bytes: 0,
         reply,
     }));
     let Ok(exported) = exported.await else { return Ok(()) };
-    let mut pieces = Box::pin(service::backup_chunks(exported?, || ()));
+    let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
     // Read after the checkpoint was taken, so it includes every configuration change up to that point.
     let cluster_config = cluster.status().await?.config;
     frames.send(Bytes::from(prost::Message::encode_to_vec(&cluster_config))).await?;
-    while let Some(chunk) = pieces.next().await {
+    while let Some(chunk) = chunks.next().await {
         frames.send(chunk?).await?;
     }
     frames.send(Bytes::new()).await?;
     frames.next().await;
-    drop(journal);
+    drop(journal_pin);
     Ok(())
 }
 
@@ -115,20 +116,27 @@ async fn fetch(
     (node, address): (u64, &str),
     path: &Path,
 ) -> Result<Snapshot, FetchError> {
-    let remote = |reason: &'static str| FetchError::Remote(anyhow!(reason));
+    let remote_error = |reason: &'static str| FetchError::Remote(anyhow!(reason));
     let requested = peers.request_snapshot(node, address).await;
     let mut source = requested.map_err(|error| FetchError::Remote(error.into()))?;
-    let cluster_config =
-        source.next().await.and_then(Result::ok).ok_or_else(|| remote("it is not the leader"))?.freeze();
-    if cluster_config == REMOVED {
+    let cluster_config = source
+        .next()
+        .await
+        .and_then(Result::ok)
+        .ok_or_else(|| remote_error("it is not the leader"))?
+        .freeze();
+    if cluster_config == REMOVED_FRAME {
         peers.mark_removed();
         return Err(anyhow!("this node was removed from the cluster").into());
     }
     let mut file = std::fs::File::create(path).context("cannot create the download file")?;
     let mut bytes = 0;
     loop {
-        let chunk =
-            source.next().await.and_then(Result::ok).ok_or_else(|| remote("the download was interrupted"))?;
+        let chunk = source
+            .next()
+            .await
+            .and_then(Result::ok)
+            .ok_or_else(|| remote_error("the download was interrupted"))?;
         if chunk.is_empty() {
             break;
         }
@@ -138,14 +146,14 @@ async fn fetch(
     drop(file);
     let config = Arc::clone(&context.config);
     let path = path.to_owned();
-    let built = tokio::task::spawn_blocking(move || {
-        let built = store::stage_snapshot(&config.data_dir, &path, &config.store);
+    let staged = tokio::task::spawn_blocking(move || {
+        let staged = store::stage_snapshot(&config.data_dir, &path, &config.store);
         std::fs::remove_file(&path)?;
-        anyhow::Ok(built?)
+        anyhow::Ok(staged?)
     });
-    let applied = built.await.context("cannot unpack the snapshot")??.applied.index;
-    tracing::info!(bytes, entry = applied, "downloaded a snapshot");
-    Ok(Snapshot { cluster_config, applied, source })
+    let applied_index = staged.await.context("cannot unpack the snapshot")??.applied.index;
+    tracing::info!(bytes, entry = applied_index, "downloaded a snapshot");
+    Ok(Snapshot { cluster_config, applied_index, source })
 }
 
 /// Downloads a new node's first snapshot, retrying until one of the seed nodes is the leader.
@@ -205,15 +213,16 @@ pub(super) async fn fetch_when_needed(
 
 /// Installs the snapshot and starts a node on it.
 ///
-/// `last` is the last index in the stopped node's journal, if it had one. If that is not behind the snapshot,
-/// the snapshot is not installed, because the node would lose entries that it has acknowledged.
+/// `last_index` is the last index in the stopped node's journal, or `None` for a new node. If the journal
+/// already reaches the snapshot's index, the snapshot is not installed, because the node would lose entries
+/// that it has acknowledged.
 pub(super) async fn install(
     context: &NodeContext,
     peers: &Arc<PeerConnections>,
-    (snapshot, last): (Snapshot, Option<u64>),
+    (snapshot, last_index): (Snapshot, Option<u64>),
 ) -> anyhow::Result<StartedNode> {
-    let Snapshot { cluster_config, applied, source } = snapshot;
-    if last.is_none_or(|last| last < applied) {
+    let Snapshot { cluster_config, applied_index, source } = snapshot;
+    if last_index.is_none_or(|last_index| last_index < applied_index) {
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
             open::retry_while_locked(|| store::install_snapshot(&config.data_dir, &cluster_config), true)
@@ -223,7 +232,7 @@ pub(super) async fn install(
     let started = open::open(context, peers, Membership::load(&context.config.data_dir)?).await?;
     let mut sync_state = started.1.sync_state.clone();
     tokio::spawn(async move {
-        // If the node stops first, release the leader's journal as well.
+        // The wait also ends if the node stops. Closing the connection lets the leader purge its journal.
         _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
         drop(source);
     });

@@ -1,8 +1,8 @@
 //! The replicated cluster configuration: members, access tokens and the feature version.
 //!
 //! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
-//! as in raft-rs and etcd (the Raft paper, §6, applies it on append). Each node stores the resulting
-//! [`ClusterConfig`] next to its journal, as protobuf.
+//! as in raft-rs and etcd. (In §6 of the Raft paper, it takes effect when it is appended.) Each node stores
+//! the resulting [`ClusterConfig`] next to its journal, as protobuf.
 
 use std::io;
 
@@ -103,7 +103,7 @@ pub enum Role {
 /// A change to the [`ClusterConfig`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfChange {
-    /// Sets the role of each node; `None` removes it. An empty list leaves joint consensus.
+    /// Sets the role of each listed node; `None` removes the node. An empty list ends joint consensus.
     Members(Vec<(Node, Option<Role>)>),
     /// Replaces the token table.
     Tokens(Bytes),
@@ -146,7 +146,7 @@ impl ClusterConfig {
         conf_state
     }
 
-    /// Applies a committed membership change. `nodes` is `None` when the change leaves joint consensus.
+    /// Applies a committed membership change. `nodes` is `None` when the change ends joint consensus.
     pub(super) fn apply_members(&mut self, conf_state: &ConfState, nodes: Option<MemberList>) {
         (self.voters, self.learners) = (conf_state.voters.clone(), conf_state.learners.clone());
         (self.voters_outgoing, self.learners_next) =
@@ -160,13 +160,13 @@ impl ClusterConfig {
 impl ConfChange {
     /// Encodes the change as the payload of a log entry.
     pub(super) fn payload(&self, config: &ClusterConfig) -> Bytes {
-        let (kind, bytes) = match self {
+        let (tag, bytes) = match self {
             Self::Tokens(tokens) => (TOKENS_TAG, tokens.to_vec()),
             Self::FeatureVersion(version) => (FEATURE_VERSION_TAG, version.to_be_bytes().to_vec()),
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes)),
         };
-        [vec![kind], bytes].concat().into()
+        [vec![tag], bytes].concat().into()
     }
 }
 
@@ -188,7 +188,7 @@ fn encode_members(config: &ClusterConfig, changes: &[(Node, Option<Role>)]) -> V
         change.changes.push(WireConfChangeSingle { kind, node: node.id });
     }
     nodes.sort_by_key(|node| node.id);
-    // Changing several nodes at once needs joint consensus. The leader leaves it on a later tick.
+    // Changing several nodes at once needs joint consensus, which the leader ends on a later tick.
     change.transition = if changes.len() > 1 { ConfChangeTransition::Explicit as i32 } else { 0 };
     change.context = MemberList { nodes, next_node_id }.encode_to_vec();
     change.encode_to_vec()

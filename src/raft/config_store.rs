@@ -57,8 +57,8 @@ impl ConfigStore {
     pub(super) fn apply(&mut self, committed: &[Entry], raft: &mut RawNode<Log>) -> Result<(), RaftError> {
         let mut changed = false;
         // A configuration that came with a snapshot may already include some of these entries.
-        let applied = self.config.index;
-        for entry in committed.iter().filter(|entry| entry.index > applied) {
+        let applied_index = self.config.index;
+        for entry in committed.iter().filter(|entry| entry.index > applied_index) {
             let malformed = |error| RaftError::Entry { id: log::id(entry), error };
             if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 let (change, nodes) = decode_members(&entry.data).map_err(malformed)?;
@@ -89,19 +89,19 @@ pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::
     let reader = journal.reader();
     let (mut file, stored) = reader.open_cluster_config()?;
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
-    let old = ClusterConfig::decode(stored.ok_or_else(missing)?).map_err(io::Error::other)?;
-    let last = journal.last_id().index;
+    let old_config = ClusterConfig::decode(stored.ok_or_else(missing)?).map_err(io::Error::other)?;
+    let last_index = journal.last_id().index;
     let mut config = ClusterConfig {
-        index: last,
-        tokens: old.tokens,
-        feature_version: old.feature_version,
+        index: last_index,
+        tokens: old_config.tokens,
+        feature_version: old_config.feature_version,
         ..ClusterConfig::new(cluster_id, vec![node])
     };
-    config.next_node_id = config.next_node_id.max(old.next_node_id);
+    config.next_node_id = config.next_node_id.max(old_config.next_node_id);
     // Purged entries were committed, so the stored configuration already includes them.
-    let first = (old.index + 1).max(journal.first_index());
-    if first <= last {
-        for record in reader.read(first, last + 1)? {
+    let first_index = (old_config.index + 1).max(journal.first_index());
+    if first_index <= last_index {
+        for record in reader.read(first_index, last_index + 1)? {
             let (_, payload) = record.map_err(io::Error::other)?;
             if let Some(tokens) = decode_tokens(&payload) {
                 config.tokens = tokens;

@@ -1,7 +1,8 @@
 //! Connects a [`RaftNode`] to tokio: its timer, the network, the store's events and operator commands.
 //!
-//! The driver has no task of its own. The loop that owns it (the broker on a leader, the node task on a
-//! follower) awaits [`RaftDriver::next`], handles the event, and then calls [`RaftDriver::advance`].
+//! The driver has no task of its own. It is owned by the broker's loop (which serves clients) on a leader,
+//! and by the node task's loop on a follower. That loop awaits [`RaftDriver::next`], handles the event, and
+//! then calls [`RaftDriver::advance`].
 //!
 //! A standalone server has a driver without a `RaftNode`. It is always the leader, and an entry is committed
 //! as soon as it is durable.
@@ -168,7 +169,7 @@ impl RaftDriver {
 
     /// The last leader's clock, extrapolated to now; `None` if no leader was seen since startup.
     pub(crate) fn leader_time(&self) -> Option<Timestamp> {
-        self.leader_clock.map(|(time, at)| time.after(at.elapsed().into()))
+        self.leader_clock.map(|(time, seen_at)| time.after(seen_at.elapsed().into()))
     }
 
     /// Steps Raft with `message` and with every other message that is waiting in the mailbox.
@@ -222,10 +223,10 @@ impl RaftDriver {
         match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,
             (NodeCommand::Bootstrap(options, reply), None) => {
-                let durable = replica.journal.durable_index();
-                let created = RaftNode::new(options, replica, durable);
+                let durable_index = replica.journal.durable_index();
+                let created = RaftNode::new(options, replica, durable_index);
                 let result = created.map(|node| self.join(node)).map_err(|error| error.to_string());
-                // The cluster exists even if the caller no longer waits for the reply.
+                // The send fails if the caller has stopped waiting. The cluster is created regardless.
                 _ = reply.send(result);
             }
             (NodeCommand::Bootstrap(_, reply), Some(_)) => {
@@ -242,10 +243,10 @@ impl RaftDriver {
                 }
             }
             (NodeCommand::TransferLeader(_), None) => {}
-            // On a follower, dropping the request closes its reply channel, which tells the requester.
-            (NodeCommand::Snapshot(command), node) => {
+            // A follower drops the request. That closes the reply channel, so the requester sees a failure.
+            (NodeCommand::Snapshot(request), node) => {
                 if node.as_ref().is_some_and(|node| node.leader_term().is_some()) {
-                    replica.store.back_up_last_checkpoint(command);
+                    replica.store.back_up_last_checkpoint(request);
                 }
             }
             (NodeCommand::Status(reply), node) => {
@@ -314,11 +315,11 @@ impl RaftDriver {
         replica: &mut Replica,
         id: LogId,
         entry: EntryBuilder,
-        awaited: NotifyOn,
+        notify_on: NotifyOn,
     ) -> Result<(), RaftError> {
         match &mut self.node {
             Some(node) => node.append(replica, id, entry, NotifyOn::Durable)?,
-            None => replica.append(id, entry, awaited).map_err(RaftError::Append)?,
+            None => replica.append(id, entry, notify_on).map_err(RaftError::Append)?,
         }
         self.advance(replica)
     }

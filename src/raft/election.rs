@@ -6,7 +6,7 @@
 
 use raft::{INVALID_ID, RawNode, StateRole, Storage};
 
-/// The shortest election timeout. Also how long a leader may go without hearing from a quorum.
+/// The shortest election timeout. A leader also steps down if it hears from no quorum for this long.
 pub(super) const ELECTION_TICKS: usize = 6;
 /// The longest election timeout.
 pub(super) const ELECTION_TICKS_MAX: usize = 2 * ELECTION_TICKS - 1;

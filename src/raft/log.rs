@@ -41,7 +41,7 @@ pub(super) struct Log {
     last_uncached: LogId,
     cache: VecDeque<Entry>,
     /// Total payload size of `cache`.
-    bytes: usize,
+    cache_bytes: usize,
     /// The term, vote and commit index at startup.
     hard_state: HardState,
     pub(super) conf_state: ConfState,
@@ -80,14 +80,14 @@ fn storage_error(error: io::Error) -> Error {
 }
 
 impl Cursor {
-    fn at(journal: &JournalReader, from: u64, until: u64) -> Result<Self> {
+    fn open(journal: &JournalReader, from: u64, until: u64) -> Result<Self> {
         let records = journal.read(from, until).map_err(storage_error)?;
         let mut cursor = Self { records, next: None };
-        cursor.read()?;
+        cursor.advance()?;
         Ok(cursor)
     }
 
-    fn read(&mut self) -> Result<()> {
+    fn advance(&mut self) -> Result<()> {
         let record = self.records.next().transpose();
         self.next = record.map_err(|error| match error {
             // A checkpoint has purged the segment since the cursor was opened.
@@ -117,23 +117,23 @@ impl Log {
             first_index,
             last_uncached,
             cache: VecDeque::new(),
-            bytes: 0,
+            cache_bytes: 0,
             hard_state,
             conf_state,
         }
     }
 
-    /// raft-rs panics on a storage I/O error. This reports the entry as compacted instead, and saves the
-    /// error for [`Log::check`].
+    /// Hides an I/O error from raft-rs, which would panic on it. Reports the entry as compacted instead, and
+    /// saves the error for [`Log::take_read_error`].
     fn defer_error(&self, error: Error) -> Error {
         let Error::Io(error) = error else { return error };
         self.read_error.replace(Some(error));
         Error::Store(StorageError::Compacted)
     }
 
-    /// Returns the deferred read error, if any. In that case raft-rs has acted on a false result, so
-    /// its output must be neither persisted nor sent.
-    pub(super) fn check(&self) -> std::result::Result<(), RaftError> {
+    /// Returns the deferred read error, if any. In that case raft-rs was wrongly told that an entry was
+    /// compacted, so its output must be neither persisted nor sent.
+    pub(super) fn take_read_error(&self) -> std::result::Result<(), RaftError> {
         self.read_error.take().map_or(Ok(()), |error| Err(RaftError::Unreadable(error)))
     }
 
@@ -174,14 +174,14 @@ impl Log {
         let is_next = |cursor: &Cursor| cursor.next.as_ref().is_some_and(|(id, _)| id.index == from);
         let mut cursor = match self.cursor.take().filter(is_next) {
             Some(cursor) => cursor,
-            None => Cursor::at(&self.journal, from, self.last_uncached.index + 1)?,
+            None => Cursor::open(&self.journal, from, self.last_uncached.index + 1)?,
         };
         while let Some((id, payload)) = cursor.next.take_if(|(id, payload)| {
             bytes += payload.len();
             id.index < until && (entries.is_empty() || bytes <= max_bytes)
         }) {
             entries.push(entry(id, &payload));
-            cursor.read()?;
+            cursor.advance()?;
         }
         self.cursor.replace(Some(cursor));
         Ok(entries)
@@ -197,26 +197,26 @@ impl Log {
         match self.cache_index(first.index) {
             Some(position) => {
                 let removed = self.cache.drain(position.min(self.cache.len())..);
-                self.bytes -= removed.map(|entry| entry.data.len()).sum::<usize>();
+                self.cache_bytes -= removed.map(|entry| entry.data.len()).sum::<usize>();
             }
             None => {
                 self.last_uncached = self.log_id(first.index - 1)?;
                 self.cache.clear();
-                self.bytes = 0;
+                self.cache_bytes = 0;
             }
         }
-        self.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        self.cache_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.cache.extend(entries.iter().cloned());
         Ok(())
     }
 
-    /// Shrinks the cache towards [`CACHE_BYTES_MAX`] by dropping entries up to index `durable`.
-    pub(super) fn evict(&mut self, durable: u64) {
-        while self.bytes > CACHE_BYTES_MAX
-            && let Some(entry) = self.cache.pop_front_if(|entry| entry.index <= durable)
+    /// Shrinks the cache towards [`CACHE_BYTES_MAX`] by dropping entries up to index `durable_index`.
+    pub(super) fn evict(&mut self, durable_index: u64) {
+        while self.cache_bytes > CACHE_BYTES_MAX
+            && let Some(entry) = self.cache.pop_front_if(|entry| entry.index <= durable_index)
         {
             self.last_uncached = id(&entry);
-            self.bytes -= entry.data.len();
+            self.cache_bytes -= entry.data.len();
         }
     }
 }
@@ -235,15 +235,19 @@ impl Storage for Log {
     ) -> Result<Vec<Entry>> {
         let max_bytes =
             max_size.into().and_then(|max_bytes| usize::try_from(max_bytes).ok()).unwrap_or(usize::MAX);
-        let disk_end = (self.last_uncached.index + 1).min(high);
-        let read_from_journal =
-            if low < disk_end { self.read_from_journal(low, disk_end, max_bytes) } else { Ok(Vec::new()) };
-        let mut entries = read_from_journal.map_err(|error| self.defer_error(error))?;
-        let mut next = low + entries.len() as u64;
+        let journal_end = (self.last_uncached.index + 1).min(high);
+        let journal_entries = if low < journal_end {
+            self.read_from_journal(low, journal_end, max_bytes)
+        } else {
+            Ok(Vec::new())
+        };
+        let mut entries = journal_entries.map_err(|error| self.defer_error(error))?;
+        let mut next_index = low + entries.len() as u64;
         let mut bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        // If the journal read stopped at the size limit, `next` precedes the cache and the loop is skipped.
-        while next < high
-            && let Some(position) = self.cache_index(next)
+        // If the journal read stopped at the size limit, `next_index` precedes the cache, so the loop does
+        // not run.
+        while next_index < high
+            && let Some(position) = self.cache_index(next_index)
         {
             let entry = self.cache.get(position).ok_or(Error::Store(StorageError::Unavailable))?;
             bytes = bytes.saturating_add(entry.data.len());
@@ -251,7 +255,7 @@ impl Storage for Log {
                 break;
             }
             entries.push(entry.clone());
-            next += 1;
+            next_index += 1;
         }
         Ok(entries)
     }

@@ -1,8 +1,8 @@
 //! Forwards raft-rs's `slog` output to `tracing`, with the target `raft`.
 //!
 //! raft-rs logs every vote and state change at info level, which would flood the log during a network
-//! partition. Its info records therefore become debug events, and its debug records trace events.
-//! `log.level = "info,raft=debug"` shows them. Records are formatted only if their level is enabled.
+//! partition. Its info records therefore become debug events, and its debug records become trace events.
+//! `log.level = "info,raft=debug"` shows the former. Records are formatted only if their level is enabled.
 
 use std::fmt;
 
@@ -73,7 +73,7 @@ mod tests {
         let options = RaftOptions { id: 1, initial_config, seed: 0, feature_version: FEATURE_VERSION };
 
         // With a single dispatcher, `tracing` would let another test's thread disable the call site for all.
-        let _second = Dispatch::new(NoSubscriber::default());
+        let _second_dispatcher = Dispatch::new(NoSubscriber::default());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt()
             .with_max_level(level)

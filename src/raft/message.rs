@@ -1,6 +1,6 @@
 //! Messages between Raft nodes, and their wire format.
 //!
-//! A message is a raft-rs `Message` plus the sender's [`NodeReport`] and, from a leader, its clock.
+//! A message is a raft-rs `Message` plus the sender's [`NodeReport`]. A leader also attaches its clock.
 //! It is encoded with prost: the protobuf 2 decoder that raft-rs uses can be crashed by crafted input
 //! (RUSTSEC-2024-0437), so it must never see bytes from the network.
 
@@ -155,7 +155,7 @@ impl RaftMessage {
             priority,
             ..
         } = self.message;
-        let entry = |entry| {
+        let to_wire_entry = |entry| {
             let LogId { term, index } = log::id(entry);
             WireEntry { term, index, payload: log::payload(entry) }
         };
@@ -172,7 +172,7 @@ impl RaftMessage {
             term,
             log_term,
             index,
-            entries: self.message.entries.iter().map(entry).collect(),
+            entries: self.message.entries.iter().map(to_wire_entry).collect(),
             commit,
             commit_term,
             snapshot,
@@ -193,14 +193,15 @@ impl RaftMessage {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
-        message.set_msg_type(kind(wire.kind)?);
+        message.set_msg_type(peer_message_type(wire.kind)?);
         (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
         (message.log_term, message.index) = (wire.log_term, wire.index);
         (message.commit, message.commit_term) = (wire.commit, wire.commit_term);
         (message.reject, message.reject_hint) = (wire.reject, wire.reject_hint);
         (message.context, message.priority) = (wire.context, wire.priority);
-        let entry = |WireEntry { term, index, payload }| log::entry(LogId { term, index }, &payload);
-        message.entries = wire.entries.into_iter().map(entry).collect::<Vec<_>>().into();
+        let from_wire_entry =
+            |WireEntry { term, index, payload }| log::entry(LogId { term, index }, &payload);
+        message.entries = wire.entries.into_iter().map(from_wire_entry).collect::<Vec<_>>().into();
         if let Some(WireSnapshot { term, index, voters, learners }) = wire.snapshot {
             let metadata = message.mut_snapshot().mut_metadata();
             (metadata.term, metadata.index) = (term, index);
@@ -216,7 +217,7 @@ impl RaftMessage {
 }
 
 /// Accepts only the message types that nodes exchange, not the local ones such as `MsgHup`.
-fn kind(number: i32) -> Option<MessageType> {
+fn peer_message_type(wire_value: i32) -> Option<MessageType> {
     const KINDS: [MessageType; 13] = [
         MessageType::MsgAppend,
         MessageType::MsgAppendResponse,
@@ -232,7 +233,7 @@ fn kind(number: i32) -> Option<MessageType> {
         MessageType::MsgRequestPreVote,
         MessageType::MsgRequestPreVoteResponse,
     ];
-    KINDS.into_iter().find(|kind| *kind as i32 == number)
+    KINDS.into_iter().find(|kind| *kind as i32 == wire_value)
 }
 
 #[cfg(test)]

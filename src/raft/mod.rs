@@ -1,4 +1,5 @@
-//! Replication with Raft, built on the `raft` crate (raft-rs). The journal is the Raft log.
+//! Replication with Raft, built on the `raft` crate (raft-rs). The store's write-ahead log, called the
+//! journal, serves as the Raft log.
 //!
 //! [`RaftNode`] is the deterministic core, with no task, clock or network. `RaftDriver` connects it to tokio.
 //! [`Replica`](replica::Replica) is the replicated state machine with its storage.
@@ -40,7 +41,8 @@ use crate::raft::replica::RecoveryError;
 /// The newest version of the log's contents that this binary can apply.
 ///
 /// Raise it when adding a command, setting or field that older binaries cannot decode. During a rolling
-/// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached it.
+/// upgrade, a leader may use the new feature only once [`ClusterConfig::feature_version`] has reached the
+/// raised version.
 pub const FEATURE_VERSION: u32 = 3;
 
 /// The parameters of a [`RaftNode`].

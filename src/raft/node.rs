@@ -26,8 +26,8 @@ use crate::raft::replica::Replica;
 const HEARTBEAT_TICKS: usize = 1;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
-/// Unacknowledged append messages per follower. Kept small: for a follower that is catching up, all of them
-/// may be read from disk in one blocking step.
+/// The most unacknowledged append messages per follower. The limit is small because, for a follower that is
+/// catching up, the leader may have to read all these messages from disk in one blocking step.
 const INFLIGHT_APPENDS_MAX: usize = 16;
 
 /// A member of a Raft cluster.
@@ -36,11 +36,11 @@ const INFLIGHT_APPENDS_MAX: usize = 16;
 /// [`RaftNode::next_log_id`]). Every call must pass the same replica.
 pub struct RaftNode {
     raft: RawNode<Log>,
-    votes: VoteFile,
+    vote_file: VoteFile,
     config_store: ConfigStore,
     peers: PeerTracker,
     /// An error that `step` detected and the next `advance` returns.
-    fatal: Option<RaftError>,
+    fatal_error: Option<RaftError>,
     report: NodeReport,
     election: ElectionTimeout,
     apply_queue: ApplyQueue,
@@ -52,23 +52,28 @@ pub struct RaftNode {
 }
 
 impl RaftNode {
-    /// Starts a node on a freshly recovered replica. `checkpoint` is the last index in its checkpoint.
+    /// Starts a node on a freshly recovered replica. `checkpoint_index` is the last index in its checkpoint.
     ///
     /// # Errors
     /// If the stored vote or configuration cannot be read, or the cluster's feature version is too new.
-    pub fn new(options: RaftOptions, replica: &mut Replica, checkpoint: u64) -> Result<Self, RaftError> {
+    pub fn new(
+        options: RaftOptions,
+        replica: &mut Replica,
+        checkpoint_index: u64,
+    ) -> Result<Self, RaftError> {
         let RaftOptions { id, initial_config, seed, feature_version } = options;
         let reader = replica.journal.reader();
-        let votes = reader.open_vote_file().map_err(RaftError::Disk)?;
+        let vote_file = reader.open_vote_file().map_err(RaftError::Disk)?;
         let config_store = ConfigStore::open(&reader, initial_config, feature_version)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
-        let committed = checkpoint.max(config_store.config.index.min(replica.last().index));
-        replica.journal.commit(committed);
-        let log = Log::new(&replica.journal, votes.latest(), committed, config_store.config.conf_state());
+        let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last().index));
+        replica.journal.commit(commit_index);
+        let log =
+            Log::new(&replica.journal, vote_file.latest(), commit_index, config_store.config.conf_state());
         let config = Config {
             id,
-            applied: committed,
+            applied: commit_index,
             election_tick: ELECTION_TICKS,
             // A range of one value disables raft-rs's own randomization; see `ElectionTimeout`.
             min_election_tick: ELECTION_TICKS_MAX,
@@ -82,10 +87,10 @@ impl RaftNode {
         };
         let mut node = Self {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
-            votes,
+            vote_file,
             config_store,
             peers: PeerTracker::new(replica.journal.torn_tail()),
-            fatal: None,
+            fatal_error: None,
             report: NodeReport { feature_version, ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
             apply_queue: ApplyQueue::default(),
@@ -112,7 +117,7 @@ impl RaftNode {
     pub fn step(&mut self, RaftMessage { message, report, .. }: RaftMessage) {
         let log = &self.raft.raft.raft_log;
         if let Some(error) = self.detect_data_loss(&message) {
-            self.fatal = Some(error);
+            self.fatal_error = Some(error);
             return;
         }
         let mut append = None;
@@ -126,7 +131,8 @@ impl RaftNode {
             MessageType::MsgSnapshot => {
                 let snapshot = message.get_snapshot().get_metadata();
                 if snapshot.index > log.committed && !log.match_term(snapshot.index, snapshot.term) {
-                    // It has no data, so raft-rs must not restore it. The state is fetched separately.
+                    // The message carries no state, so raft-rs must not restore from it. The node downloads
+                    // the snapshot separately.
                     return self.peers.on_snapshot();
                 }
             }
@@ -138,8 +144,8 @@ impl RaftNode {
         // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
         let log = &self.raft.raft.raft_log;
-        if let Some((_, _, committed)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
-            self.peers.on_append(committed.saturating_sub(log.last_index()));
+        if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
+            self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
         }
     }
 
@@ -156,16 +162,16 @@ impl RaftNode {
             MessageType::MsgAppend if message.term >= raft.term => {
                 let index = message.index;
                 // Ask raft-rs, not the journal, which may still hold an overwritten entry at this index.
-                let committed = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
-                let term = committed.filter(|term| *term != message.log_term)?;
+                let committed_term = log.term(index).ok().filter(|term| *term > 0 && index <= log.committed);
+                let term = committed_term.filter(|term| *term != message.log_term)?;
                 Some(RaftError::ConflictingCommit { committed: LogId { term, index }, last })
             }
             _ => None,
         }
     }
 
-    /// Handles a closed connection. If it was the leader's, the election starts early. A leader that is
-    /// still alive reconnects and cancels it with its next heartbeat.
+    /// Handles a closed connection. If the peer was the leader, the election timeout is shortened. A leader
+    /// that is still alive reconnects, and its next heartbeat resets the timeout.
     fn on_disconnect(&mut self, node: u64) {
         self.peers.on_disconnect(node);
         self.raft.report_unreachable(node);
@@ -224,12 +230,12 @@ impl RaftNode {
         replica: &mut Replica,
         id: LogId,
         entry: EntryBuilder,
-        awaited: NotifyOn,
+        notify_on: NotifyOn,
     ) -> Result<(), RaftError> {
         let data = Bytes::copy_from_slice(entry.payload());
         self.propose_entry(Entry { data, ..Entry::default() })?;
         self.apply_queue.push_proposed(id);
-        replica.append(id, entry, awaited).map_err(|error| RaftError::Entry { id, error })
+        replica.append(id, entry, notify_on).map_err(|error| RaftError::Entry { id, error })
     }
 
     /// Proposes a configuration change, which takes effect when the returned entry is committed.
@@ -278,7 +284,7 @@ impl RaftNode {
     pub fn is_reachable(&self, node: u64) -> bool {
         let ticks =
             if self.leader_term().is_some() { UNREACHABLE_TICKS } else { UNREACHABLE_TICKS_NOT_LEADER };
-        node == self.id() || self.peers.heard_within(node, ticks)
+        node == self.id() || self.peers.had_contact_within(node, ticks)
     }
 
     /// Updates the disk status that this node attaches to its messages.
@@ -296,15 +302,17 @@ impl RaftNode {
     /// The feature version that all members support, if it is higher than the cluster's current one.
     #[must_use]
     pub fn next_feature_version(&self) -> Option<u32> {
-        let supported = |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
+        let supported_version =
+            |node: &Node| self.peer_report(node.id).map_or(0, |report| report.feature_version);
         let config = self.config();
-        config.nodes.iter().map(supported).min().filter(|version| *version > config.feature_version)
+        config.nodes.iter().map(supported_version).min().filter(|version| *version > config.feature_version)
     }
 
     /// Asks a quorum to confirm that this node is still the leader (ReadIndex, §8), and returns a read id.
     ///
-    /// The result of an earlier read may be sent once [`RaftNode::confirmed_read`] reaches that id and the
-    /// entries that it saw are committed. A request can get lost; confirming a later one covers it.
+    /// The result of a read that was made before this call may be sent once [`RaftNode::confirmed_read`]
+    /// reaches the returned id and the entries that the read saw are committed. A request can get lost, but
+    /// the confirmation of a later request also confirms all earlier ones.
     pub fn read_index(&mut self) -> u64 {
         self.last_read_id += 1;
         self.raft.read_index(self.last_read_id.to_be_bytes().to_vec());
@@ -323,8 +331,8 @@ impl RaftNode {
     /// # Errors
     /// Any error is fatal.
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
-        self.raft.store().check()?;
-        self.fatal.take().map_or(Ok(()), Err)?;
+        self.raft.store().take_read_error()?;
+        self.fatal_error.take().map_or(Ok(()), Err)?;
         loop {
             while self.raft.has_ready() {
                 self.handle_ready(replica)?;
@@ -346,25 +354,25 @@ impl RaftNode {
     /// Handles one `Ready`. Its entries are persisted asynchronously; `advance` reports the completion.
     fn handle_ready(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         let mut ready = self.raft.ready();
-        self.raft.store().check()?;
-        let committed = ready.take_committed_entries();
+        self.raft.store().take_read_error()?;
+        let committed_entries = ready.take_committed_entries();
         if let Some(state) = ready.hs() {
             // The term and vote must be durable before any message is sent.
             let vote = Vote { term: state.term, node: state.vote };
-            self.votes.save(vote).map_err(RaftError::Disk)?;
+            self.vote_file.save(vote).map_err(RaftError::Disk)?;
         }
         let messages = ready.take_messages();
         let snapshots = messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
-        let needs_snapshot: Vec<u64> = snapshots.map(|message| message.to).collect();
+        let snapshot_recipients: Vec<u64> = snapshots.map(|message| message.to).collect();
         self.outgoing.send(messages);
         for read_state in ready.take_read_states() {
             let read_id = read_state.request_ctx.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
             self.confirmed_read_id = self.confirmed_read_id.max(read_id);
         }
         let entries = ready.take_entries();
-        let last = entries.last().map_or(0, |entry| entry.index);
+        let last_index = entries.last().map_or(0, |entry| entry.index);
         self.raft.mut_store().append(&entries)?;
-        let unapplied = self.apply_queue.unapplied(entries);
+        let unapplied = self.apply_queue.filter_unapplied(entries);
         if let Some(first) = unapplied.first() {
             self.outgoing.discard_from(first.index);
             if first.index <= replica.last().index {
@@ -373,13 +381,13 @@ impl RaftNode {
             }
         }
         self.apply_queue.replace(unapplied);
-        self.outgoing.send_after(ready.number(), last, ready.take_persisted_messages());
+        self.outgoing.send_after(ready.number(), last_index, ready.take_persisted_messages());
         self.raft.advance_append_async(ready);
-        self.config_store.apply(&committed, &mut self.raft)?;
+        self.config_store.apply(&committed_entries, &mut self.raft)?;
         self.raft.advance_apply();
-        for node in needs_snapshot {
-            // The message has no data. Reporting a failure makes raft-rs repeat it until the follower has
-            // fetched a snapshot.
+        for node in snapshot_recipients {
+            // A `MsgSnapshot` carries no state. Reporting a failure makes raft-rs resend the message until
+            // the follower has downloaded a snapshot.
             self.raft.report_snapshot(node, SnapshotStatus::Failure);
         }
         Ok(())

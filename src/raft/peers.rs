@@ -9,13 +9,14 @@ use bbq_store::TornTail;
 
 use super::message::NodeReport;
 
-/// How long a node stays out of elections after finding a torn tail in its journal. Usually the tail was
-/// never acknowledged. If the disk damaged acknowledged entries instead, this node's vote could elect a
-/// leader that lacks them (§5.4.1).
+/// How long a node stays out of elections after finding a torn tail (an incomplete last write) in its
+/// journal. Usually that write was never acknowledged. But the damage may also have hit acknowledged entries,
+/// and then this node's vote could elect a leader that lacks them (§5.4.1).
 const ABSTAIN_TICKS: u64 = 100;
 /// The leader considers a peer unreachable after this many ticks without a message.
 pub(super) const UNREACHABLE_TICKS: u64 = 5;
-/// The same limit on other nodes. It is longer because they exchange messages only during elections.
+/// The limit that replaces [`UNREACHABLE_TICKS`] on a node that is not the leader. It is longer because such
+/// nodes exchange messages with each other only during elections.
 pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
 /// A node at most this many entries behind the commit index counts as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 1000;
@@ -48,14 +49,14 @@ pub(super) struct PeerTracker {
 }
 
 impl PeerTracker {
-    pub(super) fn new(torn: Option<&TornTail>) -> Self {
+    pub(super) fn new(torn_tail: Option<&TornTail>) -> Self {
         Self {
             ticks: 0,
             last_contact: BTreeMap::new(),
             reports: BTreeMap::new(),
             sync_state: SyncState::CatchingUp,
             idle_heartbeats: 0,
-            abstains_until: if torn.is_some() { ABSTAIN_TICKS } else { 0 },
+            abstains_until: if torn_tail.is_some() { ABSTAIN_TICKS } else { 0 },
         }
     }
 
@@ -100,9 +101,9 @@ impl PeerTracker {
         self.ticks < self.abstains_until && self.sync_state != SyncState::CaughtUp
     }
 
-    /// Whether `node` sent a message in the last `window` ticks.
-    pub(super) fn heard_within(&self, node: u64, window: u64) -> bool {
-        self.last_contact.get(&node).is_some_and(|tick| tick + window > self.ticks)
+    /// Whether `node` sent a message in the last `window_ticks` ticks.
+    pub(super) fn had_contact_within(&self, node: u64, window_ticks: u64) -> bool {
+        self.last_contact.get(&node).is_some_and(|tick| tick + window_ticks > self.ticks)
     }
 
     pub(super) fn report(&self, node: u64) -> Option<NodeReport> {

@@ -11,8 +11,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::{RaftError, log};
 use crate::raft::replica::Replica;
 
-/// The difference between the Raft log and the replica. A leader applies an entry before raft-rs returns it
-/// in a `Ready`, a follower afterwards.
+/// Tracks the entries on which the Raft log and the replica differ. A leader applies an entry before raft-rs
+/// returns it in a `Ready`, whereas a follower applies it afterwards.
 #[derive(Default)]
 pub(super) struct ApplyQueue {
     /// Entries that this leader has applied and proposed, but not yet seen in a `Ready`.
@@ -33,7 +33,7 @@ impl ApplyQueue {
     }
 
     /// Removes from `entries` those that this leader has already applied.
-    pub(super) fn unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
+    pub(super) fn filter_unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let is_own = |entry: &Entry| self.proposed.pop_front_if(|own| *own == log::id(entry)).is_some();
         entries.into_iter().skip_while(is_own).collect()
     }
@@ -71,7 +71,7 @@ pub(super) struct OutgoingMessages {
 /// The messages of one `Ready` whose entries are not durable yet.
 struct UnpersistedReady {
     /// The value of `Ready::number`.
-    number: u64,
+    ready_number: u64,
     /// The index that must be durable before `messages` are sent.
     last_index: u64,
     messages: Vec<Message>,
@@ -84,12 +84,12 @@ impl OutgoingMessages {
     }
 
     /// Holds `messages` until the journal is durable up to `last_index`.
-    pub(super) fn send_after(&mut self, number: u64, last_index: u64, messages: Vec<Message>) {
+    pub(super) fn send_after(&mut self, ready_number: u64, last_index: u64, messages: Vec<Message>) {
         // Heartbeat responses skip the wait. Otherwise slow disks would make the leader lose its quorum.
         let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-        let (now, messages): (Vec<_>, _) = messages.into_iter().partition(is_heartbeat);
-        self.send(now);
-        self.unpersisted.push_back(UnpersistedReady { number, last_index, messages });
+        let (heartbeat_responses, messages): (Vec<_>, _) = messages.into_iter().partition(is_heartbeat);
+        self.send(heartbeat_responses);
+        self.unpersisted.push_back(UnpersistedReady { ready_number, last_index, messages });
     }
 
     /// Drops held messages that acknowledge entries from `index` on, which are being overwritten.
@@ -100,16 +100,16 @@ impl OutgoingMessages {
         }
     }
 
-    /// Releases the messages that waited for entries up to `durable`, and returns their `Ready` numbers.
-    pub(super) fn release(&mut self, durable: u64) -> Vec<u64> {
-        let mut numbers = Vec::new();
+    /// Releases the messages that waited for entries up to `durable_index`. Returns their `Ready` numbers.
+    pub(super) fn release(&mut self, durable_index: u64) -> Vec<u64> {
+        let mut ready_numbers = Vec::new();
         while let Some(persisted) =
-            self.unpersisted.pop_front_if(|unpersisted| unpersisted.last_index <= durable)
+            self.unpersisted.pop_front_if(|unpersisted| unpersisted.last_index <= durable_index)
         {
             self.sendable.extend(persisted.messages);
-            numbers.push(persisted.number);
+            ready_numbers.push(persisted.ready_number);
         }
-        numbers
+        ready_numbers
     }
 
     pub(super) fn take(&mut self) -> std::vec::Drain<'_, Message> {

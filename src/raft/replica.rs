@@ -1,5 +1,5 @@
-//! The replicated state machine: the engine, its journal and its store. Every node has one, even a
-//! standalone server.
+//! The replicated state machine. It consists of the engine (the queues' state in memory), the journal (the
+//! write-ahead log) and the store (checkpoints on disk). Every node has a replica, even a standalone server.
 //!
 //! The leader applies commands and then appends them as an entry. Followers apply and append the leader's
 //! entries. Recovery replays the journal over the last checkpoint.
@@ -45,8 +45,9 @@ pub struct Replica {
     /// The engine's time after the last entry.
     time: Timestamp,
     /// The last index covered by the latest checkpoint, finished or running.
-    checkpointed: u64,
-    /// The reloaded checkpoint, held until the journal has finished truncating.
+    checkpointed_index: u64,
+    /// The checkpoint that the store reloaded after a truncation. The state is rebuilt from it once the
+    /// journal has finished truncating.
     rebuild_from: Option<Arc<Recovered>>,
 }
 
@@ -72,15 +73,16 @@ impl Replica {
         (snapshot, replay): (Snapshot, Replay),
         hashes: Option<&Path>,
     ) -> Result<(Self, u64), RecoveryError> {
-        let failed =
+        let hash_log_error =
             |error| RecoveryError::Hashes { path: hashes.map(Path::to_owned).unwrap_or_default(), error };
         let engine = restore_engine(snapshot);
-        let hashes = hashes.map(HashLog::open).transpose().map_err(failed)?;
+        let hashes = hashes.map(HashLog::open).transpose().map_err(hash_log_error)?;
         let time = engine.record().now;
-        let mut replica = Self { engine, journal, store, hashes, time, checkpointed: 0, rebuild_from: None };
+        let mut replica =
+            Self { engine, journal, store, hashes, time, checkpointed_index: 0, rebuild_from: None };
         let mut replayed = 0;
         for entry in replay {
-            replica.replay(entry?).map_err(failed)?;
+            replica.replay(entry?).map_err(hash_log_error)?;
             replayed += 1;
         }
         Ok((replica, replayed))
@@ -105,8 +107,8 @@ impl Replica {
     /// Passes a command's changes to the store, and frees the engine's discarded data in the background.
     pub fn store_changes(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.store.apply(changes);
-        for remains in self.engine.take_garbage() {
-            drop_in_background(remains);
+        for garbage in self.engine.take_garbage() {
+            drop_in_background(garbage);
         }
     }
 
@@ -114,8 +116,8 @@ impl Replica {
     ///
     /// # Errors
     /// If the state hash file cannot be written.
-    pub fn append(&mut self, id: LogId, entry: EntryBuilder, awaited: NotifyOn) -> io::Result<()> {
-        let bytes = self.journal.append(id, entry, awaited);
+    pub fn append(&mut self, id: LogId, entry: EntryBuilder, notify_on: NotifyOn) -> io::Result<()> {
+        let bytes = self.journal.append(id, entry, notify_on);
         self.store.record_append(bytes);
         self.time = self.engine.record().now;
         self.record_hash(id)
@@ -153,11 +155,11 @@ impl Replica {
     /// Restores the checkpoint and replays the truncated journal.
     fn rebuild(&mut self, recovered: Arc<Recovered>) -> Result<(), RecoveryError> {
         let snapshot = Arc::unwrap_or_clone(recovered).snapshot;
-        let applied = snapshot.applied.index;
+        let applied_index = snapshot.applied.index;
         drop_in_background(std::mem::replace(&mut self.engine, restore_engine(snapshot)));
         self.time = self.engine.record().now;
-        self.checkpointed = applied;
-        for entry in self.journal.replay(applied + 1).map_err(RecoveryError::Journal)? {
+        self.checkpointed_index = applied_index;
+        for entry in self.journal.replay(applied_index + 1).map_err(RecoveryError::Journal)? {
             let path = PathBuf::new();
             self.replay(entry?).map_err(|error| RecoveryError::Hashes { path, error })?;
         }
@@ -196,19 +198,19 @@ impl Replica {
     /// The number of entries that are not yet both durable and committed.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
-        let stable = self.journal.commit_index().min(self.journal.durable_index());
-        self.last().index.saturating_sub(stable)
+        let stable_index = self.journal.commit_index().min(self.journal.durable_index());
+        self.last().index.saturating_sub(stable_index)
     }
 
     /// Starts a checkpoint of all appended entries. Returns false if one is already running, nothing has
     /// changed, or the state is being rebuilt.
     pub fn begin_checkpoint(&mut self) -> bool {
-        let unchanged = self.last().index == self.checkpointed && !self.store.backup_requested();
-        if self.store.checkpoint_running() || unchanged || !self.is_ready() {
+        let is_unchanged = self.last().index == self.checkpointed_index && !self.store.backup_requested();
+        if self.store.checkpoint_running() || is_unchanged || !self.is_ready() {
             return false;
         }
         debug_assert_eq!(self.engine.record().now, self.time, "checkpoint in the middle of an entry");
-        self.checkpointed = self.last().index;
+        self.checkpointed_index = self.last().index;
         let dirty = self.engine.take_dirty();
         self.store.begin_checkpoint(self.last(), self.engine.record(), dirty);
         true
@@ -217,7 +219,9 @@ impl Replica {
     /// Whether a finished checkpoint covers every entry.
     #[must_use]
     pub fn is_checkpointed(&self) -> bool {
-        self.checkpointed == self.last().index && !self.store.checkpoint_running() && self.in_flight() == 0
+        self.checkpointed_index == self.last().index
+            && !self.store.checkpoint_running()
+            && self.in_flight() == 0
     }
 }
 

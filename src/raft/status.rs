@@ -41,9 +41,12 @@ impl ClusterStatus {
 
 /// Updates the `bbq_cluster_*` gauges.
 pub(super) fn record_metrics(raft: &RaftNode) {
-    let last = raft.last_index();
-    let (unreachable, max_lag) = progress(raft).fold((0, 0), |(unreachable, max_lag), node| {
-        (unreachable + u64::from(!node.is_reachable), last.saturating_sub(node.match_index).max(max_lag))
+    let last_index = raft.last_index();
+    let (unreachable, max_lag) = node_statuses(raft).fold((0, 0), |(unreachable, max_lag), node| {
+        (
+            unreachable + u64::from(!node.is_reachable),
+            last_index.saturating_sub(node.match_index).max(max_lag),
+        )
     });
     let gauges = [
         ("bbq_cluster_is_leader", raft.leader_term().is_some().into()),
@@ -58,28 +61,22 @@ pub(super) fn record_metrics(raft: &RaftNode) {
 }
 
 pub(super) fn cluster_status(replica: &Replica, raft: Option<&RaftNode>) -> ClusterStatus {
-    let last = replica.last().index;
+    let last_index = replica.last().index;
     let Some(raft) = raft else {
-        let committed = replica.journal.commit_index();
+        let commit_index = replica.journal.commit_index();
         return ClusterStatus {
             config: ClusterConfig::default(),
             leader: None,
-            last_index: last,
-            commit_index: committed,
+            last_index,
+            commit_index,
             nodes: Vec::new(),
         };
     };
-    let (config, nodes) = (raft.config().clone(), progress(raft).collect());
-    ClusterStatus {
-        leader: raft.leader(),
-        last_index: last,
-        commit_index: raft.commit_index(),
-        nodes,
-        config,
-    }
+    let (config, nodes) = (raft.config().clone(), node_statuses(raft).collect());
+    ClusterStatus { leader: raft.leader(), last_index, commit_index: raft.commit_index(), nodes, config }
 }
 
-fn progress(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
+fn node_statuses(raft: &RaftNode) -> impl Iterator<Item = NodeStatus> {
     let is_follower = raft.leader().is_some() && raft.leader_term().is_none();
     let nodes = raft.config().nodes.iter().map(|node| node.id).filter(move |_| !is_follower);
     nodes.map(|node| {

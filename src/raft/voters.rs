@@ -19,7 +19,8 @@ pub(crate) enum PeerDiskSpace {
 /// A learner can be promoted when it is at most this many entries behind.
 const LEARNER_LAG_MAX: u64 = 1000;
 
-/// The best voter to take over: prefers reachable nodes, then those with disk space, then the longest log.
+/// The best voter to take over as leader. Prefers voters that are reachable, then those with disk space,
+/// and then the one with the longest log.
 pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
     let peers = raft.config().voters.iter().copied().filter(|&node| node != raft.id());
     let ranked = peers.filter_map(|node| {
@@ -32,19 +33,19 @@ pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
 /// available than one, because both must be up.
 pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
     let config = raft.config();
-    let last = raft.last_index();
+    let last_index = raft.last_index();
     // A learner with match index 0 is still fetching its snapshot, however short the log is.
     let is_caught_up = |node: &&Node| {
         config.learners.contains(&node.id)
             && raft.progress(node.id).is_some_and(|(matched, reachable)| {
-                reachable && matched > 0 && matched + LEARNER_LAG_MAX >= last
+                reachable && matched > 0 && matched + LEARNER_LAG_MAX >= last_index
             })
     };
-    let mut ready: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
-    if (config.voters.len() + ready.len()).is_multiple_of(2) {
-        ready.pop();
+    let mut caught_up: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
+    if (config.voters.len() + caught_up.len()).is_multiple_of(2) {
+        caught_up.pop();
     }
-    (!ready.is_empty()).then(|| ready.into_iter().map(|node| (node, Some(Role::Voter))).collect())
+    (!caught_up.is_empty()).then(|| caught_up.into_iter().map(|node| (node, Some(Role::Voter))).collect())
 }
 
 pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::super::Global;
 use super::super::argument::integer;
 use super::super::output::Output;
-use super::report::{Report, allocated, status_kib};
+use super::report::{Report, allocated_bytes, read_status_kib};
 use super::target::BenchServer;
 use super::{BenchDurability, TargetArgs};
 
@@ -53,7 +53,7 @@ impl Backlog {
         let target_args = TargetArgs { spawn: true, durability: BenchDurability::Synced };
         let mut target = BenchServer::open(&target_args, global).await?;
         let client = target.connect().await?;
-        target.queue(&client, QUEUE).await?;
+        target.create_queue(&client, QUEUE).await?;
         let messages = self.messages as f64;
         let mut report = Report::default();
         report.add("messages", messages, "");
@@ -62,7 +62,7 @@ impl Backlog {
         self.fill(&client).await?;
         report.add("fill_per_s", messages / started.elapsed().as_secs_f64(), "msg/s confirmed");
         report.add("filled_rss_mib", rss_mib(&target), "MiB");
-        let disk = target.data().map_or(0, |data| allocated(&data));
+        let disk = target.data_dir().map_or(0, |data| allocated_bytes(&data));
         report.add("disk_per_payload", disk as f64 / (messages * f64::from(self.size.max(1))), "x");
         drop(client);
 
@@ -90,12 +90,12 @@ impl Backlog {
         let mut random = SmallRng::seed_from_u64(1);
         for number in 0..self.messages {
             // `flush` reports any error.
-            drop(publisher.publish(Message::new(self.body(number, &mut random))).await);
+            drop(publisher.publish(Message::new(self.generate_body(number, &mut random))).await);
         }
         Ok(publisher.flush().await?)
     }
 
-    fn body(&self, number: u64, random: &mut SmallRng) -> Vec<u8> {
+    fn generate_body(&self, number: u64, random: &mut SmallRng) -> Vec<u8> {
         let size = usize::try_from(self.size).unwrap_or(0);
         let mut body = Vec::with_capacity(size + 256);
         match self.bodies {
@@ -139,6 +139,6 @@ impl Backlog {
 
 #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
 fn rss_mib(target: &BenchServer) -> f64 {
-    let kib = target.pid().and_then(|pid| status_kib(&pid.to_string(), "VmRSS:"));
+    let kib = target.pid().and_then(|pid| read_status_kib(&pid.to_string(), "VmRSS:"));
     kib.unwrap_or_default() as f64 / 1024.0
 }

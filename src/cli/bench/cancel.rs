@@ -1,6 +1,7 @@
 //! `bbq bench cancel`: the latency from cancelling a stream to the redelivery of all its leased messages.
 //!
-//! Each round leases messages to one subscription, drops it, and waits for them on a second connection.
+//! Each round leases messages to one subscription, drops that subscription, and waits for the messages to
+//! arrive on a second connection.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::super::Global;
 use super::super::argument::integer;
 use super::super::output::Output;
 use super::TargetArgs;
-use super::report::{Report, latencies};
+use super::report::{Report, latency_histogram};
 use super::target::BenchServer;
 
 /// A message that is not redelivered within this time counts as lost.
@@ -40,49 +41,55 @@ pub(super) struct Cancel {
 impl Cancel {
     pub(super) async fn run(&self, global: &Global, output: &mut Output) -> Result<()> {
         let target = BenchServer::open(&self.target_args, global).await?;
-        let (first, second) = (target.connect().await?, target.connect().await?);
-        target.queue(&first, &self.queue).await?;
-        let (mut cancels, mut calls, mut publishes) = (latencies(), latencies(), latencies());
+        let (first_client, second_client) = (target.connect().await?, target.connect().await?);
+        target.create_queue(&first_client, &self.queue).await?;
+        let (mut cancel_latencies, mut call_latencies, mut publish_latencies) =
+            (latency_histogram(), latency_histogram(), latency_histogram());
         for _ in 0..self.rounds {
-            cancels.saturating_record(micros(self.round(&first, &second).await?));
+            cancel_latencies
+                .saturating_record(micros(self.measure_round(&first_client, &second_client).await?));
             let started = Instant::now();
-            first.get_queue(&self.queue).await?;
-            calls.saturating_record(micros(started.elapsed()));
+            first_client.get_queue(&self.queue).await?;
+            call_latencies.saturating_record(micros(started.elapsed()));
             let started = Instant::now();
-            first.publish(&self.queue, Message::new("x")).await?;
-            publishes.saturating_record(micros(started.elapsed()));
-            first.purge_queue(&self.queue).await?;
+            first_client.publish(&self.queue, Message::new("x")).await?;
+            publish_latencies.saturating_record(micros(started.elapsed()));
+            first_client.purge_queue(&self.queue).await?;
         }
         target.finish().await?;
         let mut report = Report::default();
         report.add("rounds", f64::from(self.rounds), "");
-        report.percentiles("", &cancels);
+        report.add_percentiles("", &cancel_latencies);
         // Baselines for the figures above: a round trip, and a round trip with an fsync.
-        report.percentiles("call_", &calls);
-        report.percentiles("publish_", &publishes);
+        report.add_percentiles("call_", &call_latencies);
+        report.add_percentiles("publish_", &publish_latencies);
         output.record(report.text(), &report.json())
     }
 
-    async fn round(&self, first: &Client, second: &Client) -> Result<Duration> {
-        let mut holder = first.subscribe(&self.queue).max_in_flight(self.held).start().await?;
+    async fn measure_round(&self, first_client: &Client, second_client: &Client) -> Result<Duration> {
+        let mut holder = first_client.subscribe(&self.queue).max_in_flight(self.held).start().await?;
         let messages = (0..self.held).map(|n| Message::new(n.to_string())).collect();
-        first.publish_all(&self.queue, messages).await?;
-        let held = self.take(&mut holder, 1).await?;
-        let mut waiting = second.subscribe(&self.queue).max_in_flight(self.held).start().await?;
+        first_client.publish_all(&self.queue, messages).await?;
+        let held = self.receive_all(&mut holder, 1).await?;
+        let mut successor = second_client.subscribe(&self.queue).max_in_flight(self.held).start().await?;
         let started = Instant::now();
         drop(holder);
-        let back = self.take(&mut waiting, 2).await?;
-        let took = started.elapsed();
+        let redeliveries = self.receive_all(&mut successor, 2).await?;
+        let elapsed = started.elapsed();
         drop(held);
-        for delivery in back {
+        for delivery in redeliveries {
             delivery.ack_later();
         }
-        waiting.close().await;
-        Ok(took)
+        successor.close().await;
+        Ok(elapsed)
     }
 
-    async fn take(&self, stream: &mut Subscription, attempt: u32) -> Result<Vec<bbq_client::Delivery>> {
-        let mut taken = Vec::new();
+    async fn receive_all(
+        &self,
+        stream: &mut Subscription,
+        attempt: u32,
+    ) -> Result<Vec<bbq_client::Delivery>> {
+        let mut deliveries = Vec::new();
         for _ in 0..self.held {
             let delivery = timeout(DELIVERY_TIMEOUT, stream.next())
                 .await
@@ -95,12 +102,12 @@ impl Cancel {
                     delivery.attempt()
                 );
             }
-            taken.push(delivery);
+            deliveries.push(delivery);
         }
-        Ok(taken)
+        Ok(deliveries)
     }
 }
 
-fn micros(took: Duration) -> u64 {
-    u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1)
+fn micros(elapsed: Duration) -> u64 {
+    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1)
 }

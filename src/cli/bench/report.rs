@@ -16,12 +16,12 @@ use super::target::BenchServer;
 
 /// The upper bound of the histograms: an hour, in microseconds.
 const LATENCY_MAX_US: u64 = 3_600_000_000;
-/// Significant digits of the histograms. Runs vary by more than that.
-const DIGITS: u8 = 3;
+/// The precision of the histograms. More digits would be pointless, because results vary between runs.
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// Returns a histogram of latencies in microseconds.
-pub(super) fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("the bounds are valid constants")
+pub(super) fn latency_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, SIGNIFICANT_DIGITS).expect("the bounds are valid constants")
 }
 
 /// The results of a run, as ordered text rows and as a JSON object.
@@ -35,13 +35,14 @@ impl Report {
     /// Adds a result. An empty `unit` means a count.
     pub(super) fn add(&mut self, name: &str, value: f64, unit: &str) {
         let is_count = unit.is_empty() && value.fract() == 0.0;
-        let shown = if is_count || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
-        self.rows.push((name.replace('_', " "), format!("{shown} {unit}")));
-        let exact = (value * 1000.0).round() / 1000.0;
-        self.json.insert(name.to_owned(), json!(exact));
+        let formatted =
+            if is_count || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
+        self.rows.push((name.replace('_', " "), format!("{formatted} {unit}")));
+        let rounded = (value * 1000.0).round() / 1000.0;
+        self.json.insert(name.to_owned(), json!(rounded));
     }
 
-    pub(super) fn percentiles(&mut self, prefix: &str, latencies: &Histogram<u64>) {
+    pub(super) fn add_percentiles(&mut self, prefix: &str, latencies: &Histogram<u64>) {
         for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99_9", 0.999), ("max", 1.0)] {
             let micros = latencies.value_at_quantile(quantile);
             self.rows.push((format!("{prefix}{}", name.replace('_', ".")), format!("{micros} us")));
@@ -50,7 +51,7 @@ impl Report {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "approximate statistics")]
-    pub(super) fn usage(&mut self, usage: Usage, messages: f64) {
+    pub(super) fn add_usage(&mut self, usage: Usage, messages: f64) {
         self.add("client_cpu_s", usage.client_cpu_s, "s");
         if let Some(cpu) = usage.server_cpu_s {
             self.add("server_cpu_s", cpu, "s");
@@ -94,51 +95,55 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) async fn now(target: &BenchServer) -> Result<Self> {
-        let metrics = match target.operations() {
+        let metrics = match target.operations_address() {
             Some(address) => Some(scrape(address).await?),
             None => None,
         };
-        let server = target.pid().map(|pid| pid.to_string());
+        let server_pid = target.pid().map(|pid| pid.to_string());
         Ok(Self {
-            client_cpu_s: cpu_s("self").unwrap_or_default(),
-            server_cpu_s: server.as_deref().and_then(cpu_s),
-            server_peak_kib: server.as_deref().and_then(|pid| status_kib(pid, "VmHWM:")),
-            fsyncs: metrics.as_deref().and_then(|text| metric(text, "bbq_commits_total")),
-            bytes_written: server.as_deref().and_then(written),
+            client_cpu_s: read_cpu_seconds("self").unwrap_or_default(),
+            server_cpu_s: server_pid.as_deref().and_then(read_cpu_seconds),
+            server_peak_kib: server_pid.as_deref().and_then(|pid| read_status_kib(pid, "VmHWM:")),
+            fsyncs: metrics.as_deref().and_then(|text| parse_metric(text, "bbq_commits_total")),
+            bytes_written: server_pid.as_deref().and_then(read_bytes_written),
         })
     }
 
     /// The usage since `earlier`. Peak memory is not a difference: it stays the overall peak.
     pub(super) fn since(self, earlier: Self) -> Self {
-        let less = |now: Option<f64>, then: Option<f64>| Some(now? - then.unwrap_or_default());
+        let difference = |now: Option<f64>, then: Option<f64>| Some(now? - then.unwrap_or_default());
         Self {
             client_cpu_s: self.client_cpu_s - earlier.client_cpu_s,
-            server_cpu_s: less(self.server_cpu_s, earlier.server_cpu_s),
+            server_cpu_s: difference(self.server_cpu_s, earlier.server_cpu_s),
             server_peak_kib: self.server_peak_kib,
-            fsyncs: less(self.fsyncs, earlier.fsyncs),
-            bytes_written: less(self.bytes_written, earlier.bytes_written),
+            fsyncs: difference(self.fsyncs, earlier.fsyncs),
+            bytes_written: difference(self.bytes_written, earlier.bytes_written),
         }
     }
 }
 
 /// Reads the field `name` of `/proc/PID/status`, in KiB.
-pub(super) fn status_kib(pid: &str, name: &str) -> Option<u64> {
+pub(super) fn read_status_kib(pid: &str, name: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
 /// The bytes that the file system has allocated for a directory tree.
-pub(super) fn allocated(directory: &Path) -> u64 {
+pub(super) fn allocated_bytes(directory: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
-        .map(|(path, metadata)| if metadata.is_dir() { allocated(&path) } else { metadata.blocks() * 512 })
+        .map(
+            |(path, metadata)| {
+                if metadata.is_dir() { allocated_bytes(&path) } else { metadata.blocks() * 512 }
+            },
+        )
         .sum()
 }
 
-fn cpu_s(pid: &str) -> Option<f64> {
+fn read_cpu_seconds(pid: &str) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name in parentheses may contain anything; fields 14 and 15 are user and system time.
     let (_, fields) = stat.rsplit_once(") ")?;
@@ -146,7 +151,7 @@ fn cpu_s(pid: &str) -> Option<f64> {
     ticks.sum::<Option<f64>>().map(|ticks| ticks / TICKS_PER_SECOND)
 }
 
-fn written(pid: &str) -> Option<f64> {
+fn read_bytes_written(pid: &str) -> Option<f64> {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
 }
@@ -160,7 +165,7 @@ async fn scrape(address: &str) -> Result<String> {
     Ok(text)
 }
 
-fn metric(text: &str, name: &str) -> Option<f64> {
+fn parse_metric(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     line.trim().parse().ok()
 }

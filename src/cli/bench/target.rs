@@ -1,6 +1,7 @@
-//! The server under test: the one in the profile, or a child process with a temporary data directory.
+//! The server under test: either the server that the client profile points to, or a child process with a
+//! temporary data directory.
 //!
-//! Its process id, metrics and data directory are available only if it was spawned.
+//! The server's process id, metrics and data directory are available only if it is such a child process.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -26,7 +27,7 @@ pub(super) struct BenchServer {
 struct SpawnedServer {
     child: Child,
     directory: TempDir,
-    operations: String,
+    operations_address: String,
 }
 
 impl BenchServer {
@@ -36,7 +37,7 @@ impl BenchServer {
                 tempfile::tempdir().context("cannot create a temporary data directory")?,
             )
             .await?;
-            let path = spawned.profile();
+            let path = spawned.profile_path();
             (Some(spawned), Some(path))
         } else {
             (None, global.profile.clone())
@@ -57,14 +58,14 @@ impl BenchServer {
     }
 
     /// Creates the benchmark's queue. Fails if it exists and is not empty.
-    pub(super) async fn queue(&self, client: &Client, queue: &str) -> Result<()> {
+    pub(super) async fn create_queue(&self, client: &Client, queue: &str) -> Result<()> {
         let durability = match self.durability {
             BenchDurability::Synced => proto::Durability::Synced,
             BenchDurability::Buffered => proto::Durability::Buffered,
         };
         let settings = proto::QueueSettings { durability: durability.into(), ..Default::default() };
-        let made = client.create_queue(queue, settings).await?;
-        let stats = made.stats.unwrap_or_default();
+        let created = client.create_queue(queue, settings).await?;
+        let stats = created.stats.unwrap_or_default();
         if stats.ready + stats.leased > 0 {
             bail!(
                 "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or name another \
@@ -80,13 +81,13 @@ impl BenchServer {
     }
 
     /// The address of a spawned server's metrics endpoint.
-    pub(super) fn operations(&self) -> Option<&str> {
-        self.spawned.as_ref().map(|spawned| spawned.operations.as_str())
+    pub(super) fn operations_address(&self) -> Option<&str> {
+        self.spawned.as_ref().map(|spawned| spawned.operations_address.as_str())
     }
 
     /// The data directory of a spawned server.
-    pub(super) fn data(&self) -> Option<PathBuf> {
-        self.spawned.as_ref().map(SpawnedServer::data)
+    pub(super) fn data_dir(&self) -> Option<PathBuf> {
+        self.spawned.as_ref().map(SpawnedServer::data_dir)
     }
 
     /// Stops a spawned server with `signal` and starts it again on the same data directory.
@@ -94,9 +95,9 @@ impl BenchServer {
         let Some(mut spawned) = self.spawned.take() else {
             bail!("only a spawned server can be restarted; use --spawn");
         };
-        spawned.end(signal).await?;
+        spawned.stop(signal).await?;
         let spawned = SpawnedServer::start(spawned.directory).await?;
-        self.profile.url = Profile::load(spawned.profile())?.url;
+        self.profile.url = Profile::load(spawned.profile_path())?.url;
         self.spawned = Some(spawned);
         Ok(())
     }
@@ -104,7 +105,7 @@ impl BenchServer {
     /// Shuts a spawned server down gracefully.
     pub(super) async fn finish(mut self) -> Result<()> {
         match &mut self.spawned {
-            Some(spawned) => spawned.end(Signal::TERM).await,
+            Some(spawned) => spawned.stop(Signal::TERM).await,
             None => Ok(()),
         }
     }
@@ -132,28 +133,28 @@ impl SpawnedServer {
             .context("cannot start the server")?;
         let stdout = child.stdout.take().context("the server has no output")?;
         let mut lines = BufReader::new(stdout).lines();
-        let mut operations = None;
+        let mut operations_address = None;
         while let Some(line) = lines.next_line().await? {
             if let Some((_, rest)) = line.split_once("operations at http://") {
-                operations = rest.split_whitespace().next().map(str::to_owned);
+                operations_address = rest.split_whitespace().next().map(str::to_owned);
             }
             if line.starts_with("next,") {
                 break;
             }
         }
-        let operations = operations.context("the server did not start")?;
-        Ok(Self { child, directory, operations })
+        let operations_address = operations_address.context("the server did not start")?;
+        Ok(Self { child, directory, operations_address })
     }
 
-    fn data(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         self.directory.path().join("data")
     }
 
-    fn profile(&self) -> PathBuf {
-        self.data().join("client.toml")
+    fn profile_path(&self) -> PathBuf {
+        self.data_dir().join("client.toml")
     }
 
-    async fn end(&mut self, signal: Signal) -> Result<()> {
+    async fn stop(&mut self, signal: Signal) -> Result<()> {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         if let Some(id) = id {
             kill_process(id, signal).context("cannot signal the server")?;

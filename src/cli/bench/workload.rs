@@ -25,7 +25,7 @@ use super::super::Global;
 use super::super::argument::{integer, positive};
 use super::super::output::Output;
 use super::TargetArgs;
-use super::report::{Report, Usage, latencies};
+use super::report::{Report, Usage, latency_histogram};
 use super::target::BenchServer;
 
 /// The size of the send timestamp at the start of every body.
@@ -81,25 +81,30 @@ struct BenchRun {
 }
 
 struct Measurement {
-    published: Duration,
-    delivered: Duration,
+    publish_time: Duration,
+    delivery_time: Duration,
     latencies: Histogram<u64>,
 }
 
 impl Workload {
-    pub(super) async fn run(&self, at: &TargetArgs, global: &Global, output: &mut Output) -> Result<()> {
+    pub(super) async fn run(
+        &self,
+        target_args: &TargetArgs,
+        global: &Global,
+        output: &mut Output,
+    ) -> Result<()> {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             bail!("--rate must be above 0");
         }
-        let target = BenchServer::open(at, global).await?;
+        let target = BenchServer::open(target_args, global).await?;
         let admin = target.connect().await?;
-        target.queue(&admin, &self.queue).await?;
+        target.create_queue(&admin, &self.queue).await?;
         let before = Usage::now(&target).await?;
-        let outcome = self.drive(&target).await?;
+        let outcome = self.measure(&target).await?;
         let usage = Usage::now(&target).await?.since(before);
-        let left = admin.get_queue(&self.queue).await?.stats.unwrap_or_default();
-        if left.ready + left.leased > 0 {
-            bail!("{} messages are left in queue {}", left.ready + left.leased, self.queue);
+        let stats = admin.get_queue(&self.queue).await?.stats.unwrap_or_default();
+        if stats.ready + stats.leased > 0 {
+            bail!("{} messages are left in queue {}", stats.ready + stats.leased, self.queue);
         }
         target.finish().await?;
         let report = self.report(&outcome, usage);
@@ -111,14 +116,14 @@ impl Workload {
         let messages = self.messages as f64;
         let mut report = Report::default();
         report.add("messages", messages, "");
-        report.add("publish_per_s", messages / outcome.published.as_secs_f64(), "msg/s confirmed");
-        report.add("end_to_end_per_s", messages / outcome.delivered.as_secs_f64(), "msg/s acked");
-        report.percentiles("", &outcome.latencies);
-        report.usage(usage, messages);
+        report.add("publish_per_s", messages / outcome.publish_time.as_secs_f64(), "msg/s confirmed");
+        report.add("end_to_end_per_s", messages / outcome.delivery_time.as_secs_f64(), "msg/s acked");
+        report.add_percentiles("", &outcome.latencies);
+        report.add_usage(usage, messages);
         report
     }
 
-    async fn drive(&self, target: &BenchServer) -> Result<Measurement> {
+    async fn measure(&self, target: &BenchServer) -> Result<Measurement> {
         let mut noise = vec![0; NOISE_BYTES + usize::try_from(self.size)?];
         rand::fill(&mut noise[..]);
         let run = Arc::new(BenchRun {
@@ -128,13 +133,13 @@ impl Workload {
             started: Instant::now(),
             received: AtomicU64::new(0),
             done: Notify::new(),
-            bar: bar(self.messages),
+            bar: progress_bar(self.messages),
         });
         let (mut consumers, mut connections) = (JoinSet::new(), Vec::new());
         for _ in 0..self.consumers {
             let client = target.connect().await?;
-            let start = client.subscribe(&self.queue).max_in_flight(self.window);
-            let subscription = start.max_in_flight_bytes(256 << 20).auto_extend(false).start().await?;
+            let builder = client.subscribe(&self.queue).max_in_flight(self.window);
+            let subscription = builder.max_in_flight_bytes(256 << 20).auto_extend(false).start().await?;
             consumers.spawn(consume(Arc::clone(&run), subscription));
             connections.push(client);
         }
@@ -148,19 +153,21 @@ impl Workload {
         for (index, client) in (0..).zip(clients) {
             producers.spawn(produce(Arc::clone(&run), client, self.clone(), index));
         }
-        join(&mut producers, |()| {}).await?;
-        let published = run.started.elapsed() - started;
-        let mut all = latencies();
-        let waited =
-            tokio::time::timeout(DRAIN_TIMEOUT, join(&mut consumers, |latencies| _ = all.add(latencies)));
-        waited.await.context("messages are missing")??;
-        let delivered = run.started.elapsed() - started;
+        join_tasks(&mut producers, |()| {}).await?;
+        let publish_time = run.started.elapsed() - started;
+        let mut all_latencies = latency_histogram();
+        let drain = tokio::time::timeout(
+            DRAIN_TIMEOUT,
+            join_tasks(&mut consumers, |latencies| _ = all_latencies.add(latencies)),
+        );
+        drain.await.context("messages are missing")??;
+        let delivery_time = run.started.elapsed() - started;
         futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
-        Ok(Measurement { published, delivered, latencies: all })
+        Ok(Measurement { publish_time, delivery_time, latencies: all_latencies })
     }
 
-    fn options(&self) -> PublisherOptions {
+    fn publisher_options(&self) -> PublisherOptions {
         let defaults = PublisherOptions::default();
         let batch =
             self.batch.map_or(defaults.call_messages_max, |batch| usize::try_from(batch).unwrap_or(1));
@@ -173,9 +180,9 @@ impl Workload {
     }
 }
 
-async fn join<T: 'static>(tasks: &mut JoinSet<Result<T>>, mut each: impl FnMut(T)) -> Result<()> {
-    while let Some(ended) = tasks.join_next().await {
-        each(ended.context("a task failed")??);
+async fn join_tasks<T: 'static>(tasks: &mut JoinSet<Result<T>>, mut on_result: impl FnMut(T)) -> Result<()> {
+    while let Some(joined) = tasks.join_next().await {
+        on_result(joined.context("a task failed")??);
     }
     Ok(())
 }
@@ -187,17 +194,17 @@ fn share(total: u64, parts: u64, index: u64) -> u64 {
 
 async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: u32) -> Result<()> {
     let share = share(workload.messages, workload.producers.into(), index.into());
-    let publisher = client.publisher_with(&run.queue, workload.options());
+    let publisher = client.publisher_with(&run.queue, workload.publisher_options());
     let size = usize::try_from(workload.size).unwrap_or(TIMESTAMP_BYTES);
     let mut random = SmallRng::seed_from_u64(rand::random());
     let (mut unconfirmed, window) = (VecDeque::new(), usize::try_from(workload.window)?);
-    let mut pace = Pacer::new(workload.rate, index, workload.producers);
+    let mut pacer = Pacer::new(workload.rate, index, workload.producers);
     for _ in 0..share {
-        pace.next().await;
+        pacer.next().await;
         let mut body = BytesMut::with_capacity(size);
         body.put_u64(run.now_us());
-        let at = random.random_range(0..NOISE_BYTES);
-        body.put_slice(&run.noise[at..at + size - TIMESTAMP_BYTES]);
+        let offset = random.random_range(0..NOISE_BYTES);
+        body.put_slice(&run.noise[offset..offset + size - TIMESTAMP_BYTES]);
         unconfirmed.push_back(publisher.publish(Message::new(body.freeze())).await);
         // The publisher enforces the window. Awaiting here only ends the run at the first error.
         if unconfirmed.len() > window
@@ -210,7 +217,7 @@ async fn produce(run: Arc<BenchRun>, client: Client, workload: Workload, index: 
 }
 
 async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<Histogram<u64>> {
-    let mut latencies = latencies();
+    let mut latencies = latency_histogram();
     loop {
         let delivery = tokio::select! {
             biased;
@@ -218,8 +225,8 @@ async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<H
             () = run.done.notified() => break,
         };
         let delivery = delivery.context("the stream ended")??;
-        let sent = delivery.body().first_chunk().map_or(0, |stamp| u64::from_be_bytes(*stamp));
-        latencies.saturating_record(run.now_us().saturating_sub(sent).max(1));
+        let sent_at_us = delivery.body().first_chunk().map_or(0, |stamp| u64::from_be_bytes(*stamp));
+        latencies.saturating_record(run.now_us().saturating_sub(sent_at_us).max(1));
         delivery.ack_later();
         run.bar.inc(1);
         if run.received.fetch_add(1, Ordering::Relaxed) + 1 >= run.total {
@@ -246,7 +253,7 @@ impl BenchRun {
 }
 
 /// Returns a progress bar, hidden unless standard error is a terminal.
-fn bar(total: u64) -> ProgressBar {
+fn progress_bar(total: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
@@ -286,9 +293,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn producers_are_staggered() {
         let began = Instant::now();
-        let mut paces = [0, 1, 2].map(|index| Pacer::new(Some(100.0), index, 3));
+        let mut pacers = [0, 1, 2].map(|index| Pacer::new(Some(100.0), index, 3));
         for turn in 0..6 {
-            paces[turn % 3].next().await;
+            pacers[turn % 3].next().await;
             assert_eq!(began.elapsed().as_millis(), 10 * turn as u128);
         }
     }

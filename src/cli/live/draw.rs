@@ -28,7 +28,8 @@ s        show messages in one state only
 
 q        quit                   any key closes this";
 
-const QUEUES: [(&str, u16); 10] = [
+/// The title and width of each column of the queue list, after the queue's name.
+const QUEUE_COLUMNS: [(&str, u16); 10] = [
     ("READY", 9),
     ("DELAYED", 9),
     ("LEASED", 8),
@@ -41,17 +42,19 @@ const QUEUES: [(&str, u16); 10] = [
     ("STATE", 7),
 ];
 
-const MESSAGES: [(&str, u16); 5] = [("MESSAGE", 10), ("STATE", 8), ("ATTEMPTS", 8), ("AGE", 11), ("KEY", 14)];
+/// The title and width of each column of the message list, before the body.
+const MESSAGE_COLUMNS: [(&str, u16); 5] =
+    [("MESSAGE", 10), ("STATE", 8), ("ATTEMPTS", 8), ("AGE", 11), ("KEY", 14)];
 
 const WARNING: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
 
-pub(super) fn screen(frame: &mut Frame<'_>, screen: &Screen) {
+pub(super) fn draw_screen(frame: &mut Frame<'_>, screen: &Screen) {
     let rows = [Constraint::Length(1), Constraint::Min(3), Constraint::Length(1)];
     let [top, middle, bottom] = Layout::vertical(rows).areas(frame.area());
-    frame.render_widget(title(screen), top);
+    frame.render_widget(title_line(screen), top);
     match &screen.opened {
-        Some(opened) => queue(frame, middle, screen, opened),
-        None => queues(frame, middle, screen),
+        Some(opened) => draw_queue_details(frame, middle, screen, opened),
+        None => draw_queue_list(frame, middle, screen),
     }
     frame.render_widget(status_line(screen), bottom);
     if screen.shows_help {
@@ -61,7 +64,7 @@ pub(super) fn screen(frame: &mut Frame<'_>, screen: &Screen) {
     }
 }
 
-fn title(screen: &Screen) -> Line<'_> {
+fn title_line(screen: &Screen) -> Line<'_> {
     let name = match &screen.opened {
         Some(opened) if opened.selection.state == proto::MessageState::Unspecified => {
             escape(&opened.selection.queue)
@@ -72,13 +75,13 @@ fn title(screen: &Screen) -> Line<'_> {
             format!("{}   only {state} messages", escape(&opened.selection.queue))
         }
         None => {
-            let more = if screen.report.truncated { "the first " } else { "" };
-            format!("{more}{} queues", screen.report.queues.len())
+            let qualifier = if screen.report.truncated { "the first " } else { "" };
+            format!("{qualifier}{} queues", screen.report.queues.len())
         }
     };
     let mut spans = vec![" BBQ  ".bold(), name.into()];
     if let Some(error) = &screen.stream_error {
-        let age = screen.read_at().and_then(|at| at.elapsed().ok()).map_or_else(String::new, |age| {
+        let age = screen.report_time().and_then(|at| at.elapsed().ok()).map_or_else(String::new, |age| {
             format!(", data is {} old", format_duration(Duration::from_secs(age.as_secs())))
         });
         spans.push(Span::styled(format!("  no connection{age}: {}", escape(error)), WARNING));
@@ -88,14 +91,14 @@ fn title(screen: &Screen) -> Line<'_> {
 
 fn status_line(screen: &Screen) -> Line<'_> {
     if let Some(action) = &screen.pending_action {
-        let what = match action {
+        let question = match action {
             UserAction::Purge { queue } => format!("Delete all messages of {queue} that are not leased?"),
             UserAction::Delete { sequence, .. } => format!("Delete message {sequence}?"),
             UserAction::Pause { .. } | UserAction::Promote { .. } | UserAction::Redrive { .. } => {
                 "Continue?".to_owned()
             }
         };
-        return Line::styled(format!(" {what} y deletes, any other key does not"), WARNING);
+        return Line::styled(format!(" {question} y deletes, any other key does not"), WARNING);
     }
     if screen.is_typing || !screen.filter.is_empty() && screen.opened.is_none() {
         let cursor = if screen.is_typing { "_" } else { "   esc shows all" };
@@ -107,37 +110,39 @@ fn status_line(screen: &Screen) -> Line<'_> {
     Line::from(" / filter   enter open   p pause   ? help   q quit").dim()
 }
 
-fn queues(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
-    let now = screen.read_at();
-    let rows = screen.queues().into_iter().map(|report| {
+fn draw_queue_list(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
+    let now = screen.report_time();
+    let rows = screen.visible_queues().into_iter().map(|report| {
         let stats = report.stats.unwrap_or_default();
         let lacks_consumer = stats.consumers == 0 && stats.ready > 0;
         let paused = if screen.paused.contains(&report.queue) { "paused" } else { "" };
         let cells = [
-            count(stats.ready),
-            count(stats.delayed),
-            count(stats.leased),
-            count(stats.blocked),
-            count(stats.dead),
+            format_count(stats.ready),
+            format_count(stats.delayed),
+            format_count(stats.leased),
+            format_count(stats.blocked),
+            format_count(stats.dead),
             stats.consumers.to_string(),
-            age(now, stats.oldest_published_at),
+            format_age(now, stats.oldest_published_at),
             format!("{:.0}", report.published_per_second),
             format!("{:.0}", report.delivered_per_second),
             paused.to_owned(),
         ];
-        let style = |at: usize| if at == 5 && lacks_consumer { WARNING } else { Style::new() };
-        let cells = cells.into_iter().enumerate().map(|(at, text)| cell(text).style(style(at)));
+        // Column 5 is CONSUMERS.
+        let style = |column: usize| if column == 5 && lacks_consumer { WARNING } else { Style::new() };
+        let cells =
+            cells.into_iter().enumerate().map(|(column, text)| right_aligned_cell(text).style(style(column)));
         Row::new(std::iter::once(Cell::from(escape(&report.queue))).chain(cells))
     });
-    table(frame, area, ("NAME", &QUEUES), rows.collect(), screen.selected);
+    draw_table(frame, area, ("NAME", &QUEUE_COLUMNS), rows.collect(), screen.selected);
 }
 
-fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
+fn draw_queue_details(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueue) {
     let Some(details) = &opened.details else {
         return frame.render_widget(Paragraph::new(" loading"), area);
     };
-    let below = if opened.message().is_some() { area.height / 3 } else { 0 };
-    let rows = [Constraint::Length(4), Constraint::Min(3), Constraint::Length(below)];
+    let message_pane_height = if opened.selected_message().is_some() { area.height / 3 } else { 0 };
+    let rows = [Constraint::Length(4), Constraint::Min(3), Constraint::Length(message_pane_height)];
     let [top, middle, bottom] = Layout::vertical(rows).areas(area);
     let stats = details.queue.stats.unwrap_or_default();
     let counts = format!(
@@ -154,34 +159,34 @@ fn queue(frame: &mut Frame<'_>, area: Rect, screen: &Screen, opened: &OpenedQueu
     let explained = format!(" {} {}", escape(&explained.explanation), escape(&explained.advice));
     let text = Text::from(vec![Line::from(counts), Line::from(explained).bold()]);
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), top);
-    let now = screen.read_at();
+    let now = screen.report_time();
     let rows = details.messages.iter().map(|peeked| {
         let message = Message::from(peeked.message.clone().unwrap_or_default());
         let cells = [
             record::state(peeked),
             peeked.attempt.to_string(),
-            age(now, peeked.published_at),
+            format_age(now, peeked.published_at),
             preview(message.ordering_key.as_bytes()),
         ];
-        let number = Cell::from(peeked.sequence.to_string());
+        let sequence = Cell::from(peeked.sequence.to_string());
         let body = Cell::from(preview(&message.body));
-        Row::new(std::iter::once(number).chain(cells.into_iter().map(Cell::from)).chain([body]))
+        Row::new(std::iter::once(sequence).chain(cells.into_iter().map(Cell::from)).chain([body]))
     });
-    let mut widths: Vec<_> = MESSAGES.iter().map(|&(_, width)| Constraint::Length(width)).collect();
+    let mut widths: Vec<_> = MESSAGE_COLUMNS.iter().map(|&(_, width)| Constraint::Length(width)).collect();
     widths.push(Constraint::Min(10));
-    let titles = MESSAGES.iter().map(|&(title, _)| title).chain(["BODY"]);
+    let titles = MESSAGE_COLUMNS.iter().map(|&(title, _)| title).chain(["BODY"]);
     let table = Table::new(rows, widths).header(Row::new(titles).dim());
     let mut state = TableState::new().with_selected(opened.selected);
     frame.render_stateful_widget(table.row_highlight_style(Modifier::REVERSED), middle, &mut state);
-    if let Some(peeked) = opened.message() {
+    if let Some(peeked) = opened.selected_message() {
         let title = format!(" message {} ", peeked.sequence);
-        let text = Paragraph::new(message(opened, peeked)).wrap(Wrap { trim: false });
+        let text = Paragraph::new(message_text(opened, peeked)).wrap(Wrap { trim: false });
         frame.render_widget(text.block(Block::bordered().title(title)), bottom);
     }
 }
 
 /// Renders a message's attributes and body, with the delivery explanation if the user requested it.
-fn message(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static> {
+fn message_text(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static> {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let mut lines = Vec::new();
     match &opened.explained {
@@ -202,32 +207,32 @@ fn message(opened: &OpenedQueue, peeked: &proto::PeekedMessage) -> Text<'static>
     Text::from(lines)
 }
 
-fn table(
+fn draw_table(
     frame: &mut Frame<'_>,
     area: Rect,
-    (first, columns): (&str, &[(&str, u16)]),
+    (first_title, columns): (&str, &[(&str, u16)]),
     rows: Vec<Row<'_>>,
     selected: usize,
 ) {
     let widths = columns.iter().map(|&(_, width)| Constraint::Length(width));
     let widths = std::iter::once(Constraint::Min(16)).chain(widths);
-    let titles = columns.iter().map(|&(title, _)| cell(title.to_owned()));
-    let header = Row::new(std::iter::once(Cell::from(first)).chain(titles)).dim();
+    let titles = columns.iter().map(|&(title, _)| right_aligned_cell(title.to_owned()));
+    let header = Row::new(std::iter::once(Cell::from(first_title)).chain(titles)).dim();
     let table = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
     frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(selected));
 }
 
 /// A right-aligned cell.
-fn cell(text: String) -> Cell<'static> {
+fn right_aligned_cell(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
 
 /// Shows zero as a dash, so that other counts stand out.
-fn count(count: u64) -> String {
+fn format_count(count: u64) -> String {
     if count == 0 { "-".to_owned() } else { count.to_string() }
 }
 
-fn age(now: Option<SystemTime>, at: Option<prost_types::Timestamp>) -> String {
+fn format_age(now: Option<SystemTime>, at: Option<prost_types::Timestamp>) -> String {
     let at = at.and_then(|at| SystemTime::try_from(at).ok());
     let age = now.zip(at).map(|(now, at)| now.duration_since(at).unwrap_or_default().as_secs());
     // From one hour on, drop the seconds.
@@ -250,7 +255,7 @@ mod tests {
 
     fn drawn(shown: &Screen) -> Terminal<TestBackend> {
         let mut terminal = Terminal::new(TestBackend::new(110, 20)).unwrap();
-        terminal.draw(|frame| screen(frame, shown)).unwrap();
+        terminal.draw(|frame| draw_screen(frame, shown)).unwrap();
         terminal
     }
 

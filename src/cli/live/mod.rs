@@ -28,21 +28,21 @@ pub(super) async fn run(
     let source = ScreenSource::new(client, prefix, interval);
     let mut terminal =
         ratatui::try_init().context("cannot initialize the terminal; --count 1 prints a table")?;
-    let outcome = show(&mut terminal, Screen::new(queue), source, stop).await;
+    let outcome = run_event_loop(&mut terminal, Screen::new(queue), source, stop).await;
     ratatui::restore();
     outcome
 }
 
-async fn show(
+async fn run_event_loop(
     terminal: &mut DefaultTerminal,
     mut screen: Screen,
     mut source: ScreenSource,
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut keys = EventStream::new();
-    source.selection(screen.selection());
+    source.set_selection(screen.selection());
     loop {
-        terminal.draw(|frame| draw::screen(frame, &screen))?;
+        terminal.draw(|frame| draw::draw_screen(frame, &screen))?;
         let effect = tokio::select! {
             () = stop.cancelled() => Effect::Quit,
             key = keys.next() => match key {
@@ -56,7 +56,7 @@ async fn show(
         match effect {
             Effect::Nothing => {}
             Effect::Quit => return Ok(()),
-            Effect::Reload => source.selection(screen.selection()),
+            Effect::Reload => source.set_selection(screen.selection()),
             Effect::Explain(queue, sequence) => source.explain(queue, sequence),
             Effect::Perform(action) => source.perform(action),
         }

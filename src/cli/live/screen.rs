@@ -9,7 +9,7 @@ use bbq_client::proto;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 /// The number of rows that Page Up and Page Down move.
-const PAGE: usize = 20;
+const PAGE_ROWS: usize = 20;
 
 /// The state filters that the `s` key cycles through.
 const STATES: [proto::MessageState; 6] = [
@@ -28,6 +28,7 @@ pub(super) enum Effect {
     Quit,
     /// Reload the details of the opened queue, or stop loading them if none is open.
     Reload,
+    /// Ask the server why the message with this queue and sequence number is not being delivered.
     Explain(String, u64),
     Perform(UserAction),
 }
@@ -65,7 +66,7 @@ pub(super) struct Screen {
 /// The queue that is shown in detail.
 #[derive(Debug)]
 pub(super) struct OpenedQueue {
-    pub(super) selection: MessageFilter,
+    pub(super) selection: MessageSelection,
     pub(super) details: Option<Box<Details>>,
     pub(super) selected: usize,
     /// The last requested explanation, with the sequence number of its message.
@@ -74,11 +75,11 @@ pub(super) struct OpenedQueue {
 
 impl OpenedQueue {
     fn new(queue: &str, state: proto::MessageState) -> Self {
-        let selection = MessageFilter { queue: queue.to_owned(), state };
+        let selection = MessageSelection { queue: queue.to_owned(), state };
         Self { selection, details: None, selected: 0, explained: None }
     }
 
-    pub(super) fn message(&self) -> Option<&proto::PeekedMessage> {
+    pub(super) fn selected_message(&self) -> Option<&proto::PeekedMessage> {
         self.details.as_ref()?.messages.get(self.selected)
     }
 }
@@ -89,17 +90,17 @@ impl Screen {
         Self { opened, ..Self::default() }
     }
 
-    pub(super) fn selection(&self) -> Option<MessageFilter> {
+    pub(super) fn selection(&self) -> Option<MessageSelection> {
         self.opened.as_ref().map(|opened| opened.selection.clone())
     }
 
     /// The queues that match the filter.
-    pub(super) fn queues(&self) -> Vec<&proto::QueueReport> {
+    pub(super) fn visible_queues(&self) -> Vec<&proto::QueueReport> {
         self.report.queues.iter().filter(|queue| queue.queue.contains(&self.filter)).collect()
     }
 
     /// The server's timestamp of the current report.
-    pub(super) fn read_at(&self) -> Option<SystemTime> {
+    pub(super) fn report_time(&self) -> Option<SystemTime> {
         self.report.at.and_then(|at| SystemTime::try_from(at).ok())
     }
 
@@ -108,7 +109,7 @@ impl Screen {
             ServerUpdate::Report(report) => {
                 self.stream_error = None;
                 self.report = report;
-                self.selected = self.selected.min(self.queues().len().saturating_sub(1));
+                self.selected = self.selected.min(self.visible_queues().len().saturating_sub(1));
             }
             ServerUpdate::Paused(paused) => self.paused = paused,
             ServerUpdate::Disconnected(error) => self.stream_error = Some(error),
@@ -126,8 +127,8 @@ impl Screen {
                     opened.explained = Some((sequence, response));
                 }
             }
-            ServerUpdate::Done(what) => {
-                self.notice = Some(what);
+            ServerUpdate::Done(notice) => {
+                self.notice = Some(notice);
                 return Effect::Reload;
             }
             ServerUpdate::Failed(error) => self.notice = Some(error),
@@ -156,7 +157,7 @@ impl Screen {
                 self.shows_help = true;
                 Effect::Nothing
             }
-            KeyCode::Char('p') => self.pause(),
+            KeyCode::Char('p') => self.toggle_pause(),
             _ if self.opened.is_some() => self.on_key_in_queue(key.code),
             _ => self.on_key_in_list(key.code),
         }
@@ -177,12 +178,12 @@ impl Screen {
     }
 
     fn on_key_in_list(&mut self, key: KeyCode) -> Effect {
-        let count = self.queues().len();
+        let count = self.visible_queues().len();
         match key {
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Enter | KeyCode::Right => {
-                let name = self.queues().get(self.selected).map(|queue| queue.queue.clone());
+                let name = self.visible_queues().get(self.selected).map(|queue| queue.queue.clone());
                 if let Some(name) = name {
                     self.opened = Some(OpenedQueue::new(&name, proto::MessageState::Unspecified));
                     return Effect::Reload;
@@ -196,7 +197,7 @@ impl Screen {
     fn on_key_in_queue(&mut self, key: KeyCode) -> Effect {
         let Some(opened) = &mut self.opened else { return Effect::Nothing };
         let queue = opened.selection.queue.clone();
-        let sequence = opened.message().map(|message| message.sequence);
+        let sequence = opened.selected_message().map(|message| message.sequence);
         match (key, sequence) {
             (KeyCode::Esc | KeyCode::Left, _) => {
                 self.opened = None;
@@ -207,9 +208,11 @@ impl Screen {
                 *opened = OpenedQueue::new(&queue, STATES[(index + 1) % STATES.len()]);
                 Effect::Reload
             }
-            (KeyCode::Char('P'), _) => self.confirm(UserAction::Purge { queue }),
+            (KeyCode::Char('P'), _) => self.ask_confirmation(UserAction::Purge { queue }),
             (KeyCode::Enter, Some(sequence)) => Effect::Explain(queue, sequence),
-            (KeyCode::Char('d'), Some(sequence)) => self.confirm(UserAction::Delete { queue, sequence }),
+            (KeyCode::Char('d'), Some(sequence)) => {
+                self.ask_confirmation(UserAction::Delete { queue, sequence })
+            }
             (KeyCode::Char('f'), Some(sequence)) => Effect::Perform(UserAction::Promote { queue, sequence }),
             (KeyCode::Char('r'), Some(sequence)) => Effect::Perform(UserAction::Redrive { queue, sequence }),
             (other, _) => {
@@ -220,13 +223,13 @@ impl Screen {
         }
     }
 
-    fn confirm(&mut self, action: UserAction) -> Effect {
+    fn ask_confirmation(&mut self, action: UserAction) -> Effect {
         self.pending_action = Some(action);
         Effect::Nothing
     }
 
-    fn pause(&mut self) -> Effect {
-        let selected = || self.queues().get(self.selected).map(|queue| queue.queue.clone());
+    fn toggle_pause(&mut self) -> Effect {
+        let selected = || self.visible_queues().get(self.selected).map(|queue| queue.queue.clone());
         let queue = self.opened.as_ref().map(|opened| opened.selection.queue.clone()).or_else(selected);
         let Some(queue) = queue else { return Effect::Nothing };
         let paused = !self.paused.remove(&queue);
@@ -239,16 +242,16 @@ impl Screen {
 
 /// Returns the selection after a navigation key, in a list of `count` rows.
 fn move_selection(selected: usize, key: KeyCode, count: usize) -> usize {
-    let to = match key {
+    let target = match key {
         KeyCode::Up | KeyCode::Char('k') => selected.saturating_sub(1),
         KeyCode::Down | KeyCode::Char('j') => selected + 1,
-        KeyCode::PageUp => selected.saturating_sub(PAGE),
-        KeyCode::PageDown => selected + PAGE,
+        KeyCode::PageUp => selected.saturating_sub(PAGE_ROWS),
+        KeyCode::PageDown => selected + PAGE_ROWS,
         KeyCode::Home | KeyCode::Char('g') => 0,
         KeyCode::End | KeyCode::Char('G') => count,
         _ => selected,
     };
-    to.min(count.saturating_sub(1))
+    target.min(count.saturating_sub(1))
 }
 
 /// The result of a call to the server.
@@ -260,6 +263,7 @@ pub(super) enum ServerUpdate {
     Disconnected(String),
     Details(Box<Details>),
     Explained(u64, proto::ExplainDeliveryResponse),
+    /// A user's action succeeded. Holds the notice to show.
     Done(String),
     Failed(String),
 }
@@ -267,7 +271,7 @@ pub(super) enum ServerUpdate {
 /// One queue in detail.
 #[derive(Debug)]
 pub(super) struct Details {
-    pub(super) selection: MessageFilter,
+    pub(super) selection: MessageSelection,
     pub(super) queue: proto::Queue,
     pub(super) explanation: proto::ExplainDeliveryResponse,
     pub(super) messages: Vec<proto::PeekedMessage>,
@@ -275,7 +279,7 @@ pub(super) struct Details {
 
 /// Selects the messages of one queue; `MessageState::Unspecified` means all states.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct MessageFilter {
+pub(super) struct MessageSelection {
     pub(super) queue: String,
     pub(super) state: proto::MessageState,
 }

@@ -9,15 +9,16 @@ use bbq_client::{Client, Error, PageRequest, proto};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::screen::{Details, MessageFilter, ServerUpdate, UserAction};
+use super::screen::{Details, MessageSelection, ServerUpdate, UserAction};
 use crate::cli::argument::to_proto;
 
 /// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often to poll for paused queues.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The most queues and messages that are shown.
+/// The most queues that one poll for paused queues lists.
 const QUEUES_MAX: u32 = 1000;
+/// The most messages that are shown for the opened queue.
 const MESSAGES_MAX: u32 = 200;
 /// The capacity of the channel to the screen.
 const UPDATES_MAX: usize = 64;
@@ -25,15 +26,15 @@ const UPDATES_MAX: usize = 64;
 pub(super) struct ScreenSource {
     client: Client,
     sender: mpsc::Sender<ServerUpdate>,
-    update: mpsc::Receiver<ServerUpdate>,
+    receiver: mpsc::Receiver<ServerUpdate>,
     tasks: JoinSet<()>,
-    selection: Option<MessageFilter>,
+    selection: Option<MessageSelection>,
     is_reloading: bool,
 }
 
 impl ScreenSource {
     pub(super) fn new(client: &Client, prefix: &str, interval: Duration) -> Self {
-        let (sender, update) = mpsc::channel(UPDATES_MAX);
+        let (sender, receiver) = mpsc::channel(UPDATES_MAX);
         let mut tasks = JoinSet::new();
         let request = proto::WatchStatsRequest {
             interval: Some(to_proto(interval)),
@@ -42,13 +43,13 @@ impl ScreenSource {
         };
         tasks.spawn(forward_reports(client.clone(), request, sender.clone()));
         tasks.spawn(poll_paused(client.clone(), prefix.to_owned(), sender.clone()));
-        Self { client: client.clone(), sender, update, tasks, selection: None, is_reloading: false }
+        Self { client: client.clone(), sender, receiver, tasks, selection: None, is_reloading: false }
     }
 
     /// Waits for the next update. Cancel safe.
     pub(super) async fn next(&mut self) -> ServerUpdate {
         let update = self
-            .update
+            .receiver
             .recv()
             .await
             .unwrap_or_else(|| ServerUpdate::Disconnected("the update channel closed".to_owned()));
@@ -65,7 +66,7 @@ impl ScreenSource {
     }
 
     /// Sets the queue whose details are reloaded with each report, and loads them now.
-    pub(super) fn selection(&mut self, selection: Option<MessageFilter>) {
+    pub(super) fn set_selection(&mut self, selection: Option<MessageSelection>) {
         self.selection = selection;
         self.is_reloading = false;
         self.reload();
@@ -76,7 +77,7 @@ impl ScreenSource {
         self.is_reloading = true;
         let client = self.client.clone();
         self.spawn_call(async move {
-            details(&client, selection).await.map(|details| ServerUpdate::Details(Box::new(details)))
+            load_details(&client, selection).await.map(|details| ServerUpdate::Details(Box::new(details)))
         });
     }
 
@@ -112,8 +113,8 @@ async fn forward_reports(
         let error = match client.watch_stats(request.clone()).await {
             Ok(mut reports) => loop {
                 match reports.next().await {
-                    Ok(Some(forward_reports)) => {
-                        if sender.send(ServerUpdate::Report(forward_reports)).await.is_err() {
+                    Ok(Some(report)) => {
+                        if sender.send(ServerUpdate::Report(report)).await.is_err() {
                             return;
                         }
                     }
@@ -136,7 +137,8 @@ async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<Server
         let page = PageRequest { size: QUEUES_MAX, token: String::new() };
         // Ignore errors: a token that may watch stats may lack the permission to list queues.
         if let Ok(page) = client.list_queues(&prefix, page).await {
-            let is_paused = |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|set| set.paused);
+            let is_paused =
+                |queue: &proto::Queue| queue.settings.as_ref().is_some_and(|settings| settings.paused);
             let paused = page.items.into_iter().filter(is_paused).map(|queue| queue.name).collect();
             if sender.send(ServerUpdate::Paused(paused)).await.is_err() {
                 return;
@@ -146,7 +148,7 @@ async fn poll_paused(client: Client, prefix: String, sender: mpsc::Sender<Server
     }
 }
 
-async fn details(client: &Client, selection: MessageFilter) -> Result<Details, Error> {
+async fn load_details(client: &Client, selection: MessageSelection) -> Result<Details, Error> {
     let page = PageRequest { size: MESSAGES_MAX, token: String::new() };
     let (queue, explanation, messages) = tokio::try_join!(
         client.get_queue(&selection.queue),
@@ -176,8 +178,8 @@ async fn perform(client: &Client, action: UserAction) -> Result<String, Error> {
         UserAction::Promote { queue, sequence } => {
             let request =
                 proto::PromoteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
-            let ready = client.promote_messages(request).await?.promoted;
-            Ok(if ready > 0 { format!("message {sequence} is ready") } else { not_affected(sequence) })
+            let promoted = client.promote_messages(request).await?.promoted;
+            Ok(if promoted > 0 { format!("message {sequence} is ready") } else { not_affected(sequence) })
         }
         UserAction::Redrive { queue, sequence } => {
             let request =
