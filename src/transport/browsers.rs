@@ -1,8 +1,10 @@
 //! The listener for the web UI: HTTP/1.1 over TLS, or without TLS on loopback.
 //!
 //! Invariants:
-//! - At most `web.connections_max` connections are open. A new one evicts an unauthenticated one.
-//! - A call is dropped as soon as its browser disconnects, or after the TCP keepalive timeout if it vanishes.
+//! - At most `web.connections_max` connections are open. At the limit, a new connection evicts an
+//!   unauthenticated one.
+//! - A call is dropped as soon as its browser disconnects. If the browser vanishes without closing the
+//!   connection, the call is dropped after the TCP keepalive timeout.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -89,9 +91,9 @@ where
                 () = context.drain.begun() => return,
                 accepted = accepted => accepted,
             };
-            let connection = Arc::clone(&context);
+            let task_context = Arc::clone(&context);
             context.drain.spawn(async move {
-                if let Err(error) = connection.handshake_and_serve(tcp, address, slot).await {
+                if let Err(error) = task_context.handshake_and_serve(tcp, address, slot).await {
                     tracing::debug!(%error, %address, "browser connection failed");
                 }
             });
@@ -113,16 +115,16 @@ where
         self.set_keepalive(&tcp)?;
         let mut peer = PeerInfo::new(Some(address), Transport::Web);
         let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, slot).await };
-        let limit = Duration::from_millis(self.settings.handshake_timeout_ms);
+        let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
         let stream = tokio::select! {
-            stream = timeout(limit, tls.accept(tcp)) => stream??,
+            stream = timeout(handshake_timeout, tls.accept(tcp)) => stream??,
             () = slot.evicted() => return Ok(()),
             () = self.drain.begun() => return Ok(()),
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let _certificate_watch = identity.watch_client_certificate(chain, &mut peer, &slot);
-        // A browser also presents its certificate on cross-site requests, so it must not authenticate
-        // anything.
+        // A browser also presents its certificate on cross-site requests, so the certificate must not
+        // authenticate any call.
         self.run(stream, PeerInfo { certificate: None, ..peer }, slot).await
     }
 
@@ -142,26 +144,26 @@ where
     {
         let _count = ConnectionCount::open(&self.observer, Transport::Web);
         let slot = Arc::new(slot);
-        let calls = service_fn(|request: Request<Incoming>| {
-            let count = StreamCount::open(&self.observer, Transport::Web);
+        let call_service = service_fn(|request: Request<Incoming>| {
+            let stream_count = StreamCount::open(&self.observer, Transport::Web);
             let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
             let mut request = request.map(|body| Body::new(body.map_err(aborted)));
             peer.insert_into(request.extensions_mut());
             slot.insert_into(request.extensions_mut());
             let response = self.service.clone().oneshot(request);
-            response.map_ok(|response| response.map(|body| crate::body::keeping(body, count)))
+            response.map_ok(|response| response.map(|body| crate::body::keeping(body, stream_count)))
         });
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(Duration::from_millis(self.settings.handshake_timeout_ms))
             .max_buf_size(READ_BUFFER_BYTES);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), calls));
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
         tokio::select! {
             biased;
             () = self.drain.begun_or(peer.expires_at) => {}
             () = slot.evicted() => return Ok(()),
-            ended = &mut connection => return ended.map_err(io::Error::other),
+            result = &mut connection => return result.map_err(io::Error::other),
         }
         connection.as_mut().graceful_shutdown();
         timeout(Duration::from_millis(self.settings.drain_ms), connection).await?.map_err(io::Error::other)
@@ -183,10 +185,11 @@ mod tests {
     #[tokio::test]
     async fn tls_is_required_and_requests_no_client_certificate() {
         let directory = tempfile::tempdir().unwrap();
-        let made = generate_if_absent(directory.path(), &[]).unwrap();
+        let generated = generate_if_absent(directory.path(), &[]).unwrap();
         let ca = generate_if_absent(&directory.path().join("clients"), &[]).unwrap().ca;
         let clients = crate::transport::tls::ClientFiles { ca, crl: None, auth: Default::default() };
-        let identity = ServerIdentity::load(&made.server_files()).unwrap().with_client_auth(clients).unwrap();
+        let identity =
+            ServerIdentity::load(&generated.server_files()).unwrap().with_client_auth(clients).unwrap();
         let listener = super::super::socket::bind_tcp("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let service = tower::service_fn(async |request: Request<Body>| {
@@ -196,11 +199,11 @@ mod tests {
         });
         let settings = (8, H2Settings::default());
         let (drain, observer) = (Drain::new(), Arc::new(NoopObserver));
-        let context = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
-        let context = tokio::spawn(context);
+        let server = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
+        let server = tokio::spawn(server);
 
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(&made.ca).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_file(&generated.ca).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let client =
             rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -219,7 +222,7 @@ mod tests {
         let _ = plain.read_to_end(&mut response).await;
         assert!(!response.starts_with(b"HTTP"), "a plaintext request was served");
         drain.begin();
-        context.await.unwrap();
+        server.await.unwrap();
         drain.finished().await;
     }
 }

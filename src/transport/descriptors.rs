@@ -1,13 +1,13 @@
 //! Divides the process's file descriptor limit between connections and everything else.
 //!
 //! Each TCP connection uses a descriptor, and the store fails if it cannot open its next file. So clients
-//! must never be able to exhaust the limit: all connections plus [`RESERVE`] stay within it.
+//! must never be able to exhaust the limit: all connections plus [`RESERVED_DESCRIPTORS`] stay within it.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the store, the listeners and the runtime. About 20 are normally open; a backup,
 /// a checkpoint and a new journal file need a few more.
-const RESERVE: usize = 64;
+const RESERVED_DESCRIPTORS: usize = 64;
 
 /// The server refuses to start if a listener would get fewer connections than this.
 const CONNECTIONS_MIN: usize = 16;
@@ -27,29 +27,31 @@ pub struct FdLimitTooLow {
 /// Raises the soft `RLIMIT_NOFILE` to the hard limit, and returns the limit now in effect.
 #[must_use]
 pub fn raise_limit() -> usize {
-    let found = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: found.maximum, maximum: found.maximum };
+    let original = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: original.maximum, maximum: original.maximum };
     // Some systems report a hard limit that they do not grant. The old soft limit then stays.
-    let granted = if setrlimit(Resource::Nofile, raised).is_ok() { found.maximum } else { found.current };
+    let granted =
+        if setrlimit(Resource::Nofile, raised).is_ok() { original.maximum } else { original.current };
     granted.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// How many connections each of `listeners` may have under `limit`, after reserving `others` descriptors.
+/// How many connections each of `listeners` may have under the descriptor `limit`, after also reserving
+/// `other_descriptors`.
 ///
 /// # Errors
-/// If that is fewer than 16.
+/// If each listener would get fewer than 16 connections.
 pub fn connections_per_listener(
     limit: usize,
-    others: usize,
+    other_descriptors: usize,
     listeners: usize,
 ) -> Result<usize, FdLimitTooLow> {
-    let reserved = RESERVE.saturating_add(others);
-    let each = limit.saturating_sub(reserved) / listeners.max(1);
-    if each < CONNECTIONS_MIN {
+    let reserved = RESERVED_DESCRIPTORS.saturating_add(other_descriptors);
+    let per_listener = limit.saturating_sub(reserved) / listeners.max(1);
+    if per_listener < CONNECTIONS_MIN {
         let needed = reserved.saturating_add(CONNECTIONS_MIN.saturating_mul(listeners.max(1)));
         return Err(FdLimitTooLow { limit, needed });
     }
-    Ok(each)
+    Ok(per_listener)
 }
 
 #[cfg(test)]
@@ -58,16 +60,22 @@ mod tests {
 
     #[test]
     fn connections_and_the_reserve_are_within_the_limit() {
-        for (limit, others, listeners) in [(1024, 32, 1), (1024, 32, 2), (200, 32, 1), (usize::MAX, 32, 2)] {
-            let each = connections_per_listener(limit, others, listeners).unwrap();
-            assert!(each.checked_mul(listeners).unwrap() + others + RESERVE <= limit, "{limit}: {each}");
+        for (limit, other_descriptors, listeners) in
+            [(1024, 32, 1), (1024, 32, 2), (200, 32, 1), (usize::MAX, 32, 2)]
+        {
+            let per_listener = connections_per_listener(limit, other_descriptors, listeners).unwrap();
+            assert!(
+                per_listener.checked_mul(listeners).unwrap() + other_descriptors + RESERVED_DESCRIPTORS
+                    <= limit,
+                "{limit}: {per_listener}"
+            );
         }
     }
 
     #[test]
     fn a_low_limit_is_rejected_with_the_required_one() {
-        let refused = connections_per_listener(100, 32, 1).unwrap_err();
-        assert_eq!(refused, FdLimitTooLow { limit: 100, needed: 112 });
-        assert_eq!(connections_per_listener(refused.needed, 32, 1), Ok(CONNECTIONS_MIN));
+        let error = connections_per_listener(100, 32, 1).unwrap_err();
+        assert_eq!(error, FdLimitTooLow { limit: 100, needed: 112 });
+        assert_eq!(connections_per_listener(error.needed, 32, 1), Ok(CONNECTIONS_MIN));
     }
 }

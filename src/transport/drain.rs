@@ -1,8 +1,8 @@
 //! Graceful shutdown: one signal for all listeners, and a tracker for their connection tasks.
 //!
-//! On the signal, each listener stops accepting, gives calls in flight its `drain_ms` to finish, and then
-//! aborts the rest. Every client connection runs in a tracked task, so [`Drain::finished`] waits for all of
-//! them.
+//! On the signal, the drain begins: each listener stops accepting, gives calls in flight `drain_ms` (from its
+//! settings) to finish, and then aborts the rest. Every client connection runs in a tracked task, so
+//! [`Drain::finished`] waits for all of them.
 
 use std::future::Future;
 use std::time::Duration;

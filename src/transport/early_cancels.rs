@@ -1,7 +1,8 @@
 //! Limits how fast a connection may open and cancel calls, against "rapid reset" attacks (CVE-2023-44487).
 //!
-//! Opening and cancelling costs the client two frames, but the server a whole call. A cancel counts only if
-//! the call is young and has no response yet, so ordinary long polls and subscriptions are not affected.
+//! Opening and cancelling a call costs the client two frames, but costs the server the work of a whole call.
+//! A cancel counts as early only if the call is less than a second old and has no response yet, so ordinary
+//! long polls and subscriptions are not affected.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Cancelling a call of at least this age is not counted.
-const EARLY: Duration = Duration::from_secs(1);
+const EARLY_CANCEL_AGE: Duration = Duration::from_secs(1);
 
 /// A token bucket for the early cancels of one connection.
 pub(super) struct EarlyCancels {
@@ -34,14 +35,14 @@ impl EarlyCancels {
         Self { burst, per_second, bucket }
     }
 
-    /// Records that a call opened at `opened` was cancelled at `now`, before its response began.
-    pub(super) fn count(&self, opened: Instant, now: Instant) -> Result<(), RateExceeded> {
-        if now.duration_since(opened) >= EARLY {
+    /// Records that a call opened at `opened_at` was cancelled at `now`, before its response began.
+    pub(super) fn record(&self, opened_at: Instant, now: Instant) -> Result<(), RateExceeded> {
+        if now.duration_since(opened_at) >= EARLY_CANCEL_AGE {
             return Ok(());
         }
         let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
-        let gained = now.duration_since(bucket.refilled_at).as_secs_f64() * self.per_second;
-        bucket.tokens = (bucket.tokens + gained).min(self.burst);
+        let new_tokens = now.duration_since(bucket.refilled_at).as_secs_f64() * self.per_second;
+        bucket.tokens = (bucket.tokens + new_tokens).min(self.burst);
         bucket.refilled_at = now;
         if bucket.tokens < 1.0 {
             return Err(RateExceeded);
@@ -59,19 +60,19 @@ mod tests {
     fn cancels_beyond_the_burst_fail_until_the_bucket_refills() {
         let start = Instant::now();
         let limiter = EarlyCancels::new(2, 10, start);
-        assert_eq!(limiter.count(start, start), Ok(()));
-        assert_eq!(limiter.count(start, start), Ok(()));
-        assert_eq!(limiter.count(start, start), Err(RateExceeded));
+        assert_eq!(limiter.record(start, start), Ok(()));
+        assert_eq!(limiter.record(start, start), Ok(()));
+        assert_eq!(limiter.record(start, start), Err(RateExceeded));
         let later = start + Duration::from_millis(150);
-        assert_eq!(limiter.count(later, later), Ok(()));
-        assert_eq!(limiter.count(later, later), Err(RateExceeded));
+        assert_eq!(limiter.record(later, later), Ok(()));
+        assert_eq!(limiter.record(later, later), Err(RateExceeded));
     }
 
     #[test]
     fn the_cancel_of_an_old_call_is_free() {
         let start = Instant::now();
         let limiter = EarlyCancels::new(0, 0, start);
-        assert_eq!(limiter.count(start, start), Err(RateExceeded));
-        assert_eq!(limiter.count(start, start + EARLY), Ok(()));
+        assert_eq!(limiter.record(start, start), Err(RateExceeded));
+        assert_eq!(limiter.record(start, start + EARLY_CANCEL_AGE), Ok(()));
     }
 }

@@ -23,43 +23,44 @@ impl ChunkSource for Chunks {
 }
 
 /// Returns each frame's header with the payload bytes read, and the error that ended the stream, if any.
-fn read(chunks: VecDeque<Bytes>) -> (Vec<(FrameHeader, u64)>, Option<ReadError>) {
+fn read_frames(chunks: VecDeque<Bytes>) -> (Vec<(FrameHeader, u64)>, Option<ReadError>) {
     let mut reader = FrameReader::new(Chunks(chunks));
     let mut cx = Context::from_waker(Waker::noop());
-    let mut found = Vec::new();
+    let mut parsed_frames = Vec::new();
     loop {
-        let head = match reader.poll_header(&mut cx) {
-            Poll::Ready(Ok(head)) => head,
-            Poll::Ready(Err(failure)) => return (found, Some(failure)),
+        let header = match reader.poll_header(&mut cx) {
+            Poll::Ready(Ok(header)) => header,
+            Poll::Ready(Err(failure)) => return (parsed_frames, Some(failure)),
             Poll::Pending => unreachable!("the input is complete"),
         };
-        let (FrameHeader::Data(length) | FrameHeader::Headers(length) | FrameHeader::Unknown(length)) = head
+        let (FrameHeader::Data(length) | FrameHeader::Headers(length) | FrameHeader::Unknown(length)) =
+            header
         else {
-            return (found, None);
+            return (parsed_frames, None);
         };
         let mut remaining = length;
         while remaining > 0 {
             match reader.poll_payload(&mut cx, &mut remaining) {
                 Poll::Ready(Ok(chunk)) => assert!(!chunk.is_empty(), "each read makes progress"),
                 Poll::Ready(Err(failure)) => {
-                    found.push((head, length - remaining));
-                    return (found, Some(failure));
+                    parsed_frames.push((header, length - remaining));
+                    return (parsed_frames, Some(failure));
                 }
                 Poll::Pending => unreachable!("the input is complete"),
             }
         }
-        found.push((head, length));
+        parsed_frames.push((header, length));
     }
 }
 
 /// Parses a request stream. The first byte is the chunk size.
 pub fn frames(bytes: &[u8]) {
-    let Some((&step, stream)) = bytes.split_first() else { return };
+    let Some((&chunk_size, stream)) = bytes.split_first() else { return };
     let stream = Bytes::copy_from_slice(stream);
     let chunks = |length: usize| stream.chunks(length.max(1)).map(|chunk| stream.slice_ref(chunk)).collect();
-    let whole = read(chunks(stream.len()));
-    assert_eq!(whole, read(chunks(usize::from(step))));
-    assert_eq!(whole, read(chunks(1)));
+    let unsplit_result = read_frames(chunks(stream.len()));
+    assert_eq!(unsplit_result, read_frames(chunks(usize::from(chunk_size))));
+    assert_eq!(unsplit_result, read_frames(chunks(1)));
 }
 
 /// Decodes a field section, and checks that trailers survive a round trip.
@@ -68,18 +69,18 @@ pub fn headers(bytes: &[u8]) {
     _ = fields::decode_request(section.clone(), 1 << 14);
     _ = fields::decode_response(section.clone(), 1 << 14);
     if let Ok(trailers) = fields::decode_trailers(section, 1 << 14) {
-        let again = fields::encode_trailers(&trailers, 1 << 14).expect("they were within the limit");
-        assert_eq!(fields::decode_trailers(again.into(), 1 << 14), Ok(trailers));
+        let encoded = fields::encode_trailers(&trailers, 1 << 14).expect("they were within the limit");
+        assert_eq!(fields::decode_trailers(encoded.into(), 1 << 14), Ok(trailers));
     }
 }
 
 /// Checks a unidirectional stream with the control frame guard. The first byte is the chunk size.
 pub fn control(bytes: &[u8]) {
-    let Some((&step, stream)) = bytes.split_first() else { return };
+    let Some((&chunk_size, stream)) = bytes.split_first() else { return };
     let stream = Bytes::copy_from_slice(stream);
     let passes = |length: usize| {
         passes_control_guard(stream.chunks(length.max(1)).map(|chunk| stream.slice_ref(chunk)))
     };
-    assert_eq!(passes(stream.len()), passes(usize::from(step)));
+    assert_eq!(passes(stream.len()), passes(usize::from(chunk_size)));
     assert_eq!(passes(stream.len()), passes(1));
 }

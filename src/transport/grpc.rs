@@ -10,32 +10,32 @@ use tower_service::Service;
 
 use super::BoxError;
 
-const GRPC: &str = "application/grpc";
+const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
 /// The response to a non-gRPC request: 405 for a method other than POST, 415 for another content type.
 pub(super) fn reject_non_grpc<B>(request: &Request<B>) -> Option<Response<Body>> {
     if request.method() != Method::POST {
-        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
+        let mut response = empty_response(StatusCode::METHOD_NOT_ALLOWED);
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         return Some(response);
     }
     if !is_grpc(request.headers()) {
-        return Some(empty(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        return Some(empty_response(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     }
     None
 }
 
-/// `application/grpc`, alone or followed by a subtype (`+proto`) or parameters (`;`); `application/grpc-web`
-/// is another protocol.
+/// Whether the content type is `application/grpc`, alone or followed by a subtype (`+proto`) or parameters
+/// (`;`). `application/grpc-web` is a different protocol, and does not match.
 fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return false };
     let bytes = value.as_bytes();
-    bytes.len() >= GRPC.len()
-        && bytes[..GRPC.len()].eq_ignore_ascii_case(GRPC.as_bytes())
-        && matches!(bytes.get(GRPC.len()), None | Some(b'+' | b';' | b' '))
+    bytes.len() >= GRPC_CONTENT_TYPE.len()
+        && bytes[..GRPC_CONTENT_TYPE.len()].eq_ignore_ascii_case(GRPC_CONTENT_TYPE.as_bytes())
+        && matches!(bytes.get(GRPC_CONTENT_TYPE.len()), None | Some(b'+' | b';' | b' '))
 }
 
-fn empty(status: StatusCode) -> Response<Body> {
+fn empty_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
@@ -46,8 +46,8 @@ pub(super) async fn call<S>(service: S, request: Request<Body>) -> Response<Body
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
 {
-    if let Some(reject_non_grpc) = reject_non_grpc(&request) {
-        return reject_non_grpc;
+    if let Some(rejection) = reject_non_grpc(&request) {
+        return rejection;
     }
     service.oneshot(request).await.unwrap_or_else(|error| Status::from_error(error.into()).into_http())
 }

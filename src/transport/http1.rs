@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A connection serves one request; there is no keep-alive.
-//! - At most `connections_max` connections are open. A new one evicts the oldest from the busiest address.
+//! - At most `connections_max` connections are open. At the limit, a new connection evicts the oldest
+//!   connection of the address that has the most connections.
 //! - A connection is closed after `header_timeout_ms` without a request, and after `connection_timeout_ms`
 //!   in any case.
 
@@ -26,7 +27,7 @@ use crate::transport::slots::ConnectionSlots;
 use crate::transport::socket::accept_with_retry;
 
 /// The largest request line and headers. Monitoring systems send a few hundred bytes.
-const HEAD_MAX: usize = 16 * 1024;
+const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// Limits and timeouts of HTTP/1.1 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,8 +39,8 @@ pub struct Http1Settings {
     /// How long a request's headers may take to arrive. Raising it lets stalled connections hold their slot
     /// longer.
     pub header_timeout_ms: u64,
-    /// The maximum lifetime of a connection. Raising it lets a peer that does not read pin its response
-    /// longer.
+    /// The maximum lifetime of a connection. Raising it lets a peer that stops reading keep its response in
+    /// the server's memory for longer.
     pub connection_timeout_ms: u64,
 }
 
@@ -67,14 +68,14 @@ where
         let (service, settings) = (service.clone(), settings.clone());
         connections.spawn(async move {
             tokio::select! {
-                () = connection(tcp, service, &settings) => {}
+                () = serve_one_connection(tcp, service, &settings) => {}
                 () = slot.evicted() => tracing::debug!("operations connection evicted: too many connections"),
             }
         });
     }
 }
 
-async fn connection<IO, S, B>(io: IO, service: S, settings: &Http1Settings)
+async fn serve_one_connection<IO, S, B>(io: IO, service: S, settings: &Http1Settings)
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
@@ -87,10 +88,10 @@ where
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_millis(settings.header_timeout_ms))
-        .max_buf_size(HEAD_MAX)
+        .max_buf_size(REQUEST_HEAD_BYTES_MAX)
         .keep_alive(false);
-    let served = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service));
-    match timeout(Duration::from_millis(settings.connection_timeout_ms), served).await {
+    let connection = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(service));
+    match timeout(Duration::from_millis(settings.connection_timeout_ms), connection).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "HTTP/1.1 connection failed"),
         Err(_) => tracing::debug!("HTTP/1.1 connection timed out"),
@@ -110,17 +111,17 @@ mod tests {
     use super::*;
 
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: b\r\n\r\n";
-    const LONG: usize = 10_000;
+    const RESPONSE_BYTES: usize = 10_000;
 
     /// The client's end of an in-memory connection, and a future that serves a long response on the other
     /// end.
-    fn served(settings: &Http1Settings) -> (DuplexStream, impl Future<Output = ()> + use<>) {
+    fn connect_in_memory(settings: &Http1Settings) -> (DuplexStream, impl Future<Output = ()> + use<>) {
         let (client, server) = duplex(100);
         let service = service_fn(async |_request: Request<Incoming>| {
-            Ok::<_, Infallible>(Response::new(Full::new(bytes::Bytes::from_static(&[b'x'; LONG]))))
+            Ok::<_, Infallible>(Response::new(Full::new(bytes::Bytes::from_static(&[b'x'; RESPONSE_BYTES]))))
         });
         let settings = settings.clone();
-        (client, async move { connection(server, service, &settings).await })
+        (client, async move { serve_one_connection(server, service, &settings).await })
     }
 
     #[tokio::test]
@@ -133,53 +134,56 @@ mod tests {
         let service = service_fn(|_request: Request<Incoming>| async {
             Ok::<_, Infallible>(Response::new(Full::new(bytes::Bytes::from_static(b"here"))))
         });
-        let serving = tokio::spawn(serve(listener, service, settings));
+        let server = tokio::spawn(serve(listener, service, settings));
         let mut connections = Vec::new();
         for _ in 0..3 {
             connections.push(TcpStream::connect(address).await.unwrap());
         }
-        let ended = timeout(Duration::from_secs(30), connections[0].read_u8()).await;
-        ended.expect("the oldest is closed").expect_err("it gets no response");
+        let read_result = timeout(Duration::from_secs(30), connections[0].read_u8()).await;
+        read_result.expect("the oldest is closed").expect_err("it gets no response");
         for mut tcp in connections.drain(1..) {
-            let mut all = String::new();
+            let mut response = String::new();
             tcp.write_all(REQUEST).await.unwrap();
-            tcp.read_to_string(&mut all).await.unwrap();
-            assert!(all.ends_with("here"), "{all}");
+            tcp.read_to_string(&mut response).await.unwrap();
+            assert!(response.ends_with("here"), "{response}");
         }
-        serving.abort();
+        server.abort();
     }
 
     #[tokio::test]
     async fn a_connection_answers_one_request() {
-        let (mut client, serving) = served(&Http1Settings::default());
-        let asking = async {
+        let (mut client, server) = connect_in_memory(&Http1Settings::default());
+        let send_requests = async {
             client.write_all(&REQUEST.repeat(2)).await.unwrap();
-            let mut all = String::new();
-            client.read_to_string(&mut all).await.unwrap();
-            all
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            response
         };
-        let (all, ()) = tokio::join!(asking, serving);
-        assert_eq!(all.matches("HTTP/1.1 200").count(), 1, "{all}");
-        assert!(all.contains("connection: close") && all.ends_with(&"x".repeat(LONG)), "{all}");
+        let (response, ()) = tokio::join!(send_requests, server);
+        assert_eq!(response.matches("HTTP/1.1 200").count(), 1, "{response}");
+        assert!(
+            response.contains("connection: close") && response.ends_with(&"x".repeat(RESPONSE_BYTES)),
+            "{response}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_read_is_closed_at_the_connection_timeout() {
         let settings = Http1Settings::default();
-        let (mut client, serving) = served(&settings);
-        let begun = Instant::now();
+        let (mut client, server) = connect_in_memory(&settings);
+        let started_at = Instant::now();
         client.write_all(REQUEST).await.unwrap();
-        serving.await;
-        assert_eq!(begun.elapsed(), Duration::from_millis(settings.connection_timeout_ms));
+        server.await;
+        assert_eq!(started_at.elapsed(), Duration::from_millis(settings.connection_timeout_ms));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_request_is_closed_at_the_header_timeout() {
         let settings = Http1Settings::default();
-        let (mut client, serving) = served(&settings);
-        let begun = Instant::now();
+        let (mut client, server) = connect_in_memory(&settings);
+        let started_at = Instant::now();
         client.write_all(&REQUEST[..10]).await.unwrap();
-        serving.await;
-        assert_eq!(begun.elapsed(), Duration::from_millis(settings.header_timeout_ms));
+        server.await;
+        assert_eq!(started_at.elapsed(), Duration::from_millis(settings.header_timeout_ms));
     }
 }

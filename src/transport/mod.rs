@@ -3,9 +3,9 @@
 //!
 //! Invariants:
 //! - When a client cancels a call or disconnects, the handler's future and the response body are dropped
-//!   immediately, even if the call is idle. That is what releases leases.
+//!   immediately, even if the call is idle. The layers above rely on that to release a consumer's messages.
 //! - A truncated request body never looks complete.
-//! - Every client connection runs in a task that the drain waits for.
+//! - Every client connection runs in a task that the graceful shutdown ([`Drain`]) waits for.
 //! - Every buffer, queue and wait is bounded.
 //!
 //! | module | contents |

@@ -29,12 +29,13 @@ pub(super) const ALPN_GRPC: &[u8] = b"bbq-call/1";
 
 /// The TLS server name. Every generated certificate includes it, whatever the node's address is.
 const SERVER_NAME: &str = "localhost";
-/// How long connecting may take, and how long sent data or a ping may stay unacknowledged.
+/// The timeout for connecting. It is also how long sent data or a ping may stay unacknowledged.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest frame. One log entry, holding one large request, must fit.
 const FRAME_BYTES_MAX: usize = 1 << 30;
-/// The HTTP/2 flow control windows, in bytes.
+/// The HTTP/2 receive window of a stream, in bytes.
 const STREAM_WINDOW: u32 = 4 << 20;
+/// The HTTP/2 receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// A connection that carries length-delimited frames.
@@ -70,11 +71,11 @@ impl Dialer {
     /// # Errors
     /// If the CA certificate cannot be read.
     pub fn new(identity: &ServerIdentity) -> Result<Option<Self>, IdentityError> {
-        let Some((_, client)) = identity.node_configs()? else { return Ok(None) };
+        let Some((_, client_config)) = identity.node_configs()? else { return Ok(None) };
         let connector = |protocol: &[u8]| {
-            let mut client = client.clone();
-            client.alpn_protocols = vec![protocol.to_vec()];
-            TlsConnector::from(Arc::new(client))
+            let mut client_config = client_config.clone();
+            client_config.alpn_protocols = vec![protocol.to_vec()];
+            TlsConnector::from(Arc::new(client_config))
         };
         Ok(Some(Self { frames: connector(ALPN_FRAMES), calls: connector(ALPN_GRPC) }))
     }

@@ -1,6 +1,7 @@
 //! Reports connections and streams as they open and close, for metrics.
 //!
-//! Invariant: each `opened` is followed by exactly one `closed`, however the connection or stream ends.
+//! Invariant: each `*_opened` event is followed by exactly one `*_closed` event, no matter how the connection
+//! or stream ends.
 
 use std::sync::Arc;
 

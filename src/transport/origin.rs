@@ -4,7 +4,7 @@
 //! format) is trusted only from configured proxies, and `bbq-origin` only from other nodes.
 //!
 //! `bbq-origin` is `<address>;<ms until the connection expires>;<space-separated certificate names>`.
-//! The first two fields may be empty. The third is omitted without a certificate.
+//! The first two fields may be empty. The third is omitted if the caller has no certificate.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::peer::{PeerInfo, Transport};
 
-const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-const ORIGIN: HeaderName = HeaderName::from_static("bbq-origin");
+const FORWARDED_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+const ORIGIN_HEADER: HeaderName = HeaderName::from_static("bbq-origin");
 
 /// Identifies a trusted proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,11 +36,13 @@ impl Proxy {
     fn matches(&self, peer: &PeerInfo) -> bool {
         match self {
             Self::Network(network) => {
-                peer.address.is_some_and(|at| network.contains(&at.ip().to_canonical()))
+                peer.address.is_some_and(|address| network.contains(&address.ip().to_canonical()))
             }
-            Self::Certificate(own) => {
-                peer.certificate.iter().flat_map(CertificateNames::patterns).any(|it| it == *own)
-            }
+            Self::Certificate(pattern) => peer
+                .certificate
+                .iter()
+                .flat_map(CertificateNames::patterns)
+                .any(|presented| presented == *pattern),
             Self::UnixSocket => peer.address.is_none(),
         }
     }
@@ -79,7 +81,8 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     let Some(peer) = request.extensions().get::<PeerInfo>() else { return };
     let resolved = match peer.transport {
         Transport::Node => origin_from_node(request.headers(), peer),
-        // Without the header the client has no certificate. It must never inherit the proxy's.
+        // A missing header means that the client has no certificate. The client must never inherit the
+        // proxy's certificate.
         Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.matches(peer)) => {
             Some(PeerInfo { certificate: certificate_from_proxy(request.headers()), ..peer.clone() })
         }
@@ -93,19 +96,20 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
 /// Sets `bbq-origin` before forwarding a request to another node. Removes identity headers sent by the
 /// client.
 pub fn set_origin_header<B>(request: &mut Request<B>) {
-    request.headers_mut().remove(FORWARDED);
-    request.headers_mut().remove(ORIGIN);
+    request.headers_mut().remove(FORWARDED_CERT_HEADER);
+    request.headers_mut().remove(ORIGIN_HEADER);
     let Some(PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
     let address = address.map(|address| address.to_string()).unwrap_or_default();
-    let remaining = expires_at.map(|at| (at - Instant::now()).as_millis().to_string()).unwrap_or_default();
+    let remaining =
+        expires_at.map(|expiry| (expiry - Instant::now()).as_millis().to_string()).unwrap_or_default();
     let names = certificate.as_ref().map(|names| format!(";{names}")).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(format!("{address};{remaining}{names}")) {
-        request.headers_mut().insert(ORIGIN, value);
+        request.headers_mut().insert(ORIGIN_HEADER, value);
     }
 }
 
 fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
-    let mut parts = headers.get(ORIGIN)?.to_str().ok()?.split(';');
+    let mut parts = headers.get(ORIGIN_HEADER)?.to_str().ok()?.split(';');
     let (address, remaining) = (parts.next()?.parse().ok(), parts.next()?.parse().ok());
     let expires_at =
         remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_millis(remaining)));
@@ -119,8 +123,9 @@ fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
 
 /// Each proxy appends an element to the header. Only the last one comes from the proxy that we trust.
 fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
-    let header = String::from_utf8_lossy(headers.get_all(FORWARDED).iter().next_back()?.as_bytes());
-    let pairs = split(split(&header, b',')?.pop()?, b';')?;
+    let header =
+        String::from_utf8_lossy(headers.get_all(FORWARDED_CERT_HEADER).iter().next_back()?.as_bytes());
+    let pairs = split_outside_quotes(split_outside_quotes(&header, b',')?.pop()?, b';')?;
     let values = |key: &'static str| {
         let pairs = pairs.iter().filter_map(|pair| pair.trim().split_once('='));
         pairs
@@ -132,8 +137,8 @@ fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
 
 /// Splits at `separator` outside quotes. Returns `None` unless every pair of quotes encloses a whole value,
 /// because a client could otherwise hide the proxy's element inside an open quote.
-fn split(text: &str, separator: u8) -> Option<Vec<&str>> {
-    let (mut parts, mut from, mut is_quoted) = (Vec::new(), 0, false);
+fn split_outside_quotes(text: &str, separator: u8) -> Option<Vec<&str>> {
+    let (mut parts, mut part_start, mut is_quoted) = (Vec::new(), 0, false);
     let mut bytes = text.bytes().enumerate();
     while let Some((index, byte)) = bytes.next() {
         match byte {
@@ -144,12 +149,12 @@ fn split(text: &str, separator: u8) -> Option<Vec<&str>> {
             }
             b'"' => return None,
             _ if byte == separator && !is_quoted => {
-                parts.push(&text[std::mem::replace(&mut from, index + 1)..index]);
+                parts.push(&text[std::mem::replace(&mut part_start, index + 1)..index]);
             }
             _ => {}
         }
     }
-    parts.push(&text[from..]);
+    parts.push(&text[part_start..]);
     (!is_quoted).then_some(parts)
 }
 
@@ -163,7 +168,7 @@ mod tests {
         Request::builder().header(header.0, header.1).extension(peer).body(()).unwrap()
     }
 
-    fn names(mut request: Request<()>, proxy: &str) -> String {
+    fn resolved_names(mut request: Request<()>, proxy: &str) -> String {
         resolve(&mut request, &[proxy.to_owned().try_into().unwrap()]);
         let peer = request.extensions().get::<PeerInfo>().unwrap();
         peer.certificate.as_ref().map(ToString::to_string).unwrap_or_default()
@@ -171,8 +176,8 @@ mod tests {
 
     #[test]
     fn only_a_configured_proxy_is_trusted() {
-        let header = (&FORWARDED, "By=spiffe://a/bbq;Hash=ab;URI=spiffe://a/mail;DNS=mail.a");
-        for (proxy, address, transport, counts) in [
+        let header = (&FORWARDED_CERT_HEADER, "By=spiffe://a/bbq;Hash=ab;URI=spiffe://a/mail;DNS=mail.a");
+        for (proxy, address, transport, is_trusted) in [
             ("10.0.0.1", "10.0.0.1:5", Transport::H2, true),
             ("10.0.0.0/8", "[::ffff:10.1.2.3]:5", Transport::H3, true),
             ("spiffe://a/*", "10.0.0.2:5", Transport::H2, true),
@@ -183,10 +188,17 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:5", Transport::Web, false),
             ("10.0.0.1", "10.0.0.1:5", Transport::Node, false),
         ] {
-            let expected = if counts { "spiffe://a/mail mail.a" } else { "spiffe://a/own" };
-            assert_eq!(names(request(address, transport, header), proxy), expected, "{proxy} {transport:?}");
+            let expected = if is_trusted { "spiffe://a/mail mail.a" } else { "spiffe://a/own" };
+            assert_eq!(
+                resolved_names(request(address, transport, header), proxy),
+                expected,
+                "{proxy} {transport:?}"
+            );
         }
-        assert_eq!(names(request("", Transport::H2c, (&ORIGIN, ";;spiffe://a/admin")), "unix"), "");
+        assert_eq!(
+            resolved_names(request("", Transport::H2c, (&ORIGIN_HEADER, ";;spiffe://a/admin")), "unix"),
+            ""
+        );
     }
 
     #[test]
@@ -198,7 +210,7 @@ mod tests {
             (r#"URI=spiffe://a/admin;Subject="x,Hash=1;Subject="CN=a\"";URI=spiffe://a/mail"#, ""),
         ] {
             assert_eq!(
-                names(request("", Transport::H2c, (&FORWARDED, header)), "unix"),
+                resolved_names(request("", Transport::H2c, (&FORWARDED_CERT_HEADER, header)), "unix"),
                 expected,
                 "{header}"
             );
@@ -207,11 +219,11 @@ mod tests {
 
     #[test]
     fn a_node_forwards_the_identity_that_it_verified() {
-        let mut request = request("[::1]:5", Transport::H3, (&ORIGIN, "10.0.0.9:1;;spiffe://a/admin"));
+        let mut request = request("[::1]:5", Transport::H3, (&ORIGIN_HEADER, "10.0.0.9:1;;spiffe://a/admin"));
         set_origin_header(&mut request);
         let client = request.extensions_mut().insert(PeerInfo::new(None, Transport::Node)).unwrap();
         resolve(&mut request, &[]);
-        let seen = request.extensions().get::<PeerInfo>().unwrap();
-        assert_eq!((seen.address, &seen.certificate), (client.address, &client.certificate));
+        let resolved = request.extensions().get::<PeerInfo>().unwrap();
+        assert_eq!((resolved.address, &resolved.certificate), (client.address, &client.certificate));
     }
 }

@@ -1,7 +1,7 @@
 //! The address, the transport and the client certificate of a connection.
 //!
-//! Every request has a [`PeerInfo`] in its extensions. If the peer has an address, it also has tonic's
-//! `TcpConnectInfo`, so that `Request::remote_addr` works.
+//! Every request has a [`PeerInfo`] in its extensions. If the peer has an address, the request also has
+//! tonic's `TcpConnectInfo`, so that `Request::remote_addr` works.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub enum Transport {
     H2c,
     /// From a browser.
     Web,
-    /// From another node of the cluster: a forwarded call, or one of its own.
+    /// From another node of the cluster, which either forwards a client's call or makes its own.
     Node,
 }
 

@@ -17,7 +17,7 @@ use crate::transport::socket::{BindError, bind_udp};
 use crate::transport::tls::ServerIdentity;
 
 /// Unidirectional streams that a peer may open: control, two for QPACK, and spares (RFC 9114 §6.2).
-const UNI_STREAMS: u32 = 8;
+const UNI_STREAMS_MAX: u32 = 8;
 
 /// QUIC transport parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,8 +36,8 @@ pub struct QuicSettings {
     /// The most unacknowledged bytes per connection. Raising it costs as much memory for every connection,
     /// and helps only on paths with a large bandwidth-delay product.
     pub send_window_bytes: u32,
-    /// The concurrent calls that a connection is guaranteed; up to a seventh more are allowed. Raising it
-    /// costs a task and its buffers for each.
+    /// How many concurrent calls a connection can always make. The actual limit is up to a seventh higher.
+    /// Raising it costs a task and its buffers for each call.
     pub streams_max: u32,
     /// Size of the socket's send and receive buffers. Raising it costs kernel memory, once; the kernel may
     /// grant less (`net.core.rmem_max`, `net.core.wmem_max`).
@@ -68,17 +68,17 @@ impl QuicSettings {
         self.streams_max.saturating_add(self.streams_max / 7)
     }
 
-    fn transport(&self) -> TransportConfig {
+    fn transport_config(&self) -> TransportConfig {
         let mut transport = TransportConfig::default();
         // QUIC interprets zero as no timeout.
-        let idle = VarInt::from_u64(self.idle_timeout_ms.max(1)).unwrap_or(VarInt::MAX);
+        let idle_timeout_ms = VarInt::from_u64(self.idle_timeout_ms.max(1)).unwrap_or(VarInt::MAX);
         transport
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
             .receive_window(VarInt::from_u32(self.connection_window_bytes))
             .send_window(u64::from(self.send_window_bytes))
             .max_concurrent_bidi_streams(VarInt::from_u32(self.streams_granted()))
-            .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS))
-            .max_idle_timeout(Some(IdleTimeout::from(idle)))
+            .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
+            .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))
             .datagram_receive_buffer_size(None)
             .mtu_discovery_config(Some(udp::mtu_discovery()))
@@ -92,7 +92,7 @@ impl QuicSettings {
 /// Binds `address` and creates a QUIC endpoint on it. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// See [`BindError`]; a port in use is named with its address.
+/// See [`BindError`]. If the port is in use, the error names the address.
 pub fn bind(
     address: SocketAddr,
     identity: &ServerIdentity,
@@ -108,14 +108,14 @@ pub fn endpoint(
     settings: &QuicSettings,
 ) -> Result<quinn::Endpoint, BindError> {
     let address = socket.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
-    let failed = |error: io::Error| BindError::new("UDP", address, error);
-    socket.set_nonblocking(true).map_err(failed)?;
+    let bind_error = |error: io::Error| BindError::new("UDP", address, error);
+    socket.set_nonblocking(true).map_err(bind_error)?;
 
     let tls = identity.quic_config().map_err(|error| BindError::Tls(error.to_string()))?;
     let crypto = QuicServerConfig::try_from(tls).map_err(|error| BindError::Tls(error.to_string()))?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-    config.transport_config(Arc::new(settings.transport()));
+    config.transport_config(Arc::new(settings.transport_config()));
     config.migration(true);
-    let buffer = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
-    udp::endpoint(socket, buffer, Some(config)).map_err(failed)
+    let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
+    udp::endpoint(socket, buffer_bytes, Some(config)).map_err(bind_error)
 }

@@ -1,7 +1,9 @@
-//! Connection limits: every connection holds a slot, and a full listener evicts one to admit another.
+//! Connection limits. Every connection holds one of its listener's slots. When none is free, the listener
+//! evicts (closes) a connection to admit a new one.
 //!
-//! A slot is charged to the peer's address and can be evicted. The first authenticated call pins it, and it
-//! is then charged to the token's name. `crate::limits` chooses which slot to evict.
+//! At first, a slot counts against the peer's address, and its connection can be evicted. The first
+//! authenticated call pins the slot: it then counts against the name of the call's access token, and is
+//! exempt from eviction. The address or token name is the slot's owner. `crate::limits` chooses the victim.
 //!
 //! Invariant: the limit is never exceeded. A new connection waits until the evicted one has closed.
 
@@ -38,19 +40,19 @@ pub struct ConnectionSlot {
 /// Whether a slot is pinned, and until when.
 #[derive(Default)]
 struct PinState {
-    /// Lets each call check without taking the lock.
+    /// An atomic, so that each call can check it without locking `until`.
     is_pinned: AtomicBool,
     pinned: Notify,
-    /// Cancelled when the token that pinned the slot expires or is revoked.
+    /// Cancelled when the access token that pinned the slot expires or is revoked.
     until: Mutex<Option<CancellationToken>>,
 }
 
 impl ConnectionSlots {
     /// Creates `capacity` slots. `setting` is the configuration key of the limit, for messages.
     pub(super) fn new(capacity: usize, setting: &'static str) -> Self {
-        let free = capacity.clamp(1, Semaphore::MAX_PERMITS);
-        let slots = Slots::new(u64::try_from(free).unwrap_or(u64::MAX), MIN_PER_OWNER);
-        Self { slots, free: Arc::new(Semaphore::new(free)), setting }
+        let capacity = capacity.clamp(1, Semaphore::MAX_PERMITS);
+        let slots = Slots::new(u64::try_from(capacity).unwrap_or(u64::MAX), MIN_PER_OWNER);
+        Self { slots, free: Arc::new(Semaphore::new(capacity)), setting }
     }
 
     /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if
@@ -58,7 +60,7 @@ impl ConnectionSlots {
     pub(super) async fn acquire(&self, address: Option<SocketAddr>) -> Option<ConnectionSlot> {
         let (owner, eviction) = (Owner::from_address(address), CancellationToken::new());
         let (slot, victim) = match self.slots.admit(&owner, eviction.clone()) {
-            Ok(entered) => entered,
+            Ok(admitted) => admitted,
             Err(ShareExhausted { limit, .. }) => {
                 tracing::debug!(%owner, "connection refused: all {limit} slots in use ({})", self.setting);
                 return None;
@@ -79,7 +81,8 @@ impl ConnectionSlots {
 }
 
 impl ConnectionSlot {
-    /// Resolves when the connection must close. Meanwhile, unpins the slot when its token ends. Cancel safe.
+    /// Resolves when the connection must close. While it waits, it unpins the slot if the access token that
+    /// pinned it expires or is revoked. Cancel safe.
     pub(super) async fn evicted(&self) {
         loop {
             tokio::select! {
@@ -134,7 +137,7 @@ impl ConnectionSlot {
 }
 
 impl PinState {
-    /// Resolves when the token that pinned the slot has ended. Cancel safe.
+    /// Resolves when the access token that pinned the slot expires or is revoked. Cancel safe.
     async fn expired(&self) {
         loop {
             let until = self.until.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -160,32 +163,32 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_evicts_the_oldest_and_waits_for_its_slot() {
-        let all = ConnectionSlots::new(2, "connections_max");
-        let first = all.acquire(address(1)).await.unwrap();
-        let second = all.acquire(address(2)).await.unwrap();
-        let mut third = Box::pin(all.acquire(address(1)));
+        let slots = ConnectionSlots::new(2, "connections_max");
+        let first = slots.acquire(address(1)).await.unwrap();
+        let second = slots.acquire(address(2)).await.unwrap();
+        let mut third = Box::pin(slots.acquire(address(1)));
         assert!((&mut third).now_or_never().is_none(), "no slot is free yet");
         assert!(first.eviction.is_cancelled() && !second.eviction.is_cancelled());
         drop(first);
         let third = third.await.unwrap();
         drop(second);
-        let fourth = all.acquire(address(3)).await.unwrap();
+        let fourth = slots.acquire(address(3)).await.unwrap();
         assert!(!third.eviction.is_cancelled(), "a slot was free");
         drop((third, fourth));
-        assert_eq!(all.free.available_permits(), 2);
+        assert_eq!(slots.free.available_permits(), 2);
     }
 
     #[tokio::test]
     async fn a_connection_is_pinned_while_its_token_is_valid() {
-        let all = ConnectionSlots::new(1, "connections_max");
-        let first = all.acquire(address(1)).await.unwrap();
+        let slots = ConnectionSlots::new(1, "connections_max");
+        let first = slots.acquire(address(1)).await.unwrap();
         let token = CancellationToken::new();
         first.pin(&Owner::Token("shop".into()), token.clone()).unwrap();
-        assert!(all.acquire(address(2)).await.is_none());
+        assert!(slots.acquire(address(2)).await.is_none());
         assert!(first.evicted().now_or_never().is_none());
         token.cancel();
         assert!(first.evicted().now_or_never().is_none(), "unpinned, but not evicted");
-        let second = all.acquire(address(2));
+        let second = slots.acquire(address(2));
         let first = async move { first.evicted().await };
         assert!(tokio::join!(second, first).0.is_some());
     }

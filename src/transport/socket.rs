@@ -11,8 +11,8 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::time::sleep;
 
-/// With port 0, how many TCP ports are tried to find one that is also free on UDP.
-const PAIR_TRIES: usize = 64;
+/// When any port will do (port 0), how many TCP ports are tried to find one that is also free on UDP.
+const PORT_ATTEMPTS_MAX: usize = 64;
 
 /// The `listen` backlog.
 const TCP_BACKLOG: i32 = 1024;
@@ -34,7 +34,7 @@ pub enum BindError {
     #[error("{protocol} {address} cannot be bound: {source}")]
     Io { protocol: &'static str, address: SocketAddr, source: io::Error },
     /// No port number was free on both UDP and TCP.
-    #[error("no port of {address} is free on both UDP and TCP after {PAIR_TRIES} tries; name a port")]
+    #[error("no port of {address} is free on both UDP and TCP after {PORT_ATTEMPTS_MAX} tries; name a port")]
     NoPair { address: SocketAddr },
     /// HTTP/2 without TLS was requested on an address that other hosts can reach.
     #[error("{address} is not a loopback address: HTTP/2 without TLS is for loopback and unix sockets only")]
@@ -83,10 +83,10 @@ pub fn bind_pair(address: SocketAddr) -> Result<BoundPair, BindError> {
     if address.port() != 0 {
         return Ok(BoundPair { udp: bind_udp(address)?, tcp: bind_tcp(address)? });
     }
-    for _ in 0..PAIR_TRIES {
+    for _ in 0..PORT_ATTEMPTS_MAX {
         let tcp = bind_tcp(address)?;
-        let chosen = tcp.local_addr().map_err(|error| BindError::new("TCP", address, error))?;
-        match bind_udp(chosen) {
+        let bound_address = tcp.local_addr().map_err(|error| BindError::new("TCP", address, error))?;
+        match bind_udp(bound_address) {
             Ok(udp) => return Ok(BoundPair { udp, tcp }),
             Err(BindError::InUse { .. }) => {}
             Err(error) => return Err(error),
@@ -130,8 +130,8 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
 /// The delay before `accept` is retried after a resource error.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts the next connection. An error neither ends the listener nor makes it spin. Cancel safe if `accept`
-/// is.
+/// Accepts the next connection. An error neither ends the listener nor causes a busy loop. This function is
+/// cancel safe if the `accept` future is.
 pub(super) async fn accept_with_retry<T, F>(accept: impl Fn() -> F) -> T
 where
     F: Future<Output = io::Result<T>>,
@@ -173,14 +173,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn accept_backs_off_after_resource_errors() {
         let tries = AtomicU32::new(0);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let errors = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE, rustix::io::Errno::CONNABORTED];
         let accepted = accept_with_retry(|| {
-            let n = tries.fetch_add(1, Ordering::Relaxed);
-            let error = errors.get(usize::try_from(n).unwrap());
-            std::future::ready(error.map_or(Ok(n), |error| Err(io::Error::from(*error))))
+            let attempt = tries.fetch_add(1, Ordering::Relaxed);
+            let error = errors.get(usize::try_from(attempt).unwrap());
+            std::future::ready(error.map_or(Ok(attempt), |error| Err(io::Error::from(*error))))
         });
         assert_eq!(accepted.await, 3);
-        assert_eq!(begun.elapsed(), 2 * ACCEPT_RETRY_DELAY, "an aborted connection is no reason to wait");
+        assert_eq!(
+            started_at.elapsed(),
+            2 * ACCEPT_RETRY_DELAY,
+            "an aborted connection is no reason to wait"
+        );
     }
 }

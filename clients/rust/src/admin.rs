@@ -27,7 +27,7 @@ impl Client {
         name: &str,
         settings: proto::QueueSettings,
     ) -> Result<proto::Queue, Error> {
-        self.try_create_queue(name, settings, false).await
+        self.send_create_queue(name, settings, false).await
     }
 
     /// A dry run of [`Client::create_queue`]: returns the same result, but changes nothing.
@@ -39,10 +39,10 @@ impl Client {
         name: &str,
         settings: proto::QueueSettings,
     ) -> Result<proto::Queue, Error> {
-        self.try_create_queue(name, settings, true).await
+        self.send_create_queue(name, settings, true).await
     }
 
-    async fn try_create_queue(
+    async fn send_create_queue(
         &self,
         name: &str,
         settings: proto::QueueSettings,
@@ -50,7 +50,7 @@ impl Client {
     ) -> Result<proto::Queue, Error> {
         let request =
             proto::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), validate_only };
-        required(call!(self.rpc, admin_service, create_queue, request).await?.queue)
+        require_field(call!(self.rpc, admin_service, create_queue, request).await?.queue)
     }
 
     /// The server's version and limits, and the caller's identity.
@@ -67,7 +67,7 @@ impl Client {
     /// [`Error::NotFound`] without such a queue, and those of any call.
     pub async fn get_queue(&self, name: &str) -> Result<proto::Queue, Error> {
         let request = proto::GetQueueRequest { name: name.to_owned() };
-        required(call!(self.rpc, admin_service, get_queue, request).await?.queue)
+        require_field(call!(self.rpc, admin_service, get_queue, request).await?.queue)
     }
 
     /// One page of the queues whose name starts with `prefix`, sorted by name.
@@ -102,7 +102,7 @@ impl Client {
         settings: proto::QueueSettings,
         mask: Vec<String>,
     ) -> Result<proto::Queue, Error> {
-        self.try_update_queue(name, settings, mask, false).await
+        self.send_update_queue(name, settings, mask, false).await
     }
 
     /// A dry run of [`Client::update_queue`]: returns the same result, but changes nothing.
@@ -115,10 +115,10 @@ impl Client {
         settings: proto::QueueSettings,
         mask: Vec<String>,
     ) -> Result<proto::Queue, Error> {
-        self.try_update_queue(name, settings, mask, true).await
+        self.send_update_queue(name, settings, mask, true).await
     }
 
-    async fn try_update_queue(
+    async fn send_update_queue(
         &self,
         name: &str,
         settings: proto::QueueSettings,
@@ -131,7 +131,7 @@ impl Client {
             update_mask: Some(prost_types::FieldMask { paths: mask }),
             validate_only,
         };
-        required(call!(self.rpc, admin_service, update_queue, request).await?.queue)
+        require_field(call!(self.rpc, admin_service, update_queue, request).await?.queue)
     }
 
     /// Deletes a queue and its messages. Calling it again after a lost response returns [`Error::NotFound`].
@@ -262,7 +262,7 @@ impl Client {
     /// Those of any call.
     pub async fn create_topic(&self, name: &str) -> Result<proto::Topic, Error> {
         let request = proto::CreateTopicRequest { name: name.to_owned() };
-        required(call!(self.rpc, admin_service, create_topic, request).await?.topic)
+        require_field(call!(self.rpc, admin_service, create_topic, request).await?.topic)
     }
 
     /// One page of topics with their bindings, sorted by name.
@@ -361,19 +361,19 @@ impl<T> std::fmt::Debug for Responses<T> {
     }
 }
 
-fn required<T>(part: Option<T>) -> Result<T, Error> {
-    part.ok_or_else(|| Error::internal("the server's response lacks a required field"))
+fn require_field<T>(field: Option<T>) -> Result<T, Error> {
+    field.ok_or_else(|| Error::internal("the server's response lacks a required field"))
 }
 
 /// The server's maximum page size.
-const PAGE_MAX: u32 = 1_000;
+const PAGE_SIZE_MAX: u32 = 1_000;
 
 /// A page of a listing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Page<T> {
     /// The items of this page.
     pub items: Vec<T>,
-    /// The token for the next page. It is empty on the last.
+    /// The token for the next page. It is empty on the last page.
     pub next_page_token: String,
 }
 
@@ -387,14 +387,14 @@ pub struct PageRequest {
 }
 
 /// Fetches every page of a listing.
-async fn collect_pages<T, F>(list: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
+async fn collect_pages<T, F>(fetch_page: impl Fn(PageRequest) -> F) -> Result<Vec<T>, Error>
 where
     F: Future<Output = Result<Page<T>, Error>>,
 {
     let mut items = Vec::new();
     let mut token = String::new();
     loop {
-        let page = list(PageRequest { size: PAGE_MAX, token }).await?;
+        let page = fetch_page(PageRequest { size: PAGE_SIZE_MAX, token }).await?;
         items.extend(page.items);
         if page.next_page_token.is_empty() {
             return Ok(items);
@@ -440,7 +440,7 @@ impl Client {
     pub async fn rotate_token(&self, id: &str, overlap: Duration) -> Result<(proto::Token, String), Error> {
         let request = proto::RotateTokenRequest { id: id.to_owned(), overlap: Some(proto_duration(overlap)) };
         let response = call!(self.rpc, admin_service, rotate_token, request).await?;
-        Ok((required(response.token)?, response.secret))
+        Ok((require_field(response.token)?, response.secret))
     }
 
     async fn send_create_token(
@@ -457,7 +457,7 @@ impl Client {
             time_to_live: time_to_live.map(proto_duration),
         };
         let response = call!(self.rpc, admin_service, create_token, request).await?;
-        Ok((required(response.token)?, response.secret))
+        Ok((require_field(response.token)?, response.secret))
     }
 
     /// One page of tokens, without their secrets, sorted by id.

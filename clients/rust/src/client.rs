@@ -1,7 +1,8 @@
 //! [`Client`]: connecting, configuring and closing.
 //!
-//! Its calls are defined by feature, in `publish`, `publisher`, `receive`, `subscription`, `work`, `ensure`
-//! and `admin`. All of them go through [`Rpc`], which applies the deadline and retries.
+//! The client's calls are defined by feature, in the modules `publish`, `publisher`, `receive`,
+//! `subscription`, `work`, `ensure` and `admin`. All go through [`Rpc`], which applies the deadline and
+//! retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +22,9 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long [`Client::close`] waits for unconfirmed publishes. It is generous, because giving up loses
 /// messages.
-const CLOSE_PUBLISHERS: Duration = Duration::from_secs(10);
-/// How long [`Client::close`] waits for settlements. Giving up only causes a redelivery.
-const CLOSE_SETTLERS: Duration = Duration::from_secs(1);
+const CLOSE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long [`Client::close`] waits for pending acks and nacks. Giving up only causes a redelivery.
+const CLOSE_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of a BBQ server or cluster. Clones are cheap and share the connection; closing one closes all.
 ///
@@ -69,10 +70,10 @@ impl Client {
     /// Those of [`Client::connect`].
     pub async fn connect_within(wait: Duration, profile: Profile) -> Result<Self, Error> {
         let client = Self::connect_lazily(&profile)?;
-        let end = Instant::now() + wait;
+        let deadline = Instant::now() + wait;
         let mut backoff = Backoff::new();
         while let Err(error) = client.rpc.channel.connect().await {
-            match backoff.within(end.saturating_duration_since(Instant::now()), &error) {
+            match backoff.within(deadline.saturating_duration_since(Instant::now()), &error) {
                 Some(delay) if RetryPolicy::IfUnprocessed.allows(&error) => client.rpc.sleep(delay).await,
                 _ => return Err(error),
             }
@@ -136,16 +137,16 @@ impl Client {
 
     /// Closes the client and all its clones.
     ///
-    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements, and then up to
-    /// 1 s to notify the server. A process that exits without calling this may lose both, and its leases may
-    /// last until the server's idle timeout.
+    /// It waits up to 10 s for unconfirmed publishes and up to 1 s for pending settlements (acks and nacks),
+    /// and then up to 1 s to notify the server. A process that exits without calling this may lose those
+    /// publishes and settlements, and its leases may last until the server's idle timeout.
     ///
     /// Afterwards every call and subscription fails with [`Error::Closed`], including those in progress. Each
     /// message's [`Confirmation`](crate::Confirmation) reports whether it was published.
     ///
     /// Cancel safe: if the future is dropped early, the client may still be open.
     pub async fn close(&self) {
-        self.close_within(CLOSE_PUBLISHERS, CLOSE_SETTLERS).await;
+        self.close_within(CLOSE_PUBLISH_TIMEOUT, CLOSE_SETTLE_TIMEOUT).await;
     }
 
     /// Like [`Client::close`], with your own timeouts for unconfirmed publishes and for pending settlements.

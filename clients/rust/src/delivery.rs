@@ -1,7 +1,7 @@
-//! [`Delivery`]: a received message, and the ways to settle it.
+//! [`Delivery`]: a received message, and the ways to settle it, that is, to ack or nack it.
 //!
-//! Invariant: a delivery is settled at most once, because every settling method consumes it. Acks and nacks
-//! are batched by `settle`, and leases are extended by `leases`.
+//! Invariant: a delivery is settled at most once, because every settling method consumes it. The `settle`
+//! module batches acks and nacks, and the `leases` module extends leases.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -71,10 +71,10 @@ impl Delivery {
         delivery: proto::Delivery,
         leases: Option<&LeaseTracker>,
     ) -> Self {
-        let time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
+        let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let receipt: Arc<str> = delivery.receipt.into();
         let lease = leases.filter(|_| !receipt.is_empty()).map(|leases| {
-            let remaining = delivery.lease_remaining.and_then(|left| Duration::try_from(left).ok());
+            let remaining = delivery.lease_remaining.and_then(|duration| Duration::try_from(duration).ok());
             leases.hold(Arc::clone(&receipt), remaining)
         });
         let message: Message = delivery.message.unwrap_or_default().into();
@@ -86,8 +86,8 @@ impl Delivery {
             sequence: delivery.sequence,
             attempt: delivery.attempt,
             last_attempt: delivery.last_attempt,
-            published_at: delivery.published_at.and_then(time),
-            lease_expires_at: delivery.lease_expires_at.and_then(time),
+            published_at: delivery.published_at.and_then(to_system_time),
+            lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
             message,
         }
     }
@@ -129,7 +129,8 @@ impl Delivery {
         self.sequence
     }
 
-    /// The attempt number, starting at 1. Deliveries that were returned unstarted do not count.
+    /// The attempt number, starting at 1. Deliveries that were requeued with [`Nack::unstarted`] do not
+    /// count.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.attempt
@@ -197,7 +198,7 @@ impl Delivery {
     /// [`Error::Aborted`] if the lease was lost, and those of [`Client::publish`]. If
     /// [`Error::is_unprocessed`] is true, nothing was acked or published; otherwise the outcome is unknown.
     pub async fn ack_and_publish(self, queue: &str, message: impl Into<Message>) -> Result<(), Error> {
-        self.ack_and(Target::Queue(queue.to_owned()), "", message.into()).await
+        self.ack_and_publish_to(Target::Queue(queue.to_owned()), "", message.into()).await
     }
 
     /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`.
@@ -210,17 +211,22 @@ impl Delivery {
         routing_key: &str,
         message: impl Into<Message>,
     ) -> Result<(), Error> {
-        self.ack_and(Target::Topic(topic.to_owned()), routing_key, message.into()).await
+        self.ack_and_publish_to(Target::Topic(topic.to_owned()), routing_key, message.into()).await
     }
 
-    async fn ack_and(self, target: Target, routing_key: &str, message: Message) -> Result<(), Error> {
+    async fn ack_and_publish_to(
+        self,
+        target: Target,
+        routing_key: &str,
+        message: Message,
+    ) -> Result<(), Error> {
         let ack = proto::AckRequest {
             queue: self.source.queue.clone(),
             receipts: vec![self.handle.receipt.to_string()],
         };
-        let (Target::Queue(to) | Target::Topic(to)) = &target;
+        let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
-        let sending = spans::send(to, &mut messages, false);
+        let send_span = spans::send(destination, &mut messages, false);
         let publish = proto::PublishRequest {
             target: Some(target),
             routing_key: routing_key.to_owned(),
@@ -229,14 +235,15 @@ impl Delivery {
         };
         // A message from an at-most-once queue has no receipt to ack.
         let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
-        let acking = (!acks.is_empty()).then(|| spans::settle("ack", &self.source.queue, &self.handle.trace));
+        let ack_span =
+            (!acks.is_empty()).then(|| spans::settle("ack", &self.source.queue, &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], transaction_id: random_id() };
-        let done = sending.instrument(self.source.client.transact(request)).await;
-        sending.end(&done);
-        if let Some(acking) = acking {
-            acking.end(&done);
+        let result = send_span.instrument(self.source.client.transact(request)).await;
+        send_span.end(&result);
+        if let Some(ack_span) = ack_span {
+            ack_span.end(&result);
         }
-        done?;
+        result?;
         self.handle.mark_settled();
         self.handle.release();
         Ok(())

@@ -1,7 +1,7 @@
 //! [`Client::ensure_queue`]: declares a queue idempotently.
 //!
 //! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a
-//! mask of the settings that the caller set, so all others keep their values.
+//! field mask that names only the settings given by the caller, so the other settings keep their values.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -41,11 +41,11 @@ impl Client {
 }
 
 macro_rules! settings {
-    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) = $channel:expr;)*) => {
+    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) = $field_value:expr;)*) => {
         impl EnsureQueue {$(
             $(#[$doc])*
             pub fn $name(mut self, $value: $type) -> Self {
-                self.settings.$name = $channel;
+                self.settings.$name = $field_value;
                 self.mask_paths.push(stringify!($name));
                 self
             }
@@ -107,7 +107,7 @@ impl EnsureQueue {
                 let mask = mask_paths.into_iter().map(str::to_owned).collect();
                 client.update_queue(&name, settings, mask).await
             }
-            done => done,
+            result => result,
         }
     }
 }

@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Reasons for a failed publish that are caused by individual messages or by the batch size, although their
-/// status code is not INVALID_ARGUMENT.
+/// Error reasons that blame individual messages of a publish, or the size of its batch. They are listed
+/// because their status code is not INVALID_ARGUMENT, which would imply that by itself.
 const MESSAGE_SPECIFIC_REASONS: [&str; 7] = [
     "PRIORITY_NOT_SUPPORTED",
     "ORDERING_KEY_NOT_SUPPORTED",
@@ -66,7 +66,8 @@ pub enum Error {
     /// The request is invalid, so retrying it cannot succeed.
     #[error("{}", .0.message)]
     InvalidArgument(CallError),
-    /// The request is valid but not in the current state, such as deleting a queue that another refers to.
+    /// The request is valid, but the current state forbids it: for example, deleting a queue that another
+    /// queue refers to.
     #[error("{}", .0.message)]
     FailedPrecondition(CallError),
     /// The call conflicted with another, or a transaction contained a stale receipt.
@@ -177,7 +178,7 @@ impl Error {
         }
     }
 
-    /// Appends to the message whether anything was stored, for the codes that leave it open.
+    /// Appends a note on whether anything was stored, if the status code alone does not tell the caller.
     pub(crate) fn with_storage_note(mut self) -> Self {
         let unprocessed = self.is_unprocessed();
         if let Self::Unavailable(details)
@@ -217,7 +218,8 @@ impl Error {
         }
     }
 
-    /// Whether a publish failed because of individual messages or its size, so that part of it may succeed.
+    /// Whether a publish failed because of individual messages or the size of its batch. If so, a part of the
+    /// batch may succeed when it is sent separately.
     pub(crate) fn is_message_specific(&self) -> bool {
         matches!(self, Self::InvalidArgument(_))
             || self.reason().is_some_and(|reason| MESSAGE_SPECIFIC_REASONS.contains(&reason))
@@ -357,8 +359,8 @@ pub(crate) enum SendError {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        if let Some(own) = own_error(&status) {
-            return own;
+        if let Some(client_error) = wrapped_client_error(&status) {
+            return client_error;
         }
         let details = status.get_error_details();
         let mut details = CallError {
@@ -390,7 +392,7 @@ impl From<Status> for Error {
 }
 
 /// Recovers an error that the client wrapped with `into_status`. A status from the server has no source.
-fn own_error(status: &Status) -> Option<Error> {
+fn wrapped_client_error(status: &Status) -> Option<Error> {
     successors(status.source(), |&error| error.source()).find_map(|error| error.downcast_ref()).cloned()
 }
 
@@ -420,9 +422,9 @@ fn implies_unprocessed(code: Code) -> bool {
 /// If `failure` is a TLS alert that rejects our certificate, returns it with a hint. By this point the alert
 /// is available only as text.
 pub(crate) fn client_certificate_rejected(failure: &str) -> Option<String> {
-    let lower = failure.to_lowercase();
-    let is_of_server = lower.contains("received fatal alert") || lower.contains("aborted by peer");
-    (is_of_server && (lower.contains("certificate") || lower.contains("unknownca"))).then(|| {
+    let lowercase = failure.to_lowercase();
+    let is_from_server = lowercase.contains("received fatal alert") || lowercase.contains("aborted by peer");
+    (is_from_server && (lowercase.contains("certificate") || lowercase.contains("unknownca"))).then(|| {
         format!(
             "{failure}; the profile needs a `client_certificate` that is valid and that the server trusts"
         )

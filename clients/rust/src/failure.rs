@@ -1,4 +1,4 @@
-//! Errors that a worker's handler returns, and the nack that each one leads to.
+//! Errors that a worker's handler returns, and the nack (negative acknowledgement) that each one leads to.
 //!
 //! [`Permanent`] and [`RetryAfter`] are recognised anywhere in an error's source chain, so they can be
 //! wrapped, for example by `anyhow`. Any other error requeues the message with the queue's backoff.
@@ -105,7 +105,7 @@ impl StdError for Action {}
 
 /// The nack for a message whose handler failed with `error`.
 pub(crate) fn nack(error: &(dyn StdError + 'static)) -> Nack {
-    let mut nack = Nack { reason: in_one_line(error), ..Nack::new() };
+    let mut nack = Nack { reason: format_error_chain(error), ..Nack::new() };
     match causes(error).find_map(<dyn StdError>::downcast_ref::<Action>) {
         Some(Action::DeadLetter) => nack.dead_letter = true,
         Some(Action::RetryAfter(delay)) => nack.delay = Some(*delay),
@@ -115,7 +115,7 @@ pub(crate) fn nack(error: &(dyn StdError + 'static)) -> Nack {
 }
 
 /// Formats `error` and its causes on one line, skipping causes that the text already contains.
-fn in_one_line(error: &(dyn StdError + 'static)) -> String {
+fn format_error_chain(error: &(dyn StdError + 'static)) -> String {
     let mut text = String::new();
     for cause in causes(error).filter(|cause| !cause.is::<Action>()) {
         let message = cause.to_string();
@@ -141,29 +141,29 @@ mod tests {
 
     use super::*;
 
-    fn of(error: impl Into<HandlerError>) -> Nack {
+    fn nack_for(error: impl Into<HandlerError>) -> Nack {
         nack(error.into().as_ref())
     }
 
     #[test]
     fn a_wrapped_failure_still_decides_the_nack() {
         let permanent = || Permanent::new("it is empty");
-        let dead = Nack::dead_letter("it is empty");
-        assert_eq!(of(permanent()), dead);
-        assert_eq!(of(anyhow::Error::from(permanent())), dead);
+        let dead_letter_nack = Nack::dead_letter("it is empty");
+        assert_eq!(nack_for(permanent()), dead_letter_nack);
+        assert_eq!(nack_for(anyhow::Error::from(permanent())), dead_letter_nack);
         let wrapped = Err::<(), _>(permanent()).context("job 7").unwrap_err();
-        assert_eq!(of(wrapped), Nack::dead_letter("job 7: it is empty"));
-        let later = RetryAfter::new(Duration::from_secs(5), "busy");
+        assert_eq!(nack_for(wrapped), Nack::dead_letter("job 7: it is empty"));
+        let retry_after = RetryAfter::new(Duration::from_secs(5), "busy");
         assert_eq!(
-            of(anyhow::Error::from(later)),
+            nack_for(anyhow::Error::from(retry_after)),
             Nack { reason: "busy".into(), ..Nack::after(Duration::from_secs(5)) }
         );
     }
 
     #[test]
     fn any_error_becomes_a_one_line_reason() {
-        assert_eq!(of("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
+        assert_eq!(nack_for("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
         let io = std::io::Error::other(Permanent::new("deep inside"));
-        assert!(of(io).dead_letter);
+        assert!(nack_for(io).dead_letter);
     }
 }

@@ -1,9 +1,10 @@
-//! Tracks the leases of one subscription, and extends each when half its time has passed.
+//! Tracks the leases of one subscription, and extends each lease when half of its duration has passed.
 //!
 //! Only the monotonic clock is used, because the server's wall clock may differ from ours.
 //!
 //! Invariants:
-//! - A lease is tracked from delivery until its message is settled or dropped, or the stream reports it lost.
+//! - A lease is tracked from delivery until its message is settled (acked or nacked) or dropped, or until the
+//!   Subscribe stream reports the lease as lost.
 //! - Only the server declares a lease lost. A failed Extend call is retried.
 
 use std::collections::{BTreeMap, HashSet};
@@ -32,10 +33,10 @@ pub(crate) struct LeaseTracker {
 
 #[derive(Default)]
 struct LeaseTable {
-    /// The duration requested in extensions: the configured one, or the longest seen in a delivery.
-    length: Duration,
-    /// When the extension task wakes next. Most leases are settled before then, so they are not indexed by
-    /// time.
+    /// The duration requested in extensions: the configured duration, or the longest seen in a delivery.
+    lease_duration: Duration,
+    /// When the extension task wakes next. Most messages are settled before then, so keeping the leases
+    /// sorted by time would be wasted work.
     next_check: Option<Instant>,
     held: BTreeMap<u64, Lease>,
     last_id: u64,
@@ -61,17 +62,18 @@ pub(crate) struct LeaseGuard {
 }
 
 impl LeaseTracker {
-    /// `length` is the lease duration that the subscription requested, if any.
-    pub(crate) fn new(length: Option<Duration>) -> Self {
-        let table = LeaseTable { length: length.unwrap_or(LEASE_MIN), ..LeaseTable::default() };
+    /// `lease_duration` is the lease duration that the subscription requested, if any.
+    pub(crate) fn new(lease_duration: Option<Duration>) -> Self {
+        let table =
+            LeaseTable { lease_duration: lease_duration.unwrap_or(LEASE_MIN), ..LeaseTable::default() };
         Self { table: Arc::new(Mutex::new(table)), rescheduled: Arc::default(), emptied: Arc::default() }
     }
 
     /// Tracks a lease with `remaining` time left; `None` assumes the usual duration.
     pub(crate) fn hold(&self, receipt: Arc<str>, remaining: Option<Duration>) -> LeaseGuard {
         let mut table = self.table();
-        let remaining = remaining.unwrap_or(table.length);
-        table.length = table.length.max(remaining);
+        let remaining = remaining.unwrap_or(table.lease_duration);
+        table.lease_duration = table.lease_duration.max(remaining);
         table.last_id += 1;
         let (id, lost) = (table.last_id, CancellationToken::new());
         let now = Instant::now();
@@ -94,12 +96,12 @@ impl LeaseTracker {
         self.table().held.values().take(RECEIPTS_MAX).map(|lease| lease.receipt.to_string()).collect()
     }
 
-    /// Records that the server has restarted every lease, as it does when a stream resumes them.
+    /// Records that the server has reset every lease's deadline, as it does when a new stream resumes them.
     pub(crate) fn renew(&self) {
         let mut table = self.table();
-        let (now, length) = (Instant::now(), table.length);
+        let (now, lease_duration) = (Instant::now(), table.lease_duration);
         for id in table.ids() {
-            table.extend(id, now, length);
+            table.extend(id, now, lease_duration);
         }
     }
 
@@ -109,8 +111,8 @@ impl LeaseTracker {
             return;
         }
         let mut table = self.table();
-        // Newest first, so that a consumer that skips a lost message cannot get a later one that is also
-        // lost.
+        // Cancel the newest first. The consumer runs concurrently, and could otherwise skip one lost message
+        // and then receive a later one whose lease is lost too, but not yet marked.
         for id in table.ids().into_iter().rev() {
             if table.held.get(&id).is_some_and(|lease| receipts.contains(lease.receipt.as_ref())) {
                 table.lose(id);
@@ -138,8 +140,8 @@ impl LeaseTracker {
     /// Extends leases as they become due. Never returns.
     pub(crate) async fn run_extensions(self, rpc: Rpc, queue: String) {
         loop {
-            let first = self.table().plan_check();
-            match first {
+            let next_check = self.table().schedule_next_check();
+            match next_check {
                 None => self.rescheduled.notified().await,
                 Some(due) => tokio::select! {
                     () = tokio::time::sleep_until(due) => self.extend(&rpc, &queue).await,
@@ -152,16 +154,17 @@ impl LeaseTracker {
     /// Extends, in one call, the leases that are due within an eighth of the lease duration.
     async fn extend(&self, rpc: &Rpc, queue: &str) {
         let started = Instant::now();
-        let (length, due): (Duration, Vec<(u64, Arc<str>)>) = {
+        let (lease_duration, due): (Duration, Vec<(u64, Arc<str>)>) = {
             let table = self.table();
-            (table.length, table.due_by(started + table.length / 8))
+            (table.lease_duration, table.due_by(started + table.lease_duration / 8))
         };
         if due.is_empty() {
             return;
         }
         let receipts: Vec<&str> = due.iter().map(|(_, receipt)| receipt.as_ref()).collect();
-        // Half the duration remains, so a later response would be useless.
-        let result = rpc.with_deadline(length / 2).extend(queue, &receipts, Some(length)).await;
+        // The leases expire in half the lease duration, so a response after that would be useless.
+        let result =
+            rpc.with_deadline(lease_duration / 2).extend(queue, &receipts, Some(lease_duration)).await;
         let mut table = self.table();
         match result {
             Ok(failed) => {
@@ -171,14 +174,14 @@ impl LeaseTracker {
                         table.reject(id);
                     } else {
                         // The server counts from a slightly later moment, so this deadline is conservative.
-                        table.extend(id, started, length);
+                        table.extend(id, started, lease_duration);
                     }
                 }
             }
             Err(error) => {
                 tracing::warn!(queue, %error, count = due.len(), "cannot extend leases; retrying");
                 for (id, _) in due {
-                    table.delay(id, Instant::now() + length / 8);
+                    table.postpone_extension(id, Instant::now() + lease_duration / 8);
                 }
             }
         }
@@ -196,7 +199,7 @@ impl LeaseTracker {
 }
 
 impl LeaseTable {
-    fn plan_check(&mut self) -> Option<Instant> {
+    fn schedule_next_check(&mut self) -> Option<Instant> {
         self.next_check = self.held.values().filter_map(|lease| lease.due).min();
         self.next_check
     }
@@ -232,15 +235,15 @@ impl LeaseTable {
         }
     }
 
-    /// Records that the lease now lasts for `length` from `from`.
-    fn extend(&mut self, id: u64, from: Instant, length: Duration) {
+    /// Records that the lease now lasts for `lease_duration` from `from`.
+    fn extend(&mut self, id: u64, start: Instant, lease_duration: Duration) {
         if let Some(lease) = self.held.get_mut(&id) {
-            lease.expires_at = from + length;
+            lease.expires_at = start + lease_duration;
         }
-        self.delay(id, from + length / 2);
+        self.postpone_extension(id, start + lease_duration / 2);
     }
 
-    fn delay(&mut self, id: u64, until: Instant) {
+    fn postpone_extension(&mut self, id: u64, until: Instant) {
         if let Some(lease) = self.held.get_mut(&id) {
             lease.due = lease.due.and(Some(until));
         }
@@ -286,7 +289,7 @@ impl std::fmt::Debug for LeaseGuard {
 mod tests {
     use super::*;
 
-    fn due(leases: &LeaseTracker) -> Vec<String> {
+    fn due_receipts(leases: &LeaseTracker) -> Vec<String> {
         let table = leases.table();
         table
             .due_by(Instant::now() + Duration::from_secs(600))
@@ -301,12 +304,12 @@ mod tests {
         let start = Instant::now();
         let long = leases.hold("long".into(), Some(Duration::from_secs(60)));
         let short = leases.hold("short".into(), Some(Duration::from_secs(10)));
-        assert_eq!(due(&leases), ["short", "long"]);
+        assert_eq!(due_receipts(&leases), ["short", "long"]);
         assert_eq!(leases.receipts(), ["long", "short"]);
-        let halves = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
-        assert!(halves.contains(&leases.table().next_check.unwrap()));
+        let expected_range = start + Duration::from_secs(5)..=Instant::now() + Duration::from_secs(5);
+        assert!(expected_range.contains(&leases.table().next_check.unwrap()));
         drop(short);
-        assert_eq!(due(&leases), ["long"]);
+        assert_eq!(due_receipts(&leases), ["long"]);
         drop(long);
         assert!(leases.table().held.is_empty());
     }
@@ -316,15 +319,15 @@ mod tests {
         let leases = LeaseTracker::new(None);
         let a = leases.hold("a".into(), Some(Duration::from_secs(10)));
         let b = leases.hold("b".into(), Some(Duration::from_secs(10)));
-        leases.table().delay(a.id, Instant::now() + Duration::from_secs(60));
-        assert_eq!(due(&leases), ["b", "a"]);
+        leases.table().postpone_extension(a.id, Instant::now() + Duration::from_secs(60));
+        assert_eq!(due_receipts(&leases), ["b", "a"]);
         leases.lose(&["a"].into());
         assert!(a.is_expired() && a.lost.is_cancelled());
         leases.table().extend(a.id, Instant::now(), Duration::from_secs(60));
-        assert_eq!(due(&leases), ["b"]);
+        assert_eq!(due_receipts(&leases), ["b"]);
         assert!(!b.is_expired());
         b.release();
-        assert!(due(&leases).is_empty() && !b.lost.is_cancelled(), "a settled lease is not lost");
+        assert!(due_receipts(&leases).is_empty() && !b.lost.is_cancelled(), "a settled lease is not lost");
     }
 
     #[test]
@@ -340,10 +343,13 @@ mod tests {
     fn extensions_use_the_requested_or_the_longest_seen_duration() {
         let leases = LeaseTracker::new(None);
         let _old = leases.hold("old".into(), Some(Duration::from_millis(10)));
-        assert_eq!(leases.table().length, LEASE_MIN);
+        assert_eq!(leases.table().lease_duration, LEASE_MIN);
         let _new = leases.hold("new".into(), Some(Duration::from_secs(5)));
         let _old = leases.hold("old".into(), Some(Duration::from_secs(3)));
-        assert_eq!(leases.table().length, Duration::from_secs(5));
-        assert_eq!(LeaseTracker::new(Some(Duration::from_secs(9))).table().length, Duration::from_secs(9));
+        assert_eq!(leases.table().lease_duration, Duration::from_secs(5));
+        assert_eq!(
+            LeaseTracker::new(Some(Duration::from_secs(9))).table().lease_duration,
+            Duration::from_secs(9)
+        );
     }
 }

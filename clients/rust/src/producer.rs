@@ -1,8 +1,8 @@
 //! Sequence numbers for publish requests, which let the server deduplicate retries, as with Kafka's
 //! idempotent producer.
 //!
-//! Invariant: a sequence number is never reused. Each request also carries the lowest unconfirmed number, so
-//! that the server can forget the results below it.
+//! Invariant: a sequence number is never reused. Each request also carries the lowest sequence number that is
+//! still unconfirmed, so that the server can forget the results of all earlier requests.
 
 use std::{
     collections::BTreeSet,
@@ -20,12 +20,12 @@ pub(crate) struct Producer {
     id: Arc<str>,
     window: Arc<Mutex<Window>>,
     /// Notified when the lowest unconfirmed request completes.
-    advanced: Arc<Notify>,
+    window_advanced: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct Window {
-    last: u64,
+    last_sequence: u64,
     unconfirmed: BTreeSet<u64>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct PendingRequest {
 
 impl Producer {
     pub(crate) fn new() -> Self {
-        Self { id: random_id().into(), window: Arc::default(), advanced: Arc::default() }
+        Self { id: random_id().into(), window: Arc::default(), window_advanced: Arc::default() }
     }
 
     pub(crate) fn id(&self) -> &str {
@@ -51,14 +51,14 @@ impl Producer {
     /// Cancel safe.
     pub(crate) async fn begin(&self) -> PendingRequest {
         loop {
-            let advanced = self.advanced.notified();
-            tokio::pin!(advanced);
+            let window_advanced = self.window_advanced.notified();
+            tokio::pin!(window_advanced);
             // Register before checking, so that no notification is missed.
-            advanced.as_mut().enable();
-            if let Some((sequence, first_unconfirmed)) = self.window().next() {
+            window_advanced.as_mut().enable();
+            if let Some((sequence, first_unconfirmed)) = self.window().try_assign_sequence() {
                 return PendingRequest { producer: self.clone(), sequence, first_unconfirmed };
             }
-            advanced.await;
+            window_advanced.await;
         }
     }
 
@@ -68,13 +68,14 @@ impl Producer {
 }
 
 impl Window {
-    fn next(&mut self) -> Option<(u64, u64)> {
-        let sequence = self.last + 1;
+    /// Returns the new sequence number and the lowest unconfirmed one, or `None` if the window is full.
+    fn try_assign_sequence(&mut self) -> Option<(u64, u64)> {
+        let sequence = self.last_sequence + 1;
         let first_unconfirmed = self.unconfirmed.first().copied().unwrap_or(sequence);
         if sequence - first_unconfirmed >= WINDOW_MAX {
             return None;
         }
-        self.last = sequence;
+        self.last_sequence = sequence;
         self.unconfirmed.insert(sequence);
         Some((sequence, first_unconfirmed))
     }
@@ -87,7 +88,7 @@ impl Drop for PendingRequest {
         window.unconfirmed.remove(&self.sequence);
         drop(window);
         if was_first {
-            self.producer.advanced.notify_waiters();
+            self.producer.window_advanced.notify_waiters();
         }
     }
 }
@@ -106,8 +107,8 @@ mod tests {
         let producer = Producer::new();
         let first = producer.begin().await;
         for sequence in 2..=WINDOW_MAX {
-            let call = producer.begin().await;
-            assert_eq!((call.sequence, call.first_unconfirmed), (sequence, 1));
+            let request = producer.begin().await;
+            assert_eq!((request.sequence, request.first_unconfirmed), (sequence, 1));
         }
         let waiting = tokio::spawn({
             let producer = producer.clone();

@@ -100,12 +100,12 @@ impl Profile {
             ))
         })?;
         let mut profile: Self = toml::from_str(&text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            let line = before.matches('\n').count() + 1;
+            let text_before_error = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = text_before_error.matches('\n').count() + 1;
             Error::Profile(format!("{}, line {line}: {}", path.display(), error.message()))
         })?;
         let base = path.parent().unwrap_or(Path::new(""));
-        profile.files().for_each(|file| *file = base.join(&*file));
+        profile.file_paths_mut().for_each(|file| *file = base.join(&*file));
         Ok(profile)
     }
 
@@ -115,14 +115,14 @@ impl Profile {
     /// # Errors
     /// [`Error::Profile`] if no profile is found, or if it is invalid.
     pub fn find(explicit: Option<&Path>) -> Result<Self, Error> {
-        let profile = Self::find_file(explicit)?;
+        let profile = Self::find_and_load(explicit)?;
         Ok(match std::env::var_os(TOKEN_FILE_VARIABLE).filter(|path| !path.is_empty()) {
             Some(file) => Self { token: None, token_file: Some(file.into()), ..profile },
             None => profile,
         })
     }
 
-    fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+    fn file_paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let pems = [&mut self.ca, &mut self.client_certificate, &mut self.client_key].into_iter().flatten();
         let files = pems.filter_map(|pem| match pem {
             Pem::File(file) => Some(file),
@@ -131,7 +131,7 @@ impl Profile {
         files.chain(&mut self.token_file)
     }
 
-    fn find_file(explicit: Option<&Path>) -> Result<Self, Error> {
+    fn find_and_load(explicit: Option<&Path>) -> Result<Self, Error> {
         if let Some(path) = explicit {
             return Self::load(path);
         }
@@ -156,7 +156,7 @@ impl Profile {
         let path = path.as_ref();
         let mut profile = self.clone();
         let base = path.parent().unwrap_or(Path::new(""));
-        for file in profile.files() {
+        for file in profile.file_paths_mut() {
             if !base.as_os_str().is_empty()
                 && let Ok(relative) = file.strip_prefix(base)
             {
@@ -172,8 +172,8 @@ impl Profile {
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
     use std::io::Write;
 
-    let draft = path.with_extension("toml.new");
-    match fs::remove_file(&draft) {
+    let temporary_path = path.with_extension("toml.new");
+    match fs::remove_file(&temporary_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
@@ -181,10 +181,10 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(&draft)?;
+    let mut file = options.open(&temporary_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&draft, path)
+    fs::rename(&temporary_path, path)
 }
 
 impl Pem {
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     /// Writes `text` as a profile in a temporary directory.
-    fn written(text: &str) -> (tempfile::TempDir, PathBuf) {
+    fn write_profile(text: &str) -> (tempfile::TempDir, PathBuf) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("client.toml");
         fs::write(&path, text).unwrap();
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn relative_paths_are_relative_to_the_file() {
         let (directory, path) =
-            written("url = \"https://127.0.0.1:6789\"\nca = \"tls/ca.pem\"\ntoken = \"t\"\n");
+            write_profile("url = \"https://127.0.0.1:6789\"\nca = \"tls/ca.pem\"\ntoken = \"t\"\n");
         let profile = Profile::load(&path).unwrap();
         assert_eq!(profile.ca, Some(Pem::File(directory.path().join("tls/ca.pem"))));
         assert_eq!(profile.token.as_deref(), Some("t"));
@@ -272,13 +272,13 @@ mod tests {
     #[test]
     fn certificates_may_be_inline() {
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        let (_directory, path) = written(&format!("url = \"https://h\"\nca = \"\"\"\n{pem}\"\"\"\n"));
+        let (_directory, path) = write_profile(&format!("url = \"https://h\"\nca = \"\"\"\n{pem}\"\"\"\n"));
         assert_eq!(Profile::load(&path).unwrap().ca, Some(Pem::Inline(pem.into())));
     }
 
     #[test]
     fn unknown_keys_are_errors_that_name_file_and_line() {
-        let (_directory, path) = written("url = \"https://h\"\ntokken = \"t\"\n");
+        let (_directory, path) = write_profile("url = \"https://h\"\ntokken = \"t\"\n");
         let error = Profile::load(&path).unwrap_err().to_string();
         assert!(error.starts_with(&format!("{}, line 2: ", path.display())), "{error}");
         assert!(error.contains("tokken"), "{error}");
@@ -330,15 +330,15 @@ mod tests {
 
     #[test]
     fn unusable_profiles_are_refused() {
-        let refused =
+        let error_for =
             |profile: Profile| crate::connection::target::Target::new(&profile).err().unwrap().to_string();
-        assert!(refused(Profile::new("127.0.0.1:6789")).contains("must be https://"));
-        assert!(refused(Profile::new("ftp://h")).contains("must be https://"));
-        assert!(refused(Profile::new("https://127.0.0.1")).contains("lacks `ca`"));
-        assert!(refused(Profile::new("http://example.com")).contains("in the clear"));
+        assert!(error_for(Profile::new("127.0.0.1:6789")).contains("must be https://"));
+        assert!(error_for(Profile::new("ftp://h")).contains("must be https://"));
+        assert!(error_for(Profile::new("https://127.0.0.1")).contains("lacks `ca`"));
+        assert!(error_for(Profile::new("http://example.com")).contains("in the clear"));
         let http3 = Profile { transport: Transport::Http3, ..Profile::new("http://127.0.0.1:1") };
-        assert!(refused(http3).contains("cannot speak HTTP/3"));
+        assert!(error_for(http3).contains("cannot speak HTTP/3"));
         let empty = Profile { ca: Some(Pem::Inline("-----BEGIN".into())), ..Profile::new("https://h") };
-        assert!(refused(empty).contains("`ca`"));
+        assert!(error_for(empty).contains("`ca`"));
     }
 }

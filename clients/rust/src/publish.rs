@@ -1,7 +1,7 @@
 //! Publishing and transactions, one RPC per method call. For automatic batching, see `publisher`.
 //!
-//! Every Publish request carries a producer id and a sequence number, so the server stores it once however
-//! often it is retried.
+//! Every Publish request carries a producer id and a sequence number, so the server stores its messages only
+//! once, no matter how often the request is retried.
 
 use tonic::Request;
 
@@ -34,7 +34,8 @@ impl Client {
         let mut messages = vec![proto::Message::from(message.into())];
         let span = spans::send(queue, &mut messages, false);
         let published = span.instrument(self.publish_proto(queue, messages)).await;
-        let published = published.and_then(|published| published.first().copied().ok_or_else(wrong_count));
+        let published =
+            published.and_then(|published| published.first().copied().ok_or_else(result_count_error));
         span.confirm(published.as_ref().map(|published| published.sequence));
         Ok(published?.sequence)
     }
@@ -71,7 +72,7 @@ impl Client {
         message: impl Into<Message>,
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
         let routed = self.publish_all_to_topic(topic, routing_key, vec![message.into()]).await?;
-        routed.into_iter().next().ok_or_else(wrong_count)
+        routed.into_iter().next().ok_or_else(result_count_error)
     }
 
     /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues
@@ -103,7 +104,7 @@ impl Client {
         span.end(&results);
         let results = results?;
         if results.len() != count {
-            return Err(wrong_count());
+            return Err(result_count_error());
         }
         Ok(results.into_iter().map(|result| result.routed).collect())
     }
@@ -151,7 +152,7 @@ impl Client {
         };
         let results = self.publish_request(request).await?;
         if results.len() != count {
-            return Err(wrong_count());
+            return Err(result_count_error());
         }
         let published = |result: proto::PublishResult| Published {
             sequence: result.sequence,
@@ -164,13 +165,13 @@ impl Client {
         &self,
         request: proto::PublishRequest,
     ) -> Result<Vec<proto::PublishResult>, Error> {
-        let call = tokio::time::timeout(self.rpc.deadline, self.producer.begin()).await.map_err(|_| {
+        let pending = tokio::time::timeout(self.rpc.deadline, self.producer.begin()).await.map_err(|_| {
             Error::unprocessed("timed out waiting to publish: 10,000 earlier publishes are unconfirmed")
         })?;
         let request = proto::PublishRequest {
             producer_id: self.producer.id().to_owned(),
-            request_sequence: call.sequence,
-            first_unconfirmed_sequence: call.first_unconfirmed,
+            request_sequence: pending.sequence,
+            first_unconfirmed_sequence: pending.first_unconfirmed,
             ..request
         };
         let publish = |request: Request<_>| {
@@ -186,6 +187,6 @@ impl Client {
     }
 }
 
-fn wrong_count() -> Error {
+fn result_count_error() -> Error {
     Error::internal("the server's response to a publish does not have one result per message")
 }

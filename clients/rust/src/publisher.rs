@@ -1,5 +1,5 @@
-//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as a
-//! call is allowed, and the next one fills while it is in flight.
+//! [`Publisher`]: batches messages into Publish calls. There is no linger time: a batch is sent as soon as
+//! fewer than `calls_in_flight` calls are running, and the next batch fills in the meantime.
 //!
 //! Invariants:
 //! - Messages are sent in the order of `publish`. With one call in flight, they are also stored in that
@@ -31,8 +31,8 @@ pub struct PublisherOptions {
     pub call_messages_max: usize,
     /// The most bytes per call; 1 MiB by default. A larger message is sent in a call of its own.
     pub call_bytes_max: usize,
-    /// The most concurrent calls; 1 by default. More hides the round trip, but batches may be stored out of
-    /// order.
+    /// The most concurrent calls; 1 by default. A higher value hides the round-trip time, but batches may
+    /// then be stored out of order.
     pub calls_in_flight: usize,
     /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
     /// use.
@@ -49,7 +49,7 @@ pub struct Publisher {
     inbox: mpsc::UnboundedSender<Entry>,
     window: Arc<Semaphore>,
     unconfirmed_max: u32,
-    failed: Arc<Mutex<Option<Error>>>,
+    first_error: Arc<Mutex<Option<Error>>>,
     pending: TaskTracker,
 }
 
@@ -67,7 +67,7 @@ struct Entry {
     message: proto::Message,
     bytes: usize,
     span: Span,
-    done: oneshot::Sender<Result<Published, Error>>,
+    result_sender: oneshot::Sender<Result<Published, Error>>,
     /// The message's share of `unconfirmed_max`, released with its confirmation.
     _permit: OwnedSemaphorePermit,
     /// Closing the client waits until this is dropped.
@@ -77,7 +77,7 @@ struct Entry {
 impl Entry {
     fn complete(self, result: Result<Published, Error>) {
         self.span.confirm(result.as_ref().map(|published| published.sequence));
-        let _ = self.done.send(result);
+        let _ = self.result_sender.send(result);
     }
 }
 
@@ -105,15 +105,19 @@ impl Client {
     pub fn publisher_with(&self, queue: impl Into<String>, options: PublisherOptions) -> Publisher {
         let unconfirmed_max = options.unconfirmed_max.max(1);
         let (inbox, entries) = mpsc::unbounded_channel();
-        let failed = Arc::new(Mutex::new(None));
+        let first_error = Arc::new(Mutex::new(None));
         let queue: Arc<str> = queue.into().into();
-        let sender =
-            Sender { client: self.clone(), queue: Arc::clone(&queue), options, failed: Arc::clone(&failed) };
+        let sender = BatchSender {
+            client: self.clone(),
+            queue: Arc::clone(&queue),
+            options,
+            first_error: Arc::clone(&first_error),
+        };
         // The task ends once every clone of the publisher is dropped and all messages are confirmed.
         tokio::spawn(sender.run(entries));
         let window = Arc::new(Semaphore::new(usize::try_from(unconfirmed_max).unwrap_or(usize::MAX)));
         let pending = self.unconfirmed.clone();
-        Publisher { queue, inbox, window, unconfirmed_max, failed, pending }
+        Publisher { queue, inbox, window, unconfirmed_max, first_error, pending }
     }
 }
 
@@ -124,17 +128,17 @@ impl Publisher {
     /// Cancel safe: the message is queued if and only if this returns.
     pub async fn publish(&self, message: impl Into<Message>) -> Confirmation {
         let mut message = proto::Message::from(message.into());
-        let (done, result) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         // The window is never closed.
         if let Ok(permit) = Arc::clone(&self.window).acquire_owned().await {
             let span = spans::send(&self.queue, std::slice::from_mut(&mut message), false);
-            let bytes = framed(message.encoded_len());
+            let bytes = framed_size(message.encoded_len());
             // The window bounds the channel. The send fails only if the runtime is shutting down.
             let _ = self.inbox.send(Entry {
                 message,
                 bytes,
                 span,
-                done,
+                result_sender,
                 _permit: permit,
                 _pending: self.pending.token(),
             });
@@ -144,14 +148,14 @@ impl Publisher {
 
     /// Waits until every queued message is confirmed or has failed.
     ///
-    /// Cancel safe. Meanwhile, `publish` waits on all clones.
+    /// Cancel safe. While this waits, `publish` is blocked on all clones of the publisher.
     ///
     /// # Errors
     /// The first error since the last flush.
     pub async fn flush(&self) -> Result<(), Error> {
-        let _all = self.window.acquire_many(self.unconfirmed_max).await;
-        let first = self.failed.lock().unwrap_or_else(PoisonError::into_inner).take();
-        first.map_or(Ok(()), Err)
+        let _all_permits = self.window.acquire_many(self.unconfirmed_max).await;
+        let error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+        error.map_or(Ok(()), Err)
     }
 }
 
@@ -177,34 +181,34 @@ impl std::fmt::Debug for Publisher {
 }
 
 /// The size of a message in its request, including its tag and length prefix.
-fn framed(bytes: usize) -> usize {
+fn framed_size(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }
 
 /// The publisher's task.
-struct Sender {
+struct BatchSender {
     client: Client,
     queue: Arc<str>,
     options: PublisherOptions,
-    failed: Arc<Mutex<Option<Error>>>,
+    first_error: Arc<Mutex<Option<Error>>>,
 }
 
-impl Sender {
+impl BatchSender {
     async fn run(self, mut inbox: mpsc::UnboundedReceiver<Entry>) {
-        let mut waiting = VecDeque::new();
+        let mut unsent = VecDeque::new();
         let mut calls = FuturesUnordered::new();
-        let mut open = true;
-        while open || !waiting.is_empty() || !calls.is_empty() {
+        let mut is_inbox_open = true;
+        while is_inbox_open || !unsent.is_empty() || !calls.is_empty() {
             while let Ok(entry) = inbox.try_recv() {
-                waiting.push_back(entry);
+                unsent.push_back(entry);
             }
-            while calls.len() < self.options.calls_in_flight.max(1) && !waiting.is_empty() {
-                calls.push(self.call(self.batch(&mut waiting)));
+            while calls.len() < self.options.calls_in_flight.max(1) && !unsent.is_empty() {
+                calls.push(self.publish_batch(self.take_batch(&mut unsent)));
             }
             tokio::select! {
-                entry = inbox.recv(), if open => match entry {
-                    Some(entry) => waiting.push_back(entry),
-                    None => open = false,
+                entry = inbox.recv(), if is_inbox_open => match entry {
+                    Some(entry) => unsent.push_back(entry),
+                    None => is_inbox_open = false,
                 },
                 Some(()) = calls.next() => {}
             }
@@ -212,22 +216,22 @@ impl Sender {
     }
 
     /// Takes the messages for the next call: always at least one.
-    fn batch(&self, waiting: &mut VecDeque<Entry>) -> Vec<Entry> {
+    fn take_batch(&self, unsent: &mut VecDeque<Entry>) -> Vec<Entry> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        while let Some(entry) = waiting.front()
+        while let Some(entry) = unsent.front()
             && (batch.is_empty()
                 || (batch.len() < self.options.call_messages_max
                     && bytes + entry.bytes <= self.options.call_bytes_max))
         {
             bytes += entry.bytes;
-            batch.extend(waiting.pop_front());
+            batch.extend(unsent.pop_front());
         }
         batch
     }
 
     /// Publishes a batch, bisecting it if the error is caused by individual messages.
-    async fn call(&self, batch: Vec<Entry>) {
+    async fn publish_batch(&self, batch: Vec<Entry>) {
         let mut parts = vec![batch];
         while let Some(mut part) = parts.pop() {
             let messages: Vec<_> = part.iter().map(|entry| entry.message.clone()).collect();
@@ -246,7 +250,7 @@ impl Sender {
                     parts.push(part);
                 }
                 Err(error) => {
-                    self.failed
+                    self.first_error
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
                         .get_or_insert_with(|| error.clone());

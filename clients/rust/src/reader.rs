@@ -1,10 +1,12 @@
 //! The task behind a subscription: reads the Subscribe stream, and reopens it after a retryable error.
 //!
-//! A reopened stream names the receipts still held, so that the server keeps those leases.
+//! A receipt identifies one leased delivery. The request that reopens the stream lists the receipts that the
+//! client still holds, so that the server keeps those leases.
 //!
 //! Invariants:
 //! - Dropping the subscription cancels the call immediately.
-//! - Closing it keeps the application's messages leased, and requeues the rest without counting an attempt.
+//! - Closing the subscription keeps the leases of messages that the application has received. The other
+//!   messages are requeued without counting an attempt.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,7 +41,7 @@ pub(crate) struct Reader {
 }
 
 /// Why reading a stream stopped.
-enum Stop {
+enum StopReason {
     Lost(Error),
     /// The subscription is closing. The stream is still open.
     Closing(Responses),
@@ -49,16 +51,16 @@ impl Reader {
     /// Opens a stream that resumes the leases of the previous one.
     pub(crate) async fn open(&self) -> Opened {
         let receipts = self.leases.receipts();
-        self.call(proto::SubscribeRequest { receipts, ..self.request.clone() }).await
+        self.subscribe(proto::SubscribeRequest { receipts, ..self.request.clone() }).await
     }
 
     /// Opens a stream that resumes the application's leases, but receives no new messages.
     async fn open_closing(&self) -> Opened {
         let receipts = self.leases.receipts();
-        self.call(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
+        self.subscribe(proto::SubscribeRequest { receipts, closing: true, ..self.request.clone() }).await
     }
 
-    async fn call(&self, request: proto::SubscribeRequest) -> Opened {
+    async fn subscribe(&self, request: proto::SubscribeRequest) -> Opened {
         let is_resuming = !request.receipts.is_empty();
         let mut stub = self.client.rpc.queue_service();
         let stream = self.client.rpc.open_stream(stub.subscribe(request)).await?;
@@ -72,23 +74,23 @@ impl Reader {
     pub(crate) async fn run(self, opened: Option<Opened>) {
         let _on_exit = self.requeued.clone().drop_guard();
         let _extender = self.auto_extend.then(|| {
-            let extending =
+            let extension_loop =
                 self.leases.clone().run_extensions(self.client.rpc.clone(), self.request.queue.clone());
-            AbortOnDropHandle::new(tokio::spawn(extending))
+            AbortOnDropHandle::new(tokio::spawn(extension_loop))
         });
-        let end = self.read_and_reopen(opened).await;
+        let result = self.read_and_reopen(opened).await;
         self.leases.lose_all();
-        if let Err(error) = end {
+        if let Err(error) = result {
             let _ = self.items.send(Item::End(error)).await;
         }
     }
 
     async fn read_and_reopen(&self, opened: Option<Opened>) -> Result<(), Error> {
         let mut backoff = Backoff::new();
-        let mut next = opened;
+        let mut initial_stream = opened;
         loop {
-            let since = Instant::now();
-            let opened = match next.take() {
+            let opened_at = Instant::now();
+            let opened = match initial_stream.take() {
                 Some(opened) => opened,
                 None => tokio::select! {
                     biased;
@@ -98,12 +100,12 @@ impl Reader {
             };
             let error = match opened {
                 Ok(stream) => match self.read(stream).await {
-                    Stop::Lost(error) => error,
-                    Stop::Closing(stream) => return self.close_gracefully(Some(stream)).await,
+                    StopReason::Lost(error) => error,
+                    StopReason::Closing(stream) => return self.close_gracefully(Some(stream)).await,
                 },
                 Err(error) => error,
             };
-            if since.elapsed() >= BACKOFF_RESET_AFTER {
+            if opened_at.elapsed() >= BACKOFF_RESET_AFTER {
                 backoff.reset();
             }
             self.back_off(&mut backoff, error).await?;
@@ -122,40 +124,42 @@ impl Reader {
     }
 
     /// Forwards deliveries until the stream ends or the subscription closes.
-    async fn read(&self, mut stream: Responses) -> Stop {
+    async fn read(&self, mut stream: Responses) -> StopReason {
         loop {
             let response = tokio::select! {
                 biased;
-                () = self.closing.cancelled() => return Stop::Closing(stream),
+                () = self.closing.cancelled() => return StopReason::Closing(stream),
                 response = stream.message() => response,
             };
             let response = match response {
                 Ok(Some(response)) => response,
-                Ok(None) => return Stop::Lost(Error::unavailable("the server ended the subscription")),
-                Err(status) => return Stop::Lost(status.into()),
+                Ok(None) => return StopReason::Lost(Error::unavailable("the server ended the subscription")),
+                Err(status) => return StopReason::Lost(status.into()),
             };
             self.leases.lose(&response.lost.iter().map(|lost| lost.receipt.as_str()).collect());
             // Track all leases before forwarding any, because the send below can block.
             let deliveries: Vec<Delivery> =
-                response.deliveries.into_iter().map(|delivery| self.delivery(delivery)).collect();
+                response.deliveries.into_iter().map(|delivery| self.track_delivery(delivery)).collect();
             for delivery in deliveries {
                 if self.items.send(Item::Delivery(delivery)).await.is_err() {
                     self.closing.cancelled().await;
-                    return Stop::Closing(stream);
+                    return StopReason::Closing(stream);
                 }
             }
         }
     }
 
-    fn delivery(&self, delivery: proto::Delivery) -> Delivery {
+    fn track_delivery(&self, delivery: proto::Delivery) -> Delivery {
         Delivery::new(Arc::clone(&self.source), delivery, Some(&self.leases))
     }
 
-    /// Closes gracefully. Before the `previous` stream ends, a closing stream takes over the application's
-    /// leases. The server then requeues the other messages without counting an attempt, and delivers nothing
-    /// new. On an ordinary stream, a nacked message would be redelivered here immediately.
+    /// Closes gracefully. Before the `previous` stream ends, a stream opened with `closing: true` takes over
+    /// the application's leases. The server then requeues the other messages without counting an attempt, and
+    /// delivers nothing new. Nacking those messages instead would not work, because the server would
+    /// redeliver them to the same stream immediately.
     async fn close_gracefully(&self, previous: Option<Responses>) -> Result<(), Error> {
-        // Nothing to take over. In an at-most-once queue, messages sent to a new stream would be lost.
+        // There are no leases to take over. Opening a stream anyway would be harmful in an at-most-once
+        // queue, where any message sent to it would be lost.
         if self.leases.is_unused() {
             return Ok(());
         }
@@ -167,7 +171,7 @@ impl Reader {
                 Ok(stream) => tokio::select! {
                     biased;
                     () = self.leases.wait_until_empty() => return Ok(()),
-                    error = self.read_lost(stream) => error,
+                    error = self.read_lost_leases(stream) => error,
                 },
                 Err(error) => error,
             };
@@ -176,13 +180,13 @@ impl Reader {
             tokio::select! {
                 biased;
                 () = self.leases.wait_until_empty() => return Ok(()),
-                paused = self.back_off(&mut backoff, error) => paused?,
+                result = self.back_off(&mut backoff, error) => result?,
             }
         }
     }
 
     /// Processes the lost leases that a closing stream reports, until it ends.
-    async fn read_lost(&self, mut stream: Responses) -> Error {
+    async fn read_lost_leases(&self, mut stream: Responses) -> Error {
         self.requeued.cancel();
         loop {
             match stream.message().await {

@@ -1,7 +1,7 @@
-//! The Ack, Nack and Extend calls, which all take a list of receipts.
+//! The Ack, Nack and Extend calls, which all take a list of receipts. A receipt identifies one delivery.
 //!
-//! A list above the server's limit is split into several calls. A rejected receipt does not fail its call; it
-//! is returned as a [`FailedReceipt`].
+//! A list above the server's limit is split into several calls. If the server rejects a receipt, the call
+//! still succeeds, and returns that receipt as a [`FailedReceipt`].
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{Error, ReceiptFailure, proto};
 /// The most receipts in one call.
 pub(crate) const RECEIPTS_MAX: usize = 10_000;
 /// The longest reason of a nack, in bytes.
-const REASON_MAX: usize = 1024;
+const REASON_BYTES_MAX: usize = 1024;
 
 /// A receipt that the server rejected in an ack, nack or extension.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Rpc {
     ) -> Result<Vec<FailedReceipt>, Error> {
         let mut failed = Vec::new();
         for receipts in receipts.chunks(RECEIPTS_MAX) {
-            let request = proto::AckRequest { queue: queue.to_owned(), receipts: owned(receipts) };
+            let request = proto::AckRequest { queue: queue.to_owned(), receipts: to_owned_strings(receipts) };
             let response = call!(self, queue_service, ack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));
         }
@@ -88,10 +88,10 @@ impl Rpc {
         for receipts in receipts.chunks(RECEIPTS_MAX) {
             let request = proto::NackRequest {
                 queue: queue.to_owned(),
-                receipts: owned(receipts),
+                receipts: to_owned_strings(receipts),
                 delay: options.delay.map(proto_duration),
                 dead_letter: options.dead_letter,
-                reason: options.reason[..options.reason.floor_char_boundary(REASON_MAX)].to_owned(),
+                reason: options.reason[..options.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
                 unstarted: options.unstarted,
             };
             let response = call!(self, queue_service, nack, request).await?;
@@ -110,7 +110,7 @@ impl Rpc {
         for receipts in receipts.chunks(RECEIPTS_MAX) {
             let request = proto::ExtendRequest {
                 queue: queue.to_owned(),
-                receipts: owned(receipts),
+                receipts: to_owned_strings(receipts),
                 lease_duration: lease.map(proto_duration),
             };
             let response = call!(self, queue_service, extend, request).await?;
@@ -126,6 +126,6 @@ impl From<proto::ReceiptFailure> for FailedReceipt {
     }
 }
 
-fn owned<S: AsRef<str>>(receipts: &[S]) -> Vec<String> {
+fn to_owned_strings<S: AsRef<str>>(receipts: &[S]) -> Vec<String> {
     receipts.iter().map(|receipt| receipt.as_ref().to_owned()).collect()
 }

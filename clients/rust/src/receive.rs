@@ -1,7 +1,7 @@
-//! The low-level consumer API: long polling, and settling or extending by receipt.
+//! The low-level consumer API: long polling, and acking, nacking or extending a lease by its receipt.
 //!
 //! Unlike a subscription, nothing here extends leases automatically, and a lease is not tied to a connection.
-//! It lasts until its deadline, and any client with the receipt can settle it.
+//! A lease lasts until its deadline, and any client that has the receipt can ack or nack the message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Client {
         let rpc = self.rpc.with_deadline(self.rpc.deadline + wait);
         let span = spans::receive(queue);
         let response = span.instrument(call!(rpc, queue_service, receive, request)).await;
-        let deliveries = response.map(|response| self.delivered(queue, response.deliveries));
+        let deliveries = response.map(|response| self.wrap_deliveries(queue, response.deliveries));
         if let Ok(deliveries) = &deliveries {
             span.record_deliveries(deliveries.iter().map(|delivery| &delivery.handle().trace));
         }
@@ -45,13 +45,13 @@ impl Client {
         deliveries
     }
 
-    fn delivered(&self, queue: &str, deliveries: Vec<proto::Delivery>) -> Vec<Delivery> {
+    fn wrap_deliveries(&self, queue: &str, deliveries: Vec<proto::Delivery>) -> Vec<Delivery> {
         if deliveries.is_empty() {
             return Vec::new();
         }
         let source = Arc::new(SourceQueue::new(self.clone(), queue));
-        let delivery = |delivery| Delivery::new(Arc::clone(&source), delivery, None);
-        deliveries.into_iter().map(delivery).collect()
+        let wrap = |delivery| Delivery::new(Arc::clone(&source), delivery, None);
+        deliveries.into_iter().map(wrap).collect()
     }
 
     /// Acks messages by receipt. Returns the receipts that were rejected; all others succeeded.

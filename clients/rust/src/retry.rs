@@ -45,17 +45,18 @@ impl RetryPolicy {
         }
     }
 
-    /// Whether a retry is still safe, `time` after the first attempt that may have been processed.
-    pub(crate) fn allows_after(self, time: Duration) -> bool {
+    /// Whether a retry is still safe when `elapsed` has passed since the first attempt that the server may
+    /// have processed.
+    pub(crate) fn allows_after(self, elapsed: Duration) -> bool {
         match self {
-            Self::Deduplicated(window) => time < window,
+            Self::Deduplicated(window) => elapsed < window,
             Self::Idempotent | Self::IfUnprocessed => true,
         }
     }
 }
 
-/// No retry is made with less than this left before the deadline.
-const ATTEMPT_MIN: Duration = Duration::from_millis(50);
+/// A call is not retried if less than this much time is left before its deadline.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Exponential backoff with full jitter, as `docs/protocol.md` specifies.
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +80,13 @@ impl Backoff {
         error.retry_after().map_or(jittered, |retry_after| retry_after.saturating_add(jittered))
     }
 
-    /// Like `delay`, but leaves time for the retry within `remaining`. `None` if there is not enough.
+    /// Like `delay`, but shortened so that the retry can still run within `remaining`. Returns `None` if too
+    /// little time remains.
     pub(crate) fn within(&mut self, remaining: Duration, error: &Error) -> Option<Duration> {
         let retry_after = error.retry_after().unwrap_or_default();
-        let rest = remaining.checked_sub(retry_after).filter(|rest| *rest > ATTEMPT_MIN)?;
-        Some(self.delay(error).min(retry_after + rest / 2))
+        let spare_time =
+            remaining.checked_sub(retry_after).filter(|spare_time| *spare_time > ATTEMPT_TIME_MIN)?;
+        Some(self.delay(error).min(retry_after + spare_time / 2))
     }
 
     /// Starts over after a success.
@@ -104,21 +107,21 @@ mod tests {
     fn delays_stay_within_a_doubling_capped_bound() {
         let error = Error::unavailable("gone");
         let bounds = [100, 200, 400, 800, 1600, 2000, 2000];
-        let mut widest = [Duration::ZERO; 7];
+        let mut longest = [Duration::ZERO; 7];
         for _ in 0..200 {
             let mut backoff = Backoff::new();
-            for (bound, widest) in bounds.iter().zip(&mut widest) {
+            for (bound, longest) in bounds.iter().zip(&mut longest) {
                 let delay = backoff.delay(&error);
                 assert!(delay <= Duration::from_millis(*bound));
-                *widest = (*widest).max(delay);
+                *longest = (*longest).max(delay);
             }
             backoff.reset();
             assert!(backoff.delay(&error) <= Duration::from_millis(100));
         }
         // Full jitter covers the whole range. The chance that none of 200 samples is in the upper half is
         // 2^-200.
-        for (bound, widest) in bounds.iter().zip(widest) {
-            assert!(widest > Duration::from_millis(bound / 2));
+        for (bound, longest) in bounds.iter().zip(longest) {
+            assert!(longest > Duration::from_millis(bound / 2));
         }
     }
 
@@ -140,9 +143,9 @@ mod tests {
             ..CallError::local("busy")
         });
         for _ in 0..100 {
-            let pause = Backoff::new().within(retry_after + Duration::from_millis(60), &busy);
-            assert!(pause.is_some_and(
-                |pause| pause >= retry_after && pause <= retry_after + Duration::from_millis(30)
+            let delay = Backoff::new().within(retry_after + Duration::from_millis(60), &busy);
+            assert!(delay.is_some_and(
+                |delay| delay >= retry_after && delay <= retry_after + Duration::from_millis(30)
             ));
         }
         assert_eq!(Backoff::new().within(retry_after, &busy), None);
@@ -185,13 +188,17 @@ mod tests {
         for (policy, minutes) in
             [(RetryPolicy::PUBLISH, 9), (RetryPolicy::TRANSACTION, 55), (RetryPolicy::Idempotent, 60)]
         {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let lost = |_: Request<()>| async {
                 Err::<Response<()>, _>(Status::unavailable("the connection was lost"))
             };
             client.rpc.call_with_retries(policy, (), lost).await.unwrap_err();
-            let end = Duration::from_secs(60 * minutes);
-            assert!((end - Duration::from_secs(5)..=end).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+            let expected = Duration::from_secs(60 * minutes);
+            assert!(
+                (expected - Duration::from_secs(5)..=expected).contains(&started_at.elapsed()),
+                "{:?}",
+                started_at.elapsed()
+            );
         }
     }
 

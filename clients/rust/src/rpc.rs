@@ -1,7 +1,7 @@
 //! [`Rpc`]: the generated stubs on a channel, with a deadline and retries.
 //!
-//! This is the layer below [`Client`](crate::Client). Background tasks that settle messages or extend leases
-//! hold an `Rpc`, because the `Client` owns them.
+//! This is the layer below [`Client`](crate::Client). Background tasks that send acks or extend leases hold
+//! an `Rpc` rather than a `Client`, because they are themselves parts of the `Client`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::retry::{Backoff, RetryPolicy};
 use crate::{Error, spans};
 
 /// The largest response that is decoded. Responses stay below 4 MiB unless a single message is larger.
-const RESPONSE_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Makes a unary call on an [`Rpc`], retrying as the method's `idempotency_level` allows.
 macro_rules! call {
@@ -44,17 +44,17 @@ impl Rpc {
 
     /// The generated `QueueService` stub.
     pub(crate) fn queue_service(&self) -> QueueServiceClient<Channel> {
-        QueueServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_MAX)
+        QueueServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated `AdminService` stub.
     pub(crate) fn admin_service(&self) -> AdminServiceClient<Channel> {
-        AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_MAX)
+        AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated `ClusterService` stub.
     pub(crate) fn cluster_service(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_MAX)
+        ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Makes a unary call, and retries it until the deadline as far as `policy` allows.
@@ -69,42 +69,45 @@ impl Rpc {
         F: Fn(Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let end = Instant::now() + self.deadline;
+        let deadline_at = Instant::now() + self.deadline;
         let mut backoff = Backoff::new();
         // The start of the first failed attempt that the server may nevertheless have processed.
         let mut uncertain_since = None;
-        let mut previous = None;
+        let mut previous_error = None;
         loop {
             let mut request = Request::new(message.clone());
-            request.set_timeout(end.saturating_duration_since(Instant::now()));
+            request.set_timeout(deadline_at.saturating_duration_since(Instant::now()));
             spans::inject_context(request.metadata_mut());
             let (started, sent) = (Instant::now(), SentFlag::default());
             request.extensions_mut().insert(sent.clone());
             // Boxed, because every enclosing future would otherwise embed it and be expensive to move.
-            let error = match tokio::time::timeout_at(end, Box::pin(call(request))).await {
+            let error = match tokio::time::timeout_at(deadline_at, Box::pin(call(request))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => Error::from(status),
                 Err(_) if uncertain_since.is_some() || sent.is_set() => {
-                    return Err(Error::no_response(self.deadline, previous.as_ref()));
+                    return Err(Error::no_response(self.deadline, previous_error.as_ref()));
                 }
-                Err(_) => return Err(Error::no_connection(self.deadline, previous.as_ref())),
+                Err(_) => return Err(Error::no_connection(self.deadline, previous_error.as_ref())),
             };
-            // `Closed` would hide the outcome of the previous attempt.
-            if let (Error::Closed(_), Some(previous)) = (&error, previous) {
-                return Err(previous);
+            // If the client was closed between attempts, return the previous attempt's error. Unlike
+            // `Closed`, it tells the caller whether the call may have taken effect.
+            if let (Error::Closed(_), Some(previous_error)) = (&error, previous_error) {
+                return Err(previous_error);
             }
             if !error.is_unprocessed() {
                 uncertain_since.get_or_insert(started);
             }
-            let delay = backoff.within(end.saturating_duration_since(Instant::now()), &error);
-            let is_deduplicated =
+            let delay = backoff.within(deadline_at.saturating_duration_since(Instant::now()), &error);
+            let is_within_deduplication_window =
                 |delay| uncertain_since.is_none_or(|first| policy.allows_after(first.elapsed() + delay));
-            let Some(delay) = delay.filter(|delay| policy.allows(&error) && is_deduplicated(*delay)) else {
+            let Some(delay) =
+                delay.filter(|delay| policy.allows(&error) && is_within_deduplication_window(*delay))
+            else {
                 return Err(if uncertain_since.is_some() { error.maybe_processed() } else { error });
             };
             tracing::debug!(%error, ?delay, "retrying a call");
             self.sleep(delay).await;
-            previous = Some(error);
+            previous_error = Some(error);
         }
     }
 
@@ -116,10 +119,10 @@ impl Rpc {
     /// Opens a server-streaming call. The deadline applies only until the response headers arrive.
     pub(crate) async fn open_stream<R>(
         &self,
-        opening: impl Future<Output = Result<Response<tonic::Streaming<R>>, Status>>,
+        call: impl Future<Output = Result<Response<tonic::Streaming<R>>, Status>>,
     ) -> Result<tonic::Streaming<R>, Error> {
-        match tokio::time::timeout(self.deadline, opening).await {
-            Ok(opened) => Ok(opened?.into_inner()),
+        match tokio::time::timeout(self.deadline, call).await {
+            Ok(response) => Ok(response?.into_inner()),
             Err(_) => Err(Error::no_response(self.deadline, None)),
         }
     }

@@ -1,4 +1,5 @@
-//! Batches acks and nacks. Each queue has a task with one batch in flight while the next one fills.
+//! Batches settlements, that is, acks and nacks. Each queue has a task that keeps one batch in flight while
+//! the next batch fills.
 //!
 //! Invariants:
 //! - A flush completes only after all settlements queued before it.
@@ -32,7 +33,7 @@ pub(crate) struct AckHandle {
     pub(crate) trace: MessageTrace,
     lease: Option<LeaseGuard>,
     settled: AtomicBool,
-    /// This is a redelivery or the last attempt, so its settlement closes the [`DeliveryGate`].
+    /// Whether this is a redelivery or the last attempt. Settling such a message closes the [`DeliveryGate`].
     pub(crate) is_at_risk: bool,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
@@ -89,14 +90,14 @@ pub(crate) struct SettlerRegistry {
 
 /// A handle to one queue's batching task, which runs as long as any handle exists.
 ///
-/// The channel is unbounded, but each delivery passes through it at most once, and the subscriptions' credit
-/// bounds the deliveries.
+/// The channel is unbounded, but each delivery passes through it at most once, and each subscription's
+/// `max_in_flight` bounds the number of deliveries.
 #[derive(Clone)]
 pub(crate) struct Settler {
     queue: Arc<str>,
     commands: mpsc::UnboundedSender<Command>,
     pending: TaskTracker,
-    /// Specific to one subscription, unlike the task.
+    /// Each subscription has its own gate, although subscriptions to one queue share the task.
     pub(crate) gate: Arc<DeliveryGate>,
 }
 
@@ -127,7 +128,7 @@ struct Entry {
     /// Closing the client waits until this is dropped.
     _pending: TaskTrackerToken,
     _gate_guard: Option<GateGuard>,
-    done: Option<oneshot::Sender<Result<(), Error>>>,
+    result_sender: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
 /// A pending ack or nack. It is sent whether or not this is awaited.
@@ -159,7 +160,7 @@ impl SettlerRegistry {
         let (commands, inbox) = mpsc::unbounded_channel();
         tasks.insert(key, commands.downgrade());
         // The task ends once every handle is dropped and all settlements have completed.
-        tokio::spawn(run(rpc.clone(), queue.to_owned(), inbox));
+        tokio::spawn(run_batching_task(rpc.clone(), queue.to_owned(), inbox));
         settler(commands)
     }
 }
@@ -169,33 +170,34 @@ impl Settler {
         if handle.receipt.is_empty() {
             return Settlement { result: None };
         }
-        let (done, result) = oneshot::channel();
-        self.order(disposition, handle, Some(done));
+        let (result_sender, result) = oneshot::channel();
+        self.enqueue(disposition, handle, Some(result_sender));
         Settlement { result: Some(result) }
     }
 
     pub(crate) fn settle_later(&self, disposition: Disposition, handle: Arc<AckHandle>) {
         if !handle.receipt.is_empty() {
-            self.order(disposition, handle, None);
+            self.enqueue(disposition, handle, None);
         }
     }
 
     /// Waits until all settlements queued so far have completed.
     pub(crate) async fn flush(&self) {
-        let (done, result) = oneshot::channel();
-        let _ = self.commands.send(Command::Flush(done));
+        let (result_sender, result) = oneshot::channel();
+        let _ = self.commands.send(Command::Flush(result_sender));
         let _ = result.await;
     }
 
-    fn order(
+    fn enqueue(
         &self,
         disposition: Disposition,
         handle: Arc<AckHandle>,
-        done: Option<oneshot::Sender<Result<(), Error>>>,
+        result_sender: Option<oneshot::Sender<Result<(), Error>>>,
     ) {
         let span = spans::settle(disposition.name(), &self.queue, &handle.trace);
         let gate_guard = handle.is_at_risk.then(|| self.gate.close());
-        let entry = Entry { handle, span, _pending: self.pending.token(), _gate_guard: gate_guard, done };
+        let entry =
+            Entry { handle, span, _pending: self.pending.token(), _gate_guard: gate_guard, result_sender };
         // Fails only if the runtime is shutting down, which the `Settlement` then reports.
         let _ = self.commands.send(Command::Settle { disposition, entry });
     }
@@ -215,32 +217,34 @@ impl Future for Settlement {
 }
 
 /// The batching task of one queue. Acks share a call, and so do nacks with equal options.
-async fn run(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedReceiver<Command>) {
+async fn run_batching_task(rpc: Rpc, queue: String, mut inbox: mpsc::UnboundedReceiver<Command>) {
     let mut commands = Vec::new();
     while inbox.recv_many(&mut commands, RECEIPTS_MAX).await > 0 {
         let mut groups: Vec<(Disposition, Vec<Entry>)> = Vec::new();
         let mut flushes = Vec::new();
-        for order in commands.drain(..) {
-            match order {
-                Command::Flush(done) => flushes.push(done),
+        for command in commands.drain(..) {
+            match command {
+                Command::Flush(result_sender) => flushes.push(result_sender),
                 Command::Settle { disposition, entry } => {
-                    match groups.iter_mut().find(|(of, _)| *of == disposition) {
+                    match groups.iter_mut().find(|(group_disposition, _)| *group_disposition == disposition) {
                         Some((_, entries)) => entries.push(entry),
                         None => groups.push((disposition, vec![entry])),
                     }
                 }
             }
         }
-        join_all(groups.into_iter().map(|(disposition, entries)| settle(&rpc, &queue, disposition, entries)))
-            .await;
-        for done in flushes {
-            let _ = done.send(());
+        join_all(
+            groups.into_iter().map(|(disposition, entries)| send_batch(&rpc, &queue, disposition, entries)),
+        )
+        .await;
+        for result_sender in flushes {
+            let _ = result_sender.send(());
         }
     }
 }
 
 /// Sends one batch, and reports each receipt's result to its `Settlement`.
-async fn settle(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<Entry>) {
+async fn send_batch(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<Entry>) {
     let receipts: Vec<&str> = entries.iter().map(|entry| entry.handle.receipt.as_ref()).collect();
     let call = async {
         match disposition {
@@ -272,8 +276,8 @@ async fn settle(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<E
             },
         };
         entry.span.end(&result);
-        if let Some(done) = entry.done {
-            let _ = done.send(result);
+        if let Some(result_sender) = entry.result_sender {
+            let _ = result_sender.send(result);
         }
     }
 }
@@ -281,12 +285,13 @@ async fn settle(rpc: &Rpc, queue: &str, disposition: Disposition, entries: Vec<E
 /// Holds back a subscription's next message while the settlement of a redelivery or a last attempt is
 /// pending.
 ///
-/// If the next message crashed the process before that ack was sent, the finished message would lose an
-/// attempt. The two are redelivered together, so this would repeat until the finished one is dead-lettered.
+/// Suppose that message A is processed, and then message B crashes the process before A's ack is sent. A
+/// loses an attempt through no fault of its own. Both are redelivered together, so without the gate this
+/// would repeat until A is dead-lettered.
 #[derive(Default)]
 pub(crate) struct DeliveryGate {
-    count: AtomicUsize,
-    subscription: AtomicWaker,
+    guard_count: AtomicUsize,
+    waker: AtomicWaker,
 }
 
 /// Keeps the gate closed until dropped.
@@ -294,24 +299,24 @@ pub(crate) struct GateGuard(Arc<DeliveryGate>);
 
 impl DeliveryGate {
     pub(crate) fn close(self: &Arc<Self>) -> GateGuard {
-        self.count.fetch_add(1, Ordering::SeqCst);
+        self.guard_count.fetch_add(1, Ordering::SeqCst);
         GateGuard(Arc::clone(self))
     }
 
     /// Ready while no guard exists.
     pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let is_expired = || self.count.load(Ordering::SeqCst) == 0;
-        if is_expired() {
+        let is_open = || self.guard_count.load(Ordering::SeqCst) == 0;
+        if is_open() {
             return Poll::Ready(());
         }
-        self.subscription.register(cx.waker());
-        if is_expired() { Poll::Ready(()) } else { Poll::Pending }
+        self.waker.register(cx.waker());
+        if is_open() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
 impl Drop for GateGuard {
     fn drop(&mut self) {
-        self.0.count.fetch_sub(1, Ordering::SeqCst);
-        self.0.subscription.wake();
+        self.0.guard_count.fetch_sub(1, Ordering::SeqCst);
+        self.0.waker.wake();
     }
 }

@@ -1,9 +1,9 @@
-//! [`Subscription`]: the application's side of a Subscribe stream. The task in `reader` runs the stream
-//! itself.
+//! [`Subscription`]: the application's side of a Subscribe stream. The task in the `reader` module runs the
+//! stream itself.
 //!
 //! Invariants:
-//! - A message that the stream has reported as lost is never returned.
-//! - Skipping a message never lets a later one with the same ordering key overtake it.
+//! - A message is never returned after the server has reported its lease as lost.
+//! - Skipping such a message never lets a later message with the same ordering key overtake it.
 
 use std::{
     pin::Pin,
@@ -88,9 +88,9 @@ impl SubscribeBuilder {
         self
     }
 
-    /// How many messages you process at once. If this process dies, at most this many lose an attempt; by
-    /// default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`, where a message
-    /// that crashes the consumer would otherwise use up the attempts of others.
+    /// How many messages you process at once. If this process dies, at most this many messages lose an
+    /// attempt; by default, every prefetched message does. Set it for a BY_KEY queue with `max_attempts`,
+    /// where a message that crashes the consumer would otherwise use up the attempts of other messages.
     pub fn concurrency(mut self, messages: u32) -> Self {
         self.request.concurrency = messages;
         self
@@ -125,27 +125,27 @@ impl SubscribeBuilder {
     /// first item instead. UNAVAILABLE from a reachable server is not an error: the subscription keeps
     /// retrying.
     pub async fn start(self) -> Result<Subscription, Error> {
-        let (subscription, reader) = self.prepare();
+        let (spawn_subscription, reader) = self.prepare();
         match reader.open().await {
             Err(error @ Error::Connect { .. }) => Err(error),
             Err(error) if !should_reopen(&error) => Err(error),
-            opened => Ok(subscription(reader, Some(opened))),
+            opened => Ok(spawn_subscription(reader, Some(opened))),
         }
     }
 
     /// Opens the stream in the background, retrying connection errors indefinitely.
     pub(crate) fn start_in_background(self) -> Subscription {
-        let (subscription, reader) = self.prepare();
-        subscription(reader, None)
+        let (spawn_subscription, reader) = self.prepare();
+        spawn_subscription(reader, None)
     }
 
     /// Returns a function that starts the subscription, and the stream's reader to pass to it.
     fn prepare(self) -> (impl FnOnce(Reader, Option<Opened>) -> Subscription, Reader) {
-        let credit = match self.request.max_in_flight {
+        let max_in_flight = match self.request.max_in_flight {
             0 => IN_FLIGHT_DEFAULT,
             messages => messages.min(IN_FLIGHT_MAX),
         };
-        let (items, deliveries) = mpsc::channel(usize::try_from(credit).unwrap_or(1));
+        let (items, deliveries) = mpsc::channel(usize::try_from(max_in_flight).unwrap_or(1));
         let source = Arc::new(SourceQueue::new(self.client.clone(), &self.request.queue));
         let (closing, requeued) = (CancellationToken::new(), CancellationToken::new());
         let prefetches_within_key = self.request.concurrency == 0;
@@ -159,11 +159,11 @@ impl SubscribeBuilder {
             closing: closing.clone(),
             requeued: requeued.clone(),
         };
-        let subscription = move |reader: Reader, opened| {
+        let spawn_subscription = move |reader: Reader, opened| {
             let reader = AbortOnDropHandle::new(tokio::spawn(reader.run(opened)));
             Subscription { deliveries, prefetches_within_key, source, reader, closing, requeued }
         };
-        (subscription, reader)
+        (spawn_subscription, reader)
     }
 }
 
@@ -194,21 +194,21 @@ impl Subscription {
         reader.detach();
     }
 
-    /// Stops receiving, and has prefetched messages requeued. Returns those from an at-most-once queue, which
-    /// cannot be requeued.
+    /// Stops receiving, and makes the server requeue the prefetched messages. Messages from an at-most-once
+    /// queue cannot be requeued, so they are returned to the caller.
     pub(crate) fn stop(&mut self) -> Vec<Delivery> {
         self.deliveries.close();
-        let mut kept = Vec::new();
+        let mut at_most_once = Vec::new();
         while let Ok(item) = self.deliveries.try_recv() {
             match item {
-                Item::Delivery(delivery) if delivery.receipt().is_empty() => kept.push(delivery),
+                Item::Delivery(delivery) if delivery.receipt().is_empty() => at_most_once.push(delivery),
                 Item::Delivery(_) | Item::End(_) => {}
             }
         }
-        // Only after the prefetched deliveries are dropped, because the reader keeps every lease still
-        // tracked.
+        // Signal the reader only now that the prefetched deliveries are dropped. It asks the server to keep
+        // every lease that is still tracked, which would have included theirs.
         self.closing.cancel();
-        kept
+        at_most_once
     }
 
     /// After `stop`, waits until every delivery is settled and the stream has ended.
@@ -226,9 +226,10 @@ impl Subscription {
         next
     }
 
-    /// Whether to skip a prefetched delivery. If later messages with its key may be prefetched too, only the
-    /// stream's report counts, because it covers them all. Skipping on local expiry would let them overtake.
-    fn skips(&self, delivery: &Delivery) -> bool {
+    /// Whether to skip a prefetched delivery because its lease has ended. If later messages with the same key
+    /// may be prefetched too, this waits for the server to report the loss, because that report covers them
+    /// all. Skipping as soon as the lease expires locally would let those later messages overtake this one.
+    fn should_skip(&self, delivery: &Delivery) -> bool {
         let handle = delivery.handle();
         if self.prefetches_within_key { handle.is_revoked() } else { handle.is_expired() }
     }
@@ -239,7 +240,7 @@ impl Subscription {
             return Poll::Ready(match ready!(self.deliveries.poll_recv(cx)) {
                 None => None,
                 Some(Item::End(error)) => Some(Err(error)),
-                Some(Item::Delivery(delivery)) if self.skips(&delivery) => continue,
+                Some(Item::Delivery(delivery)) if self.should_skip(&delivery) => continue,
                 Some(Item::Delivery(delivery)) => Some(Ok(delivery)),
             });
         }

@@ -23,12 +23,13 @@ use crate::failure::HandlerError;
 use crate::settle::Disposition;
 use crate::{Client, Delivery, Error, Nack, failure, spans};
 
-/// The default time for handlers to finish at shutdown. With `SETTLE_TIMEOUT`, it fits Kubernetes' 30 s.
-const GRACE: Duration = Duration::from_secs(25);
-/// How long the last settlements may take after that.
+/// The default time for handlers to finish at shutdown. Together with `SETTLE_TIMEOUT`, it stays within
+/// Kubernetes' default termination grace period of 30 s.
+const DEFAULT_GRACE: Duration = Duration::from_secs(25);
+/// How long the last acks and nacks may take after the handlers have ended.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The default number of concurrent handlers.
-const CONCURRENCY: u32 = 8;
+const DEFAULT_CONCURRENCY: u32 = 8;
 
 type Handler = Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerError>> + Send>;
 
@@ -86,12 +87,14 @@ impl Client {
         Work {
             client: self.clone(),
             queue: queue.into(),
-            handler: Box::new(move |delivery| handler(delivery).map(|end| end.map_err(Into::into)).boxed()),
-            concurrency: CONCURRENCY,
+            handler: Box::new(move |delivery| {
+                handler(delivery).map(|result| result.map_err(Into::into)).boxed()
+            }),
+            concurrency: DEFAULT_CONCURRENCY,
             max_in_flight: None,
             lease_duration: None,
             consumer_name: None,
-            grace: GRACE,
+            grace: DEFAULT_GRACE,
             until: None,
         }
     }
@@ -138,7 +141,7 @@ impl Work {
 
     async fn run(self) -> Result<(), Error> {
         let Self { client, queue, handler, concurrency, grace, .. } = self;
-        let mut stop = self.until.map_or_else(stop_on_signals, stop_once);
+        let mut stop_requests = self.until.map_or_else(stop_on_signals, stop_once);
         let mut builder = client
             .subscribe(queue)
             .concurrency(concurrency)
@@ -157,10 +160,10 @@ impl Work {
         loop {
             tokio::select! {
                 biased;
-                _ = stop.next() => break,
+                _ = stop_requests.next() => break,
                 Some(_) = running.join_next() => {}
                 next = subscription.next_untraced(), if running.len() < limit => match next {
-                    Some(Ok(delivery)) => _ = running.spawn(attempt(&handler, delivery, &shutdown)),
+                    Some(Ok(delivery)) => _ = running.spawn(run_handler(&handler, delivery, &shutdown)),
                     Some(Err(error)) => return Err(error),
                     None => return Err(Error::closed()),
                 },
@@ -168,13 +171,13 @@ impl Work {
         }
         // Prefetched at-most-once messages cannot be requeued, so handle them now.
         for delivery in subscription.stop() {
-            running.spawn(attempt(&handler, delivery, &shutdown));
+            running.spawn(run_handler(&handler, delivery, &shutdown));
         }
-        let finished = async { while running.join_next().await.is_some() {} };
+        let all_finished = async { while running.join_next().await.is_some() {} };
         tokio::select! {
-            () = finished => {}
+            () = all_finished => {}
             () = tokio::time::sleep(grace) => shutdown.cancel(),
-            _ = stop.next() => shutdown.cancel(),
+            _ = stop_requests.next() => shutdown.cancel(),
         }
         while running.join_next().await.is_some() {}
         // The server redelivers any message still unsettled once it notices that this consumer is gone.
@@ -200,7 +203,7 @@ impl std::fmt::Debug for Work {
 }
 
 /// Runs the handler on one delivery, and settles the message according to the result.
-fn attempt(
+fn run_handler(
     handler: &Handler,
     delivery: Delivery,
     shutdown: &CancellationToken,
@@ -211,24 +214,24 @@ fn attempt(
     let shutdown = shutdown.clone();
     let span = spans::process(source.queue(), &handle.trace);
     // The handler may panic before it even returns a future.
-    let handling = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
+    let handler_future = span.enter(|| std::panic::catch_unwind(AssertUnwindSafe(|| handler(delivery))));
     async move {
         // If this future is dropped, notify the tasks that the handler has spawned.
-        let lost = handle.lost.clone().drop_guard();
-        let handling = async { AssertUnwindSafe(handling?).catch_unwind().await };
-        let ended = tokio::select! {
+        let cancel_on_drop = handle.lost.clone().drop_guard();
+        let handler_future = async { AssertUnwindSafe(handler_future?).catch_unwind().await };
+        let handler_result = tokio::select! {
             biased;
             () = handle.lost.cancelled() => None,
             () = shutdown.cancelled() => Some(Ok(Err("the worker ended before its handler did".into()))),
-            ended = span.instrument(handling) => Some(ended),
+            handler_result = span.instrument(handler_future) => Some(handler_result),
         };
         let queue = source.queue();
-        let outcome = match ended {
+        let outcome = match handler_result {
             None => {
                 span.fail("lease_lost", &"the message was lost");
                 return warn(queue, sequence, attempt, "the message was lost, and its handler is cancelled");
             }
-            Some(outcome) => outcome.unwrap_or_else(|panic| Err(panicked(&*panic).into())),
+            Some(outcome) => outcome.unwrap_or_else(|panic| Err(describe_panic(&*panic).into())),
         };
         let disposition = match outcome {
             Ok(()) => Disposition::Ack,
@@ -237,18 +240,23 @@ fn attempt(
                 span.fail("handler", &nack.reason);
                 let was_stopped = shutdown.is_cancelled() && !nack.dead_letter;
                 let is_last = nack.dead_letter || (last_attempt && !was_stopped);
-                let then = match (handle.is_settled(), is_last) {
+                let consequence = match (handle.is_settled(), is_last) {
                     (true, _) => "after it settled the message",
                     (false, true) => "the message is given up",
                     (false, false) => "the message will come again",
                 };
-                warn(queue, sequence, attempt, &format!("the handler failed, {then}: {}", nack.reason));
+                warn(
+                    queue,
+                    sequence,
+                    attempt,
+                    &format!("the handler failed, {consequence}: {}", nack.reason),
+                );
                 // The shutdown is not the message's fault, so the attempt does not count.
                 Disposition::Nack(if was_stopped { Nack::unstarted() } else { nack })
             }
         };
         if !shutdown.is_cancelled() {
-            lost.disarm();
+            cancel_on_drop.disarm();
         }
         span.finish();
         if !handle.is_settled() {
@@ -257,7 +265,7 @@ fn attempt(
     }
 }
 
-fn panicked(panic: &(dyn Any + Send)) -> String {
+fn describe_panic(panic: &(dyn Any + Send)) -> String {
     let message =
         panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
     format!("the handler panicked: {}", message.unwrap_or("no message"))
@@ -265,46 +273,46 @@ fn panicked(panic: &(dyn Any + Send)) -> String {
 
 /// Logs a warning, or prints it to stderr if no `tracing` subscriber is installed.
 #[expect(clippy::print_stderr, reason = "a failure must not get lost")]
-fn warn(queue: &str, sequence: u64, attempt: u32, what: &str) {
+fn warn(queue: &str, sequence: u64, attempt: u32, message: &str) {
     if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
-        eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {what}");
+        eprintln!("bbq: queue {queue}, message {sequence}, attempt {attempt}: {message}");
     } else {
-        tracing::warn!(queue, sequence, attempt, "{what}");
+        tracing::warn!(queue, sequence, attempt, "{message}");
     }
 }
 
 /// Yields an item for each request to stop the worker.
-type Stop = BoxStream<'static, ()>;
+type StopRequests = BoxStream<'static, ()>;
 
 /// Yields once, when `future` resolves, and never ends.
-fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> Stop {
+fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> StopRequests {
     stream::once(future).chain(stream::pending()).boxed()
 }
 
 /// Yields for each SIGTERM or Ctrl-C. Installing the handlers disables their default action for the process.
-fn stop_on_signals() -> Stop {
-    listen().unwrap_or_else(|error| {
+fn stop_on_signals() -> StopRequests {
+    listen_for_signals().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot install signal handlers; a signal will kill the process");
         stream::pending().boxed()
     })
 }
 
 #[cfg(unix)]
-fn listen() -> io::Result<Stop> {
+fn listen_for_signals() -> io::Result<StopRequests> {
     use std::task::Poll;
 
     use tokio::signal::unix::{SignalKind, signal};
 
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    let next = stream::poll_fn(move |cx| {
+    let requests = stream::poll_fn(move |cx| {
         let received = signals.iter_mut().any(|signal| signal.poll_recv(cx).is_ready());
         if received { Poll::Ready(Some(())) } else { Poll::Pending }
     });
-    Ok(next.boxed())
+    Ok(requests.boxed())
 }
 
 #[cfg(not(unix))]
-fn listen() -> io::Result<Stop> {
-    let next = stream::unfold((), |()| async { tokio::signal::ctrl_c().await.ok().map(|()| ((), ())) });
-    Ok(next.chain(stream::pending()).boxed())
+fn listen_for_signals() -> io::Result<StopRequests> {
+    let requests = stream::unfold((), |()| async { tokio::signal::ctrl_c().await.ok().map(|()| ((), ())) });
+    Ok(requests.chain(stream::pending()).boxed())
 }

@@ -1,8 +1,9 @@
 //! Closes a QUIC connection promptly, even while its congestion window is full.
 //!
 //! quinn-proto 0.11.19 holds CONNECTION_CLOSE back until the window has space, but stops processing the
-//! acknowledgements that would free it, so the peer waits for its idle timeout (quinn issue 2785). As a
-//! workaround, our congestion controller lifts the window on close. Remove it once quinn releases its fix.
+//! acknowledgements that would free space, so the peer waits for its idle timeout (quinn issue 2785). As a
+//! workaround, our congestion controller makes the window unlimited on close. Remove the workaround once
+//! quinn releases its fix.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use quinn::VarInt;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The congestion controller factory that [`close`] relies on. It behaves as Cubic until then.
+/// The congestion controller factory that [`close`] relies on. Until the close, its controllers are Cubic.
 pub struct ClosableCubic;
 
 impl ControllerFactory for ClosableCubic {

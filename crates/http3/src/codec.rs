@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// The initial size of the encode buffer: enough for a confirm or an ack.
+/// The initial size of the encode buffer: enough for a small message, such as an ack or its response.
 const INITIAL_CAPACITY: usize = 64;
 /// A stream batches encoded messages up to this size before yielding, as tonic's default codec does.
 const YIELD_THRESHOLD: usize = 32 << 10;

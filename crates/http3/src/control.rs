@@ -1,4 +1,5 @@
-//! The connection as h3 sees it: h3-quinn, restricted to the unidirectional streams (RFC 9114 §6.2).
+//! The QUIC connection as the `h3` crate sees it: `h3-quinn`, restricted to the unidirectional streams
+//! (RFC 9114 §6.2).
 //!
 //! Invariants:
 //! - h3 never gets a request stream, because h3-quinn cannot report that an idle stream was cancelled.
@@ -19,9 +20,11 @@ use crate::varint::PartialVarint;
 /// The longest control frame accepted, in bytes. A SETTINGS frame with dozens of entries is far shorter.
 const CONTROL_FRAME_MAX: u64 = 4096;
 
-// The stream type, frame type and setting identifier from RFC 9114 §6.2.1, §7.2.4 and §7.2.4.1.
+/// The type of the control stream (RFC 9114 §6.2.1).
 const CONTROL_STREAM: u64 = 0;
+/// The type of the SETTINGS frame (RFC 9114 §7.2.4).
 const SETTINGS: u64 = 4;
+/// The identifier of the setting that [`FieldLimit`] records (RFC 9114 §7.2.4.1).
 const MAX_FIELD_SECTION_SIZE: u64 = 6;
 
 /// The peer's `SETTINGS_MAX_FIELD_SECTION_SIZE`, which h3 does not expose. Clones share the value.
@@ -107,7 +110,8 @@ impl quic::OpenStreams<Bytes> for ControlStreams {
 pub struct GuardedRecvStream {
     inner: h3_quinn::RecvStream,
     id: StreamId,
-    /// While this is set, h3-quinn has moved the quinn stream into its read future and cannot reach it.
+    /// While this is set, the quinn stream is inside h3-quinn's read future, and h3-quinn's other methods
+    /// cannot access it.
     is_read_pending: bool,
     connection: quinn::Connection,
     guard: ControlGuard,
@@ -117,9 +121,9 @@ impl quic::RecvStream for GuardedRecvStream {
     type Buf = Bytes;
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
-        let read = self.inner.poll_data(cx);
-        self.is_read_pending = read.is_pending();
-        if let Poll::Ready(Ok(Some(chunk))) = &read
+        let polled = self.inner.poll_data(cx);
+        self.is_read_pending = polled.is_pending();
+        if let Poll::Ready(Ok(Some(chunk))) = &polled
             && self.guard.check(chunk.clone()).is_err()
         {
             close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"control frame too long");
@@ -127,7 +131,7 @@ impl quic::RecvStream for GuardedRecvStream {
                 ConnectionErrorIncoming::Undefined(Arc::new(quinn::ConnectionError::LocallyClosed));
             return Poll::Ready(Err(StreamErrorIncoming::ConnectionErrorIncoming { connection_error }));
         }
-        read
+        polled
     }
 
     /// Does nothing during a pending read. quinn then stops the stream when it is dropped, with code 0,
@@ -154,7 +158,7 @@ impl Drop for GuardedRecvStream {
 #[derive(Debug, Default)]
 struct ControlGuard {
     state: GuardState,
-    partial: PartialVarint,
+    varint_decoder: PartialVarint,
     frame_type: u64,
     settings: Vec<u8>,
     limit: FieldLimit,
@@ -168,7 +172,7 @@ enum GuardState {
     FrameLength,
     Payload(u64),
     /// Not a control stream: h3 reads only its stream type.
-    Other,
+    NotControlStream,
 }
 
 struct FrameTooLong;
@@ -177,7 +181,7 @@ impl ControlGuard {
     fn check(&mut self, mut chunk: Bytes) -> Result<(), FrameTooLong> {
         while chunk.has_remaining() {
             match self.state {
-                GuardState::Other => return Ok(()),
+                GuardState::NotControlStream => return Ok(()),
                 GuardState::Payload(remaining) => {
                     let consumed = usize::try_from(remaining).unwrap_or(usize::MAX).min(chunk.len());
                     if self.frame_type == SETTINGS {
@@ -193,7 +197,7 @@ impl ControlGuard {
                     }
                 }
                 GuardState::StreamType | GuardState::FrameType | GuardState::FrameLength => {
-                    let Some(value) = self.partial.take(&mut chunk) else { return Ok(()) };
+                    let Some(value) = self.varint_decoder.take(&mut chunk) else { return Ok(()) };
                     if matches!(self.state, GuardState::FrameType) {
                         self.frame_type = value;
                     }
@@ -206,9 +210,9 @@ impl ControlGuard {
 
     /// Malformed settings are ignored here, because h3 closes the connection for them.
     fn parse_settings(&mut self) {
-        let (mut settings, mut number) =
+        let (mut settings, mut varint) =
             (Bytes::from(std::mem::take(&mut self.settings)), PartialVarint::default());
-        while let (Some(id), Some(value)) = (number.take(&mut settings), number.take(&mut settings)) {
+        while let (Some(id), Some(value)) = (varint.take(&mut settings), varint.take(&mut settings)) {
             if id == MAX_FIELD_SECTION_SIZE {
                 _ = self.limit.0.set(value);
             }
@@ -220,7 +224,7 @@ impl GuardState {
     fn next(&self, value: u64) -> Result<Self, FrameTooLong> {
         match self {
             Self::StreamType if value == CONTROL_STREAM => Ok(Self::FrameType),
-            Self::StreamType | Self::Other => Ok(Self::Other),
+            Self::StreamType | Self::NotControlStream => Ok(Self::NotControlStream),
             Self::FrameType => Ok(Self::FrameLength),
             Self::FrameLength | Self::Payload(_) if value > CONTROL_FRAME_MAX => Err(FrameTooLong),
             Self::FrameLength | Self::Payload(_) if value == 0 => Ok(Self::FrameType),
@@ -243,9 +247,11 @@ mod tests {
     fn the_field_limit_is_parsed_at_any_chunk_size() {
         // Another setting whose value is 6, then the limit: 1,000.
         let stream = [0, 4, 5, 1, 6, 6, 0x43, 0xe8];
-        for step in 1..=stream.len() {
+        for chunk_size in 1..=stream.len() {
             let mut guard = ControlGuard::default();
-            assert!(stream.chunks(step).all(|chunk| guard.check(Bytes::copy_from_slice(chunk)).is_ok()));
+            assert!(
+                stream.chunks(chunk_size).all(|chunk| guard.check(Bytes::copy_from_slice(chunk)).is_ok())
+            );
             assert_eq!(guard.limit.bytes(), 1000);
         }
     }

@@ -1,7 +1,7 @@
 //! Converts requests, responses and trailers to and from field sections (RFC 9114 §4.2 and §4.3).
 //!
 //! In every function, `limit` is the largest section that the receiver accepts, in bytes as RFC 9114 §4.2.2
-//! counts them. Encoding fails with [`TooLarge`] above it; decoding fails with a [`ReadError`].
+//! counts them. A larger section fails with [`TooLarge`] in encoding, and with a [`ReadError`] in decoding.
 
 use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery};
@@ -17,28 +17,34 @@ const REQUEST_PSEUDO_HEADERS: [&str; 4] = [":method", ":scheme", ":authority", "
 pub fn encode_request<B>(request: &Request<B>, authority: &str, limit: u64) -> Result<Vec<u8>, TooLarge> {
     let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
     let values = [request.method().as_str(), "https", authority, path].map(str::as_bytes);
-    qpack::encode(REQUEST_PSEUDO_HEADERS.into_iter().zip(values).chain(regular(request.headers())), limit)
+    qpack::encode(
+        REQUEST_PSEUDO_HEADERS.into_iter().zip(values).chain(regular_fields(request.headers())),
+        limit,
+    )
 }
 
 pub fn encode_response(status: StatusCode, headers: &HeaderMap, limit: u64) -> Result<Vec<u8>, TooLarge> {
-    qpack::encode([(":status", status.as_str().as_bytes())].into_iter().chain(regular(headers)), limit)
+    qpack::encode([(":status", status.as_str().as_bytes())].into_iter().chain(regular_fields(headers)), limit)
 }
 
 pub fn encode_trailers(trailers: &HeaderMap, limit: u64) -> Result<Vec<u8>, TooLarge> {
-    qpack::encode(regular(trailers), limit)
+    qpack::encode(regular_fields(trailers), limit)
 }
 
-fn regular(headers: &HeaderMap) -> impl Iterator<Item = (&str, &[u8])> {
+fn regular_fields(headers: &HeaderMap) -> impl Iterator<Item = (&str, &[u8])> {
     headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()))
 }
 
 /// Decodes a request's header section. `host` may replace `:authority`, but must not contradict it.
 pub fn decode_request(section: Bytes, limit: u64) -> Result<Request<()>, ReadError> {
     let (pseudo, headers) = decode(section, REQUEST_PSEUDO_HEADERS, limit)?;
-    request(pseudo, headers).ok_or(ReadError::Malformed)
+    build_request(pseudo, headers).ok_or(ReadError::Malformed)
 }
 
-fn request([method, scheme, authority, path]: [Option<Bytes>; 4], headers: HeaderMap) -> Option<Request<()>> {
+fn build_request(
+    [method, scheme, authority, path]: [Option<Bytes>; 4],
+    headers: HeaderMap,
+) -> Option<Request<()>> {
     let authority = match (authority, headers.get(header::HOST).map(HeaderValue::as_bytes)) {
         (Some(authority), Some(host)) if authority != host => return None,
         (Some(authority), _) => authority,
@@ -80,15 +86,16 @@ fn decode<const N: usize>(
     let (mut pseudo, mut headers) = ([const { None }; N], HeaderMap::new());
     qpack::decode(section, limit, |name, value| {
         let is_valid = match allowed.iter().position(|allowed| allowed.as_bytes() == name) {
-            Some(at) => headers.is_empty() && pseudo[at].replace(value).is_none(),
-            None => field(name, value).is_some_and(|(name, value)| headers.try_append(name, value).is_ok()),
+            Some(index) => headers.is_empty() && pseudo[index].replace(value).is_none(),
+            None => parse_regular_field(name, value)
+                .is_some_and(|(name, value)| headers.try_append(name, value).is_ok()),
         };
         if is_valid { Ok(()) } else { Err(ReadError::Malformed) }
     })?;
     Ok((pseudo, headers))
 }
 
-fn field(name: &[u8], value: Bytes) -> Option<(HeaderName, HeaderValue)> {
+fn parse_regular_field(name: &[u8], value: Bytes) -> Option<(HeaderName, HeaderValue)> {
     match name {
         // Connection-specific fields make a message malformed (RFC 9114 §4.2).
         b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => None,
@@ -104,8 +111,9 @@ mod tests {
     /// `:method POST`, `:scheme https` and `:path /` from the static table, and `:authority h`.
     const REQUEST: [u8; 8] = [0, 0, 0xc0 | 20, 0xc0 | 23, 0xc0 | 1, 0x50, 1, b'h'];
 
-    fn with(more: &[u8]) -> Result<String, ReadError> {
-        decode_request([&REQUEST, more].concat().into(), 1000).map(|request| request.uri().to_string())
+    fn decode_with_extra(extra_fields: &[u8]) -> Result<String, ReadError> {
+        decode_request([&REQUEST, extra_fields].concat().into(), 1000)
+            .map(|request| request.uri().to_string())
     }
 
     #[test]
@@ -132,9 +140,9 @@ mod tests {
 
     #[test]
     fn a_second_path_is_malformed_however_it_is_written() {
-        assert_eq!(with(&[]).unwrap(), "https://h/");
-        for again in [&[0xc1][..], b"\x51\x01/", b"\x25:path\x01/", b"\x2c\xb9\x58\xd3\x3f\x01/"] {
-            assert_eq!(with(again), Err(ReadError::Malformed), "{again:?}");
+        assert_eq!(decode_with_extra(&[]).unwrap(), "https://h/");
+        for second_path in [&[0xc1][..], b"\x51\x01/", b"\x25:path\x01/", b"\x2c\xb9\x58\xd3\x3f\x01/"] {
+            assert_eq!(decode_with_extra(second_path), Err(ReadError::Malformed), "{second_path:?}");
         }
     }
 
@@ -142,14 +150,14 @@ mod tests {
     fn a_misplaced_or_unexpected_pseudo_header_is_malformed() {
         let late = [&REQUEST[..5], b"\x21a\x01b", &REQUEST[5..]].concat();
         assert_eq!(decode_request(late.into(), 1000).err(), Some(ReadError::Malformed));
-        assert_eq!(with(&[0xc0 | 25]), Err(ReadError::Malformed));
+        assert_eq!(decode_with_extra(&[0xc0 | 25]), Err(ReadError::Malformed));
         assert_eq!(decode_trailers(REQUEST.to_vec().into(), 1000), Err(ReadError::Malformed));
     }
 
     #[test]
     fn references_beyond_the_static_table_are_refused() {
         for field in [&[0x80][..], &[0x40, 0], &[0x10], &[0x00, 0], &[0xff, 36], &[0xff; 20]] {
-            assert_eq!(with(field), Err(ReadError::Qpack), "{field:?}");
+            assert_eq!(decode_with_extra(field), Err(ReadError::Qpack), "{field:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Lets calls that are ready at the same time share a packet, on HTTP/3 and HTTP/2.
 //!
 //! tokio runs a woken task right after the task that woke it (its LIFO slot). A connection's task would
-//! therefore send each small response in a packet of its own, although more are about to be written.
+//! therefore send each small response in a packet of its own, even when other tasks are about to write more.
 
 use std::future::poll_fn;
 use std::pin::pin;

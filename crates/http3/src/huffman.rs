@@ -33,36 +33,36 @@ const SYMBOLS_BY_CODE_LENGTH: [(u32, &[u8]); 21] = [
 ];
 
 /// Returns `None` for invalid padding or an EOS symbol (RFC 7541 §5.2).
-pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
-    let mut text = Vec::with_capacity(coded.len() * 8 / 5);
-    let mut coded = coded.iter();
-    // `window` holds the next `held` bits of input, left-aligned.
-    let (mut window, mut held) = (0_u64, 0);
+pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
+    let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
+    let mut encoded = encoded.iter();
+    // `window` holds the next `window_bits` bits of input, left-aligned.
+    let (mut window, mut window_bits) = (0_u64, 0);
     loop {
-        while held <= 56
-            && let Some(&byte) = coded.next()
+        while window_bits <= 56
+            && let Some(&byte) = encoded.next()
         {
-            window |= u64::from(byte) << (56 - held);
-            held += 8;
+            window |= u64::from(byte) << (56 - window_bits);
+            window_bits += 8;
         }
         // The last byte is padded with ones.
-        if held < 8 && window.leading_ones() == held {
+        if window_bits < 8 && window.leading_ones() == window_bits {
             return Some(text);
         }
-        let (byte, bits) = first_code(window)?;
-        held = held.checked_sub(bits)?;
-        window <<= bits;
-        text.push(byte);
+        let (symbol, code_length) = decode_first_symbol(window)?;
+        window_bits = window_bits.checked_sub(code_length)?;
+        window <<= code_length;
+        text.push(symbol);
     }
 }
 
 /// The symbol at the top of `window` and its code length; `None` for EOS, which must not be sent.
-fn first_code(mut window: u64) -> Option<(u8, u32)> {
-    for (bits, bytes) in SYMBOLS_BY_CODE_LENGTH {
-        if let Some(&byte) = bytes.get(usize::try_from(window >> (64 - bits)).ok()?) {
-            return Some((byte, bits));
+fn decode_first_symbol(mut window: u64) -> Option<(u8, u32)> {
+    for (code_length, symbols) in SYMBOLS_BY_CODE_LENGTH {
+        if let Some(&symbol) = symbols.get(usize::try_from(window >> (64 - code_length)).ok()?) {
+            return Some((symbol, code_length));
         }
-        window -= (bytes.len() as u64) << (64 - bits);
+        window -= (symbols.len() as u64) << (64 - code_length);
     }
     None
 }
@@ -81,8 +81,8 @@ mod tests {
     #[test]
     fn invalid_padding_and_eos_are_rejected() {
         assert_eq!(decode(&[0b0000_0111]).unwrap(), b"0");
-        for wrong in [&[0b0000_0110][..], &[0b0000_0111, 0xff], &[0xff; 4]] {
-            assert_eq!(decode(wrong), None, "{wrong:?}");
+        for invalid in [&[0b0000_0110][..], &[0b0000_0111, 0xff], &[0xff; 4]] {
+            assert_eq!(decode(invalid), None, "{invalid:?}");
         }
     }
 }

@@ -1,11 +1,14 @@
 //! QPACK (RFC 9204 §4.5) without the dynamic table, whose capacity we leave at zero.
 //!
 //! ```text
-//! section | 0 | base | fields |
-//! field   | 11 index(6) |                 name and value from the static table
-//!         | 01N1 index(4) | value |       name from the static table
-//!         | 001NH length(3), name | value |
-//! value   | H length(7), bytes |          H: Huffman-coded; N: never indexed
+//! item      layout, with widths in bits        meaning
+//! section   0, base, fields
+//! field     11 index(6)                        name and value from the static table
+//!           01N1 index(4), value               name from the static table
+//!           001NH length(3), name, value       literal name
+//! value     H length(7), bytes
+//!
+//! The flag H means Huffman-coded, and the flag N means never indexed.
 //! ```
 //!
 //! Huffman coding is decoded but never produced: it would save about 40 bytes per call and cost both ends
@@ -32,26 +35,26 @@ pub(super) fn encode<'a>(
     fields: impl Iterator<Item = (&'a str, &'a [u8])>,
     limit: u64,
 ) -> Result<Vec<u8>, TooLarge> {
-    let (mut section, mut bytes) = (Vec::with_capacity(320), 0);
+    let (mut section, mut section_size) = (Vec::with_capacity(320), 0);
     section.extend([0, 0]);
     for (name, value) in fields {
-        bytes += (name.len() + value.len()) as u64 + FIELD_OVERHEAD;
+        section_size += (name.len() + value.len()) as u64 + FIELD_OVERHEAD;
         put_string(&mut section, (0b0011_0000, 3), name.as_bytes());
         put_string(&mut section, (0, 7), value);
     }
-    if bytes > limit { Err(TooLarge { bytes, limit }) } else { Ok(section) }
+    if section_size > limit { Err(TooLarge { bytes: section_size, limit }) } else { Ok(section) }
 }
 
-fn put_string(section: &mut Vec<u8>, (flags, bits): (u8, u32), string: &[u8]) {
-    let low = |number: usize| number.to_le_bytes()[0];
-    let prefix_max = (1 << bits) - 1;
-    section.push(flags | low(string.len().min(prefix_max)));
+fn put_string(section: &mut Vec<u8>, (flags, prefix_bits): (u8, u32), string: &[u8]) {
+    let low_byte = |number: usize| number.to_le_bytes()[0];
+    let prefix_max = (1 << prefix_bits) - 1;
+    section.push(flags | low_byte(string.len().min(prefix_max)));
     if let Some(mut rest) = string.len().checked_sub(prefix_max) {
         while rest >= 0x80 {
-            section.push(low(rest) | 0x80);
+            section.push(low_byte(rest) | 0x80);
             rest >>= 7;
         }
-        section.push(low(rest));
+        section.push(low_byte(rest));
     }
     section.extend_from_slice(string);
 }
@@ -62,14 +65,14 @@ pub(super) fn decode(
     limit: u64,
     mut on_field: impl FnMut(&[u8], Bytes) -> Result<(), ReadError>,
 ) -> Result<(), ReadError> {
-    let (Some(0), Some(_base)) = (integer(&mut section, 8), integer(&mut section, 7)) else {
+    let (Some(0), Some(_base)) = (read_integer(&mut section, 8), read_integer(&mut section, 7)) else {
         return Err(ReadError::Qpack);
     };
-    let mut bytes = 0;
+    let mut section_size = 0;
     while !section.is_empty() {
-        let (name, value) = field(&mut section).ok_or(ReadError::Qpack)?;
-        bytes += (name.len() + value.len()) as u64 + FIELD_OVERHEAD;
-        if bytes > limit {
+        let (name, value) = read_field(&mut section).ok_or(ReadError::Qpack)?;
+        section_size += (name.len() + value.len()) as u64 + FIELD_OVERHEAD;
+        if section_size > limit {
             return Err(ReadError::TooLarge(limit));
         }
         on_field(&name, value)?;
@@ -77,29 +80,31 @@ pub(super) fn decode(
     Ok(())
 }
 
-fn field(input: &mut Bytes) -> Option<(Bytes, Bytes)> {
+fn read_field(input: &mut Bytes) -> Option<(Bytes, Bytes)> {
     match input.first()? >> 4 {
         0b1100..=0b1111 => {
-            STATIC_TABLE.get(integer(input, 6)?).map(|&(name, value)| (name.into(), value.into()))
+            STATIC_TABLE.get(read_integer(input, 6)?).map(|&(name, value)| (name.into(), value.into()))
         }
-        0b0101 | 0b0111 => Some((STATIC_TABLE.get(integer(input, 4)?)?.0.into(), string(input, 7)?)),
-        0b0010 | 0b0011 => Some((string(input, 3)?, string(input, 7)?)),
+        0b0101 | 0b0111 => {
+            Some((STATIC_TABLE.get(read_integer(input, 4)?)?.0.into(), read_string(input, 7)?))
+        }
+        0b0010 | 0b0011 => Some((read_string(input, 3)?, read_string(input, 7)?)),
         // The other representations refer to the dynamic table.
         _ => None,
     }
 }
 
-fn string(input: &mut Bytes, bits: u32) -> Option<Bytes> {
-    let is_huffman = input.first()? & (1 << bits) != 0;
-    let length = integer(input, bits).filter(|&length| length <= input.len())?;
+fn read_string(input: &mut Bytes, prefix_bits: u32) -> Option<Bytes> {
+    let is_huffman = input.first()? & (1 << prefix_bits) != 0;
+    let length = read_integer(input, prefix_bits).filter(|&length| length <= input.len())?;
     let string = input.split_to(length);
     if is_huffman { huffman::decode(&string).map(Bytes::from) } else { Some(string) }
 }
 
-/// Reads a prefixed integer (RFC 7541 §5.1) that starts in the low `bits` of the first byte. Returns `None`
-/// beyond 28 bits, which no valid length or index needs.
-fn integer(input: &mut Bytes, bits: u32) -> Option<usize> {
-    let prefix_max = (1 << bits) - 1;
+/// Reads a prefixed integer (RFC 7541 §5.1) that starts in the low `prefix_bits` of the first byte. Returns
+/// `None` beyond 28 bits, which no valid length or index needs.
+fn read_integer(input: &mut Bytes, prefix_bits: u32) -> Option<usize> {
+    let prefix_max = (1 << prefix_bits) - 1;
     let mut number = usize::from(input.try_get_u8().ok()?) & prefix_max;
     if number < prefix_max {
         return Some(number);

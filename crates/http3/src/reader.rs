@@ -19,7 +19,7 @@ const DATA: u64 = 0x00;
 const HEADERS: u64 = 0x01;
 /// Frame types not allowed on a request stream: control frames, PUSH_PROMISE (we never enable push), and
 /// the types reserved for HTTP/2 (RFC 9114 §7.2.8).
-const FORBIDDEN: [u64; 9] = [0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08, 0x09, 0x0d];
+const FORBIDDEN_FRAME_TYPES: [u64; 9] = [0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08, 0x09, 0x0d];
 
 /// Why reading a request stream failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,8 +92,8 @@ pub trait ChunkSource {
 
 impl ChunkSource for quinn::RecvStream {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
-        let read = ready!(pin!(self.read_chunk(usize::MAX, true)).poll(cx));
-        Poll::Ready(match read {
+        let result = ready!(pin!(self.read_chunk(usize::MAX, true)).poll(cx));
+        Poll::Ready(match result {
             Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),
             Err(quinn::ReadError::Reset(code)) => Err(ReadError::Reset(code.into_inner().into())),
             Err(quinn::ReadError::ClosedStream) => Err(ReadError::Stopped),
@@ -115,8 +115,8 @@ impl ChunkSource for quinn::RecvStream {
 pub struct FrameReader<S: ChunkSource = quinn::RecvStream> {
     stream: S,
     chunk: Bytes,
-    kind: Option<u64>,
-    partial: PartialVarint,
+    frame_type: Option<u64>,
+    varint_decoder: PartialVarint,
     ended: bool,
     /// `poll_reset` found an unread chunk, so it has no waker registered with quinn.
     reset_check_blocked: bool,
@@ -127,8 +127,8 @@ impl<S: ChunkSource> FrameReader<S> {
         Self {
             stream,
             chunk: Bytes::new(),
-            kind: None,
-            partial: PartialVarint::default(),
+            frame_type: None,
+            varint_decoder: PartialVarint::default(),
             ended: false,
             reset_check_blocked: false,
         }
@@ -138,17 +138,19 @@ impl<S: ChunkSource> FrameReader<S> {
     pub fn poll_header(&mut self, cx: &mut Context<'_>) -> Poll<Result<FrameHeader, ReadError>> {
         loop {
             if self.chunk.is_empty() && !ready!(self.poll_chunk(cx))? {
-                let at_boundary = self.kind.is_none() && !self.partial.is_partial();
+                let at_boundary = self.frame_type.is_none() && !self.varint_decoder.is_partial();
                 return Poll::Ready(if at_boundary {
                     Ok(FrameHeader::End)
                 } else {
                     Err(ReadError::Truncated)
                 });
             }
-            let Some(value) = self.partial.take(&mut self.chunk) else { continue };
-            match self.kind.take() {
-                None if FORBIDDEN.contains(&value) => return Poll::Ready(Err(ReadError::UnexpectedFrame)),
-                None => self.kind = Some(value),
+            let Some(value) = self.varint_decoder.take(&mut self.chunk) else { continue };
+            match self.frame_type.take() {
+                None if FORBIDDEN_FRAME_TYPES.contains(&value) => {
+                    return Poll::Ready(Err(ReadError::UnexpectedFrame));
+                }
+                None => self.frame_type = Some(value),
                 Some(DATA) => return Poll::Ready(Ok(FrameHeader::Data(value))),
                 Some(HEADERS) => return Poll::Ready(Ok(FrameHeader::Headers(value))),
                 Some(_) => return Poll::Ready(Ok(FrameHeader::Unknown(value))),
@@ -171,27 +173,28 @@ impl<S: ChunkSource> FrameReader<S> {
         Poll::Ready(Ok(self.chunk.split_to(length)))
     }
 
-    /// Reads the first HEADERS frame. `limit` bounds its size, and also the total of unknown frames before
-    /// it.
+    /// Reads the first HEADERS frame. `limit` bounds the size of that frame, and also the total size of any
+    /// unknown frames that precede it.
     pub async fn first_section(&mut self, limit: u64) -> Result<Bytes, ReadError> {
-        let mut before = 0;
+        let mut skipped_bytes = 0;
         loop {
             match poll_fn(|cx| self.poll_header(cx)).await? {
-                FrameHeader::Headers(length) => return self.payload(length, limit).await,
+                FrameHeader::Headers(length) => return self.read_payload(length, limit).await,
                 FrameHeader::Unknown(length) => {
-                    before += self.payload(length, limit).await.map(|_| length + 2)?;
+                    skipped_bytes += self.read_payload(length, limit).await.map(|_| length + 2)?;
                 }
                 FrameHeader::Data(_) => return Err(ReadError::UnexpectedFrame),
                 FrameHeader::End => return Err(ReadError::Truncated),
             }
-            if before > limit {
+            if skipped_bytes > limit {
                 return Err(ReadError::TooLarge(limit));
             }
         }
     }
 
-    /// Reads a whole payload of at most `limit` bytes. It is copied, so that it pins no packet buffer.
-    pub async fn payload(&mut self, mut remaining: u64, limit: u64) -> Result<Bytes, ReadError> {
+    /// Reads a whole payload of at most `limit` bytes. The payload is copied, so that it does not keep
+    /// quinn's packet buffers alive.
+    pub async fn read_payload(&mut self, mut remaining: u64, limit: u64) -> Result<Bytes, ReadError> {
         if remaining > limit {
             return Err(ReadError::TooLarge(limit));
         }
@@ -204,9 +207,9 @@ impl<S: ChunkSource> FrameReader<S> {
 
     /// Waits until the peer resets the stream or the connection is lost. `None` means the stream has ended.
     ///
-    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset` can,
-    /// but it leaks its waker if the rest of the stream is then read without blocking, and panics in debug
-    /// builds.
+    /// This reads one chunk ahead, so it cannot see a reset behind unread data. quinn's `received_reset`
+    /// could, but that function has two bugs if the rest of the stream is then read without blocking: it
+    /// leaks its waker, and it panics in debug builds.
     pub fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<ReadError>> {
         if self.ended {
             return Poll::Ready(None);
@@ -246,9 +249,9 @@ impl<S: ChunkSource> FrameReader<S> {
         // `ended` stays false after a connection loss, so that the next read reports it again.
         self.ended = !matches!(next, Ok(Some(_)) | Err(ReadError::ConnectionLost));
         Poll::Ready(next.map(|chunk| {
-            let more = chunk.is_some();
+            let has_chunk = chunk.is_some();
             self.chunk = chunk.unwrap_or_default();
-            more
+            has_chunk
         }))
     }
 }

@@ -17,9 +17,9 @@ use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtim
 use socket2::SockRef;
 
 /// The UDP payload of a 9,000-byte jumbo frame over IPv6.
-const PACKET_MAX: u16 = 8_952;
+const PACKET_BYTES_MAX: u16 = 8_952;
 /// The most bytes in one `sendmsg`. The kernel rejects more, and quinn ignores that error.
-const SEND_MAX: usize = 65_507;
+const SEND_BYTES_MAX: usize = 65_507;
 /// The kernel coalesces at most 64 KiB per read (GRO). With quinn's default of 64 segments, each of its 32
 /// receive buffers would be sized for 64 jumbo packets.
 const RECEIVE_SEGMENTS_MAX: usize = 8;
@@ -27,18 +27,22 @@ const RECEIVE_SEGMENTS_MAX: usize = 8;
 /// Path MTU discovery that probes up to jumbo frames.
 pub fn mtu_discovery() -> MtuDiscoveryConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
-    mtu_discovery.upper_bound(PACKET_MAX);
+    mtu_discovery.upper_bound(PACKET_BYTES_MAX);
     mtu_discovery
 }
 
-/// Creates an endpoint whose socket buffers hold `buffer` bytes each. Must be called within a tokio runtime.
-pub fn endpoint(socket: UdpSocket, buffer: usize, server: Option<ServerConfig>) -> io::Result<Endpoint> {
-    let kernel = SockRef::from(&socket);
+/// Creates an endpoint whose socket buffers each hold `buffer_bytes`. Must be called within a tokio runtime.
+pub fn endpoint(
+    socket: UdpSocket,
+    buffer_bytes: usize,
+    server: Option<ServerConfig>,
+) -> io::Result<Endpoint> {
+    let socket_ref = SockRef::from(&socket);
     // The kernel may grant less, which only costs throughput.
-    let _ = kernel.set_recv_buffer_size(buffer);
-    let _ = kernel.set_send_buffer_size(buffer);
+    let _ = socket_ref.set_recv_buffer_size(buffer_bytes);
+    let _ = socket_ref.set_send_buffer_size(buffer_bytes);
     let mut config = EndpointConfig::default();
-    config.max_udp_payload_size(PACKET_MAX).map_err(io::Error::other)?;
+    config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
     let socket = Arc::new(Socket(TokioRuntime.wrap_udp_socket(socket)?));
     Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(GatheringRuntime))
 }
@@ -65,7 +69,7 @@ impl Runtime for GatheringRuntime {
     }
 }
 
-/// quinn's socket, limited to `SEND_MAX` and `RECEIVE_SEGMENTS_MAX`.
+/// quinn's socket, limited to `SEND_BYTES_MAX` and `RECEIVE_SEGMENTS_MAX`.
 #[derive(Debug)]
 struct Socket(Arc<dyn AsyncUdpSocket>);
 
@@ -73,8 +77,8 @@ impl AsyncUdpSocket for Socket {
     /// If the socket would block after the first chunk, quinn resends everything. The peer drops the
     /// duplicates.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let packet = transmit.segment_size.unwrap_or(SEND_MAX);
-        for contents in transmit.contents.chunks(SEND_MAX / packet * packet) {
+        let packet_bytes = transmit.segment_size.unwrap_or(SEND_BYTES_MAX);
+        for contents in transmit.contents.chunks(SEND_BYTES_MAX / packet_bytes * packet_bytes) {
             self.0.try_send(&Transmit { contents, ..transmit.clone() })?;
         }
         Ok(())

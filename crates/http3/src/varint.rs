@@ -8,8 +8,8 @@ use bytes::{Buf, BufMut, Bytes};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PartialVarint {
     value: u64,
-    /// Bytes still missing; 0 before the first.
-    missing: u8,
+    /// How many bytes of the current integer are still missing; 0 between integers.
+    missing_bytes: u8,
 }
 
 impl PartialVarint {
@@ -17,14 +17,14 @@ impl PartialVarint {
     pub fn take(&mut self, input: &mut Bytes) -> Option<u64> {
         while input.has_remaining() {
             let byte = input.get_u8();
-            if self.missing == 0 {
+            if self.missing_bytes == 0 {
                 self.value = u64::from(byte & 0x3f);
-                self.missing = 1 << (byte >> 6);
+                self.missing_bytes = 1 << (byte >> 6);
             } else {
                 self.value = (self.value << 8) | u64::from(byte);
             }
-            self.missing -= 1;
-            if self.missing == 0 {
+            self.missing_bytes -= 1;
+            if self.missing_bytes == 0 {
                 return Some(self.value);
             }
         }
@@ -33,7 +33,7 @@ impl PartialVarint {
 
     /// Whether the decoder is in the middle of an integer.
     pub const fn is_partial(self) -> bool {
-        self.missing != 0
+        self.missing_bytes != 0
     }
 }
 
@@ -65,8 +65,8 @@ mod tests {
                 let mut partial = PartialVarint::default();
                 let (mut front, mut back) =
                     (Bytes::copy_from_slice(&encoded[..split]), Bytes::copy_from_slice(&encoded[split..]));
-                let read = partial.take(&mut front).or_else(|| partial.take(&mut back));
-                assert_eq!(read, Some(value));
+                let decoded = partial.take(&mut front).or_else(|| partial.take(&mut back));
+                assert_eq!(decoded, Some(value));
                 assert!(!partial.is_partial());
             }
         }

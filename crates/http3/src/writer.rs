@@ -10,7 +10,7 @@ use crate::close::quic_code;
 use crate::varint;
 
 /// Payloads up to this size are copied after their frame header; larger ones are queued without a copy.
-const COPY_MAX: usize = 1024;
+const COPY_BYTES_MAX: usize = 1024;
 /// Extra capacity for the message and trailers of a small call, so that it needs only one allocation.
 const SMALL_CALL_BYTES: usize = 128;
 
@@ -56,11 +56,11 @@ impl FrameWriter {
             return;
         }
         self.queued += data.len();
-        self.tail.reserve(if data.len() <= COPY_MAX { data.len() + 16 } else { 16 });
+        self.tail.reserve(if data.len() <= COPY_BYTES_MAX { data.len() + 16 } else { 16 });
         varint::put(0, &mut self.tail);
         // A length in memory is below 2^62.
         varint::put(u64::try_from(data.len()).unwrap_or(0), &mut self.tail);
-        if data.len() <= COPY_MAX {
+        if data.len() <= COPY_BYTES_MAX {
             self.tail.extend_from_slice(&data);
         } else {
             self.queue.push(self.tail.split().freeze());
@@ -81,10 +81,10 @@ impl FrameWriter {
             self.queue.push(self.tail.split().freeze());
         }
         let Some(stream) = &mut self.stream else { return Err(WriteError::ClosedStream) };
-        let mut written = 0;
-        while written < self.queue.len() {
+        let mut chunks_written = 0;
+        while chunks_written < self.queue.len() {
             self.started = true;
-            written += stream.write_chunks(&mut self.queue[written..]).await?.chunks;
+            chunks_written += stream.write_chunks(&mut self.queue[chunks_written..]).await?.chunks;
         }
         self.queue.clear();
         self.queued = 0;

@@ -41,8 +41,9 @@ use crate::transport::{BoxError, grpc};
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;
 
-/// The stream limit and the connection window, in bytes, for a connection from another node.
+/// The stream limit for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
+/// The connection's receive window, in bytes, for a connection from another node.
 const NODE_WINDOW: u32 = 64 << 20;
 
 /// How long to wait for call tasks to end after their connection has closed.
@@ -107,41 +108,41 @@ where
     {
         let Self { service, settings, alt_svc, drain, observer } = self;
         let _count = ConnectionCount::open(&observer, peer.transport);
-        let (streams, expires_at) = (CallExecutor::default(), peer.expires_at);
+        let (executor, expires_at) = (CallExecutor::default(), peer.expires_at);
         let cancels = CancelLimiter::new(&settings);
         let slot = Arc::new(slot);
-        let calls =
+        let call_service =
             CallService::new(service, peer, Arc::clone(&slot), alt_svc, observer, Arc::clone(&cancels));
         {
-            let connection = builder(&settings, streams.clone());
-            let mut connection = pin!(connection.serve_connection(TokioIo::new(io), calls));
-            let ended = tokio::select! {
+            let builder = connection_builder(&settings, executor.clone());
+            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), call_service));
+            let result = tokio::select! {
                 biased;
                 () = drain.begun_or(expires_at) => None,
                 () = cancels.exceeded() => Some(Ok(())),
                 () = slot.evicted() => Some(Ok(())),
-                ended = gather_writes(&mut connection) => Some(ended),
+                result = gather_writes(&mut connection) => Some(result),
             };
-            let ended = match ended {
-                Some(ended) => Some(ended),
+            let result = match result {
+                Some(result) => Some(result),
                 None => {
                     // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
                     connection.as_mut().graceful_shutdown();
                     timeout(Duration::from_millis(settings.drain_ms), connection).await.ok()
                 }
             };
-            if let Some(Err(error)) = ended {
+            if let Some(Err(error)) = result {
                 tracing::debug!(%error, "HTTP/2 connection failed");
             }
         }
-        streams.shutdown().await;
+        executor.shutdown().await;
     }
 }
 
 /// The frame size stays at the default 16 KiB. Larger frames would be faster, but h2 buffers several of them
 /// for the headers of a request that is not yet authenticated.
-fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallExecutor> {
-    let mut builder = http2::Builder::new(streams);
+fn connection_builder(settings: &H2Settings, executor: CallExecutor) -> http2::Builder<CallExecutor> {
+    let mut builder = http2::Builder::new(executor);
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(Duration::from_millis(settings.keep_alive_ms.max(1)))
@@ -149,8 +150,8 @@ fn builder(settings: &H2Settings, streams: CallExecutor) -> http2::Builder<CallE
         .initial_stream_window_size(settings.stream_window_bytes)
         .initial_connection_window_size(settings.connection_window_bytes)
         .max_concurrent_streams(settings.streams_max)
-        // A client may cancel all its calls at once, and a busy server may read the HEADERS and RST_STREAM
-        // together.
+        // A client may cancel all its calls at once, and a busy server may then read each call's HEADERS and
+        // RST_STREAM together. h2 must not mistake that for an attack.
         .max_pending_accept_reset_streams(usize::try_from(settings.streams_max).unwrap_or(usize::MAX))
         .max_send_buf_size(settings.send_buffer_bytes)
         .max_header_list_size(HEADER_LIST_MAX);
@@ -169,9 +170,9 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    fn execute(&self, stream: F) {
+    fn execute(&self, call: F) {
         let cancel = self.cancel.clone();
-        self.tasks.spawn(async move { cancel.run_until_cancelled_owned(stream).await });
+        self.tasks.spawn(async move { cancel.run_until_cancelled_owned(call).await });
     }
 }
 
@@ -206,13 +207,13 @@ pub(super) struct CallService<S> {
 
 /// Tracks the early cancels of one connection.
 pub(super) struct CancelLimiter {
-    limit: EarlyCancels,
+    bucket: EarlyCancels,
     exceeded: CancellationToken,
 }
 
 /// Counts an early cancel if the call is dropped before its response begins.
 struct PendingResponse {
-    opened: Instant,
+    opened_at: Instant,
     /// `None` once the response has begun.
     cancels: Option<Arc<CancelLimiter>>,
 }
@@ -220,8 +221,8 @@ struct PendingResponse {
 impl CancelLimiter {
     pub(super) fn new(settings: &H2Settings) -> Arc<Self> {
         let (burst, per_second) = (settings.early_cancels_burst, settings.early_cancels_per_second);
-        let limit = EarlyCancels::new(burst, per_second, Instant::now());
-        Arc::new(Self { limit, exceeded: CancellationToken::new() })
+        let bucket = EarlyCancels::new(burst, per_second, Instant::now());
+        Arc::new(Self { bucket, exceeded: CancellationToken::new() })
     }
 
     /// Resolves when the client exceeds its cancel rate. Cancel safe.
@@ -240,7 +241,7 @@ impl PendingResponse {
 impl Drop for PendingResponse {
     fn drop(&mut self) {
         if let Some(cancels) = &self.cancels
-            && cancels.limit.count(self.opened, Instant::now()).is_err()
+            && cancels.bucket.record(self.opened_at, Instant::now()).is_err()
         {
             cancels.exceeded.cancel();
         }
@@ -271,13 +272,13 @@ where
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let count = StreamCount::open(&self.observer, self.peer.transport);
+        let stream_count = StreamCount::open(&self.observer, self.peer.transport);
         let mut request = request.map(|body| Body::new(body.map_err(|error| upload_error(&error))));
         self.peer.insert_into(request.extensions_mut());
         self.slot.insert_into(request.extensions_mut());
         let service = self.service.clone();
         let alt_svc = self.alt_svc.clone();
-        let pending = PendingResponse { opened: Instant::now(), cancels: Some(Arc::clone(&self.cancels)) };
+        let pending = PendingResponse { opened_at: Instant::now(), cancels: Some(Arc::clone(&self.cancels)) };
         Box::pin(async move {
             let result = AssertUnwindSafe(grpc::call(service, request)).catch_unwind().await;
             let mut response =
@@ -286,7 +287,7 @@ where
                 response.headers_mut().insert(ALT_SVC, alt_svc);
             }
             pending.disarm();
-            Ok(response.map(|body| crate::body::keeping(body, count)))
+            Ok(response.map(|body| crate::body::keeping(body, stream_count)))
         })
     }
 }

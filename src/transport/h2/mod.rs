@@ -1,10 +1,11 @@
 //! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on loopback and Unix sockets.
 //!
 //! Invariants:
-//! - At most `connections_max` connections are open, handshakes included. A new one evicts an
-//!   unauthenticated one.
+//! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
+//!   evicts an unauthenticated one.
 //! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms`.
-//! - A plaintext client on the TLS port never reaches the service; each of its calls gets an explanation.
+//! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
+//!   says that TLS is required.
 //! - The serve futures return only after all their connections have ended.
 
 mod connection;
@@ -45,12 +46,12 @@ use crate::transport::tls::ServerIdentity;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// The most open connections per listener. One token name may hold as many as remain free for others.
-    /// Raising it costs memory and a file descriptor for each; it is lowered at startup if descriptors are
-    /// short.
+    /// The most open connections per listener. The clients of one token name may hold at most as many
+    /// connections as remain free. Each connection costs memory and a file descriptor. The server lowers this
+    /// limit at startup if it has too few descriptors.
     pub connections_max: usize,
     /// The most concurrent handshakes (TLS and the HTTP/2 preface), capped at half of `connections_max`. A
-    /// new one evicts the oldest. Raising it lets a handshake flood use more memory and connection slots.
+    /// new handshake evicts the oldest. Raising it lets a flood use more memory and connection slots.
     pub handshakes_max: usize,
     /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
     /// longer.
@@ -123,22 +124,24 @@ where
     let mut state = ListenerState::new(service, settings, alt_svc, drain, observer);
     Ok(async move {
         loop {
-            let Some(AcceptedConnection { stream, address, slot, handshake }) =
-                state.next(|| accept(&listener)).await
+            let Some(AcceptedConnection { stream, address, slot, handshake_slot }) =
+                state.accept_next(|| accept(&listener)).await
             else {
                 break;
             };
             let (acceptor, identity) = (acceptor.clone(), identity.clone());
-            state.start(move |context| async move {
-                let limit = context.handshake_timeout();
-                let connected = tokio::select! {
-                    connected = timeout(limit, negotiate(acceptor, stream)) => connected,
-                    () = handshake.evicted() => return tracing::debug!(?address, "evicted: handshake limit"),
+            state.spawn_connection(move |context| async move {
+                let handshake_timeout = context.handshake_timeout();
+                let negotiated = tokio::select! {
+                    negotiated = timeout(handshake_timeout, negotiate(acceptor, stream)) => negotiated,
+                    () = handshake_slot.evicted() => {
+                        return tracing::debug!(?address, "evicted: handshake limit");
+                    }
                     () = slot.evicted() => return tracing::debug!(?address, "evicted: connection limit"),
                     () = context.drain.begun() => return,
                 };
-                drop(handshake);
-                match connected {
+                drop(handshake_slot);
+                match negotiated {
                     Ok(Ok(Negotiated::Tls(tls, chain))) => {
                         let expires_at = context.drain.connection_expiry();
                         let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
@@ -156,11 +159,11 @@ where
                     }
                     Ok(Ok(Negotiated::NodeFrames(tls, frame_handler))) => {
                         if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                            let frames = frame_handler.0(nodes::frames(tls.into()));
-                            // Not tracked by the drain: the calls that it waits for need Raft traffic to
-                            // finish.
+                            let serve_frames = frame_handler.0(nodes::frames(tls.into()));
+                            // The drain does not track this task, because the calls that the drain waits
+                            // for need Raft traffic in order to finish.
                             tokio::spawn(async move {
-                                frames.await;
+                                serve_frames.await;
                                 drop(slot);
                             });
                         }
@@ -176,7 +179,7 @@ where
             });
         }
         drop(listener);
-        state.finish().await;
+        state.wait_for_connections().await;
     })
 }
 
@@ -195,25 +198,25 @@ where
 {
     let mut state = ListenerState::new(service, settings, None, drain, observer);
     async move {
-        while let Some(accepted) = state.next(|| listener.accept()).await {
-            let AcceptedConnection { stream, address, slot, handshake } = accepted;
-            state.start(move |context| async move {
+        while let Some(accepted) = state.accept_next(|| listener.accept()).await {
+            let AcceptedConnection { stream, address, slot, handshake_slot } = accepted;
+            state.spawn_connection(move |context| async move {
                 let expires_at = context.drain.connection_expiry();
                 let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
-                let begun = tokio::select! {
-                    begun = timeout(context.handshake_timeout(), read_preface(stream)) => begun,
-                    () = handshake.evicted() => return,
+                let preface_result = tokio::select! {
+                    result = timeout(context.handshake_timeout(), read_preface(stream)) => result,
+                    () = handshake_slot.evicted() => return,
                     () = slot.evicted() => return,
                     () = context.drain.begun() => return,
                 };
-                drop(handshake);
-                if let Ok(Ok(stream)) = begun {
+                drop(handshake_slot);
+                if let Ok(Ok(stream)) = preface_result {
                     context.run(stream, peer, slot).await;
                 }
             });
         }
         drop(listener);
-        state.finish().await;
+        state.wait_for_connections().await;
     }
 }
 
@@ -269,8 +272,8 @@ impl Acceptor {
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream) -> io::Result<Negotiated> {
     tcp.set_nodelay(true)?;
-    let mut first = [0];
-    if tcp.peek(&mut first).await? == 1 && is_preface_start(first) {
+    let mut first_byte = [0];
+    if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
         return Ok(Negotiated::Plain(read_preface(tcp).await?));
     }
     let tls = acceptor.accept(tcp).await?;
@@ -302,7 +305,7 @@ struct AcceptedConnection<IO> {
     stream: IO,
     address: Option<SocketAddr>,
     slot: ConnectionSlot,
-    handshake: ConnectionSlot,
+    handshake_slot: ConnectionSlot,
 }
 
 impl<S> ListenerState<S>
@@ -327,7 +330,7 @@ where
     }
 
     /// Accepts the next connection that gets a slot; `None` once the drain has begun.
-    async fn next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<AcceptedConnection<IO>>
+    async fn accept_next<IO, F>(&mut self, accept: impl Fn() -> F) -> Option<AcceptedConnection<IO>>
     where
         F: Future<Output = io::Result<(IO, Option<SocketAddr>)>>,
     {
@@ -336,9 +339,9 @@ where
                 let (stream, address) = accept_with_retry(&accept).await;
                 // Take the handshake slot first, so that a flood evicts other handshakes before established
                 // connections.
-                let Some(handshake) = self.handshakes.acquire(address).await else { continue };
+                let Some(handshake_slot) = self.handshakes.acquire(address).await else { continue };
                 let Some(slot) = self.slots.acquire(address).await else { continue };
-                return AcceptedConnection { stream, address, slot, handshake };
+                return AcceptedConnection { stream, address, slot, handshake_slot };
             }
         };
         tokio::select! {
@@ -348,7 +351,7 @@ where
         }
     }
 
-    fn start<F>(&self, serve: impl FnOnce(ListenerContext<S>) -> F)
+    fn spawn_connection<F>(&self, serve: impl FnOnce(ListenerContext<S>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -356,7 +359,7 @@ where
         self.context.drain.spawn(self.connections.track_future(connection));
     }
 
-    async fn finish(self) {
+    async fn wait_for_connections(self) {
         self.connections.close();
         self.connections.wait().await;
     }

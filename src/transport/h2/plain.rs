@@ -1,4 +1,5 @@
-//! Listeners without TLS, restricted to where no other host can eavesdrop: loopback TCP and Unix sockets.
+//! Listeners without TLS. They are limited to loopback TCP and Unix sockets, where no other host can
+//! eavesdrop.
 //!
 //! A Unix socket has mode 0600 and is removed when its listener is dropped.
 
@@ -44,10 +45,10 @@ impl PlainListener {
     /// # Errors
     /// If another server listens there, the path is not a socket, or the socket cannot be created.
     pub fn unix(path: &Path) -> Result<Self, BindError> {
-        let failed = |source| BindError::Unix { path: path.to_owned(), source };
+        let bind_error = |source| BindError::Unix { path: path.to_owned(), source };
         let bind = || {
             match fs::symlink_metadata(path) {
-                Ok(found) if found.file_type().is_socket() => {
+                Ok(metadata) if metadata.file_type().is_socket() => {
                     if ProbeStream::connect(path).is_ok() {
                         return Err(io::Error::new(
                             io::ErrorKind::AddrInUse,
@@ -69,7 +70,7 @@ impl PlainListener {
             fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
             Ok(listener)
         };
-        let listener = bind().map_err(failed)?;
+        let listener = bind().map_err(bind_error)?;
         Ok(Self(SocketKind::Unix { listener, path: path.to_owned() }))
     }
 

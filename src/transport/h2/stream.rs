@@ -23,20 +23,20 @@ pub(super) struct WithPreface<IO> {
 }
 
 /// Whether a connection that begins with this byte may be HTTP/2 without TLS.
-pub(super) fn is_preface_start(first: [u8; 1]) -> bool {
-    PREFACE.starts_with(&first)
+pub(super) fn is_preface_start(first_byte: [u8; 1]) -> bool {
+    PREFACE.starts_with(&first_byte)
 }
 
 /// Reads the preface, failing at the first byte that does not match.
 pub(super) async fn read_preface<IO: AsyncRead + Unpin>(mut io: IO) -> io::Result<WithPreface<IO>> {
-    let mut seen = [0; PREFACE.len()];
+    let mut received = [0; PREFACE.len()];
     let mut length = 0;
-    while length < seen.len() {
-        match io.read(&mut seen[length..]).await? {
+    while length < received.len() {
+        match io.read(&mut received[length..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            more => length += more,
+            bytes_read => length += bytes_read,
         }
-        if seen[..length] != PREFACE[..length] {
+        if received[..length] != PREFACE[..length] {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP/2 connection preface"));
         }
     }
@@ -47,14 +47,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for WithPreface<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let remaining = &PREFACE[self.replayed..];
         if remaining.is_empty() {
-            return Pin::new(&mut self.io).poll_read(cx, into);
+            return Pin::new(&mut self.io).poll_read(cx, buffer);
         }
-        let length = remaining.len().min(into.remaining());
-        into.put_slice(&remaining[..length]);
+        let length = remaining.len().min(buffer.remaining());
+        buffer.put_slice(&remaining[..length]);
         self.replayed += length;
         Poll::Ready(Ok(()))
     }
@@ -108,12 +108,12 @@ impl<IO: AsyncRead> AsyncRead for WatchedSocket<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.project();
-        let before = buffer.filled().len();
-        let read = ready!(this.io.poll_read(cx, buffer));
-        if read.is_err() || buffer.filled().len() == before && buffer.remaining() > 0 {
+        let filled_before = buffer.filled().len();
+        let result = ready!(this.io.poll_read(cx, buffer));
+        if result.is_err() || buffer.filled().len() == filled_before && buffer.remaining() > 0 {
             this.disconnected.set();
         }
-        Poll::Ready(read)
+        Poll::Ready(result)
     }
 }
 

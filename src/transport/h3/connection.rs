@@ -31,9 +31,9 @@ use crate::transport::peer::Transport;
 /// How many more streams the first GOAWAY allows, to cover requests already in transit.
 const GRACE_STREAMS: u64 = 1 << 20;
 
-/// The wait after each GOAWAY is one round trip plus `GRACE_MIN` (QUIC's default `max_ack_delay`), capped
-/// at `GRACE_MAX`.
+/// The wait after each GOAWAY is one round trip plus this much, which is QUIC's default `max_ack_delay`.
 const GRACE_MIN: Duration = Duration::from_millis(25);
+/// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
 /// How long to wait for request tasks to end after their connection has closed.
@@ -50,25 +50,31 @@ where
     let context = Arc::new(context);
     let adapter = ControlStreams::new(&context.connection, &context.field_limit);
     // Without a timeout, a client that grants no unidirectional streams would block `build` forever.
-    let opening = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
+    let setup_deadline = Instant::now() + Duration::from_millis(settings.handshake_timeout_ms);
     let mut builder = h3::server::builder();
     builder.max_field_section_size(HEADER_BYTES_MAX).send_grease(false);
-    let built = tokio::select! {
-        built = timeout_at(opening, builder.build(adapter)) => built.ok().and_then(Result::ok),
+    let h3_connection = tokio::select! {
+        result = timeout_at(setup_deadline, builder.build(adapter)) => result.ok().and_then(Result::ok),
         () = context.slot.evicted() => None,
     };
-    let Some(h3) = built else {
+    let Some(h3) = h3_connection else {
         close(&context.connection, Code::H3_NO_ERROR, b"no control stream");
         return;
     };
     let (slot, expires_at) = (Arc::clone(&context.slot), context.peer.expires_at);
     let connection = context.connection.clone();
-    let mut server =
-        ServerConnection { h3, goaway_id: None, context, service, calls: TaskTracker::new(), next_id: 0 };
-    let limit = Duration::from_millis(settings.drain_ms);
+    let mut server = ServerConnection {
+        h3,
+        goaway_id: None,
+        context,
+        service,
+        calls: TaskTracker::new(),
+        next_stream_id: 0,
+    };
+    let drain_timeout = Duration::from_millis(settings.drain_ms);
     tokio::select! {
         biased;
-        () = drain.begun_or(expires_at) => server.drain(limit).await,
+        () = drain.begun_or(expires_at) => server.drain(drain_timeout).await,
         () = slot.evicted() => {
             let reason = b"evicted for another connection, or the client certificate is no longer trusted";
             close(&connection, Code::H3_NO_ERROR, reason);
@@ -86,7 +92,7 @@ struct ServerConnection<S> {
     service: S,
     calls: TaskTracker,
     /// The stream id after the last accepted request. Request stream ids step by 4 (RFC 9000 §2.1).
-    next_id: u64,
+    next_stream_id: u64,
 }
 
 impl<S> ServerConnection<S>
@@ -98,9 +104,9 @@ where
     /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
     /// calls have ended. Cancel safe.
     async fn accept_all(&mut self) {
-        let Self { h3, goaway_id, context, service, calls, next_id } = self;
+        let Self { h3, goaway_id, context, service, calls, next_stream_id } = self;
         let calls = &*calls;
-        let requests = async move {
+        let accept_requests = async move {
             while let Ok((send, recv)) = context.connection.accept_bi().await {
                 let id = u64::from(send.id());
                 // Wrap the streams now, so that they are reset even if their task never runs.
@@ -110,23 +116,23 @@ where
                     frames.stop(Code::H3_REQUEST_REJECTED);
                     continue;
                 }
-                *next_id = id + 4;
+                *next_stream_id = id + 4;
                 calls.spawn(request::run(Arc::clone(context), service.clone(), writer, frames));
             }
         };
-        let mut finished = pin!(calls.wait());
+        let mut calls_finished = pin!(calls.wait());
         // h3 never sees a request, so this is ready only on the client's GOAWAY or on an error.
-        let control = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
+        let watch_control_stream = poll_fn(|cx| match ready!(h3.poll_accept_request_stream(cx)) {
             Ok(_) => {
                 calls.close();
-                finished.as_mut().poll(cx)
+                calls_finished.as_mut().poll(cx)
             }
             Err(_) => Poll::Ready(()),
         });
         tokio::select! {
             biased;
-            () = requests => {}
-            () = control => {}
+            () = accept_requests => {}
+            () = watch_control_stream => {}
         }
     }
 
@@ -136,12 +142,12 @@ where
     }
 
     /// Sends a provisional GOAWAY, accepts requests in transit, sends the final GOAWAY, and waits up to
-    /// `limit` for the calls to finish.
-    async fn drain(&mut self, limit: Duration) {
-        let deadline = Instant::now() + limit;
-        let grace = (self.context.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(limit);
-        if self.next_id > 0 {
-            if self.send_goaway(self.next_id + 4 * GRACE_STREAMS).await.is_none() {
+    /// `drain_timeout` for the calls to finish.
+    async fn drain(&mut self, drain_timeout: Duration) {
+        let deadline = Instant::now() + drain_timeout;
+        let grace = (self.context.connection.rtt() + GRACE_MIN).min(GRACE_MAX).min(drain_timeout);
+        if self.next_stream_id > 0 {
+            if self.send_goaway(self.next_stream_id + 4 * GRACE_STREAMS).await.is_none() {
                 return;
             }
             tokio::select! {
@@ -149,16 +155,16 @@ where
                 () = self.accept_all() => return,
             }
         }
-        if self.send_goaway(self.next_id).await.is_none() {
+        if self.send_goaway(self.next_stream_id).await.is_none() {
             return;
         }
         self.calls.close();
         let calls = self.calls.clone();
         // The close must not overtake the GOAWAY, or the client cannot tell that a late request was not
         // processed.
-        let finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
+        let calls_finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
         tokio::select! {
-            ((), ()) = finished => {}
+            ((), ()) = calls_finished => {}
             () = self.accept_all() => {}
             () = sleep_until(deadline) => {}
         }

@@ -1,7 +1,7 @@
 //! The state that the request tasks of one HTTP/3 connection share.
 //!
-//! It includes the most recently finished response streams. Closing a QUIC connection discards data that is
-//! not yet acknowledged (RFC 9000 §10.2), so a graceful close waits for them first.
+//! That state includes the most recently finished response streams. Closing a QUIC connection discards data
+//! that is not yet acknowledged (RFC 9000 §10.2), so a graceful close first waits for those streams.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -56,8 +56,8 @@ impl ConnectionContext {
     }
 
     /// Records an early cancel, and closes the connection if the client has exceeded its rate.
-    pub(super) fn record_cancel(&self, opened: Instant) {
-        if self.early_cancels.count(opened, Instant::now()).is_err() {
+    pub(super) fn record_cancel(&self, opened_at: Instant) {
+        if self.early_cancels.record(opened_at, Instant::now()).is_err() {
             close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
         }
     }

@@ -1,9 +1,10 @@
 //! The HTTP/3 listener (RFC 9114): accepts QUIC connections until the drain begins.
 //!
 //! Invariants:
-//! - At most `connections_max` connections are open. A new one evicts an unauthenticated one.
-//! - From `half_open_max` pending handshakes on, a client must validate its address with a Retry packet
-//!   (RFC 9000 §8.1.2) before it gets a slot.
+//! - At most `connections_max` connections are open. At the limit, a new connection evicts an unauthenticated
+//!   one.
+//! - While `half_open_max` or more handshakes are pending, a client must validate its address with a Retry
+//!   packet (RFC 9000 §8.1.2) before it counts against `connections_max`.
 //! - [`serve`] returns only after all its connections have ended.
 
 mod connection;
@@ -44,8 +45,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H3Settings {
-    /// The most open connections. One token name may hold as many as remain free for others. Raising it costs
-    /// memory: each connection may fill its windows.
+    /// The most open connections. The clients of one token name may hold at most as many connections as
+    /// remain free. Raising it costs memory: each connection may fill its windows.
     pub connections_max: usize,
     /// The most pending handshakes before addresses must be validated by Retry. Raising it saves clients a
     /// round trip under load, but lets a flood from spoofed addresses start more handshakes.
@@ -95,7 +96,7 @@ where
     let slots = ConnectionSlots::new(settings.connections_max, "http3.connections_max");
     let server =
         Arc::new(H3Server { identity, settings, drain, observer, slots, half_open: AtomicUsize::new(0) });
-    run(endpoint, service, server)
+    accept_connections(endpoint, service, server)
 }
 
 struct H3Server {
@@ -107,7 +108,7 @@ struct H3Server {
     half_open: AtomicUsize,
 }
 
-async fn run<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)
+async fn accept_connections<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -121,8 +122,8 @@ where
             incoming = endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { break };
-        let busy = server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
-        if busy && !incoming.remote_address_validated() {
+        let requires_retry = server.half_open.load(Ordering::Relaxed) >= server.settings.half_open_max;
+        if requires_retry && !incoming.remote_address_validated() {
             // `retry` cannot fail for an address that is not yet validated.
             let _ = incoming.retry();
             continue;
@@ -133,7 +134,7 @@ where
             continue;
         };
         let handshake = HalfOpen::new(Arc::clone(&server));
-        let connection = connect(incoming, handshake, slot, service.clone());
+        let connection = handshake_and_serve(incoming, handshake, slot, service.clone());
         server.drain.spawn(connections.track_future(connection));
     }
     connections.close();
@@ -168,17 +169,21 @@ impl Drop for HalfOpen {
     }
 }
 
-async fn connect<S>(incoming: quinn::Incoming, handshake: HalfOpen, slot: ConnectionSlot, service: S)
-where
+async fn handshake_and_serve<S>(
+    incoming: quinn::Incoming,
+    handshake: HalfOpen,
+    slot: ConnectionSlot,
+    service: S,
+) where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
     let server = Arc::clone(&handshake.0);
-    let limit = Duration::from_millis(server.settings.handshake_timeout_ms);
+    let handshake_timeout = Duration::from_millis(server.settings.handshake_timeout_ms);
     let connecting = async move { incoming.accept()?.await };
     let connection = tokio::select! {
-        connected = timeout(limit, connecting) => connected,
+        connected = timeout(handshake_timeout, connecting) => connected,
         () = slot.evicted() => return tracing::debug!("QUIC handshake evicted: too many connections"),
         () = server.drain.begun() => return,
     };

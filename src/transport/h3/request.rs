@@ -32,7 +32,7 @@ use crate::transport::{BoxError, grpc};
 /// How many bytes of a response are queued before they are flushed.
 const FLUSH_THRESHOLD: usize = 64 * 1024;
 
-/// How long the status after a panic may wait for flow control.
+/// After a handler panics, how long sending the INTERNAL status may wait for flow control.
 const PANIC_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CANCELLED: ReadError = ReadError::Reset(Code::H3_REQUEST_CANCELLED);
@@ -56,7 +56,7 @@ pub(super) async fn run<S>(
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let opened = Instant::now();
+    let opened_at = Instant::now();
     let mut request = match read_request(&mut frames, &writer, context.header_timeout).await {
         Ok(request) => request,
         Err(failure) => {
@@ -64,7 +64,7 @@ pub(super) async fn run<S>(
             frames.stop(failure.code());
             failure.close_if_fatal(&context.connection);
             if matches!(failure, ReadError::Reset(_)) {
-                context.record_cancel(opened);
+                context.record_cancel(opened_at);
             }
             return;
         }
@@ -77,9 +77,9 @@ pub(super) async fn run<S>(
     // Boxed, because each enclosing future would otherwise embed it, and tokio copies the task on spawn and
     // exit.
     let response = Box::pin(grpc::call(service, request));
-    let ended = serve(response, &context.field_limit, &mut writer, &upload).await;
+    let result = respond_unless_cancelled(response, &context.field_limit, &mut writer, &upload).await;
     drop(stream_count);
-    match ended {
+    match result {
         Ok(stream) => {
             context.unacknowledged.push(stream);
             upload.linger_and_close().await;
@@ -90,7 +90,7 @@ pub(super) async fn run<S>(
         }
         Err(Abort::Cancelled) => {
             if !writer.started() {
-                context.record_cancel(opened);
+                context.record_cancel(opened_at);
             }
             writer.reset(Code::H3_REQUEST_CANCELLED);
             upload.close(Code::H3_REQUEST_CANCELLED);
@@ -104,29 +104,29 @@ pub(super) async fn run<S>(
 async fn read_request(
     frames: &mut FrameReader,
     writer: &FrameWriter,
-    limit: Duration,
+    header_timeout: Duration,
 ) -> Result<Request<()>, ReadError> {
     let section = tokio::select! {
         biased;
         section = frames.first_section(HEADER_BYTES_MAX) => section?,
         // The timer is created only if the headers have not arrived yet, which is rare.
-        waited = async { Box::pin(timeout(limit, writer.stopped())).await } => {
-            return Err(if waited.is_ok() { CANCELLED } else { ReadError::HeaderTimeout });
+        stop_result = async { Box::pin(timeout(header_timeout, writer.stopped())).await } => {
+            return Err(if stop_result.is_ok() { CANCELLED } else { ReadError::HeaderTimeout });
         }
     };
     fields::decode_request(section, HEADER_BYTES_MAX)
 }
 
 /// Writes the response unless the call is cancelled first. On success, returns the finished stream.
-async fn serve(
+async fn respond_unless_cancelled(
     response: impl Future<Output = Response<Body>>,
-    limit: &FieldLimit,
+    field_limit: &FieldLimit,
     writer: &mut FrameWriter,
     upload: &Upload,
 ) -> Result<quinn::SendStream, Abort> {
     let mut stopped = pin!(writer.stopped());
-    let raced = {
-        let write = AssertUnwindSafe(write_response(response, limit, writer)).catch_unwind();
+    let race_result = {
+        let write = AssertUnwindSafe(write_response(response, field_limit, writer)).catch_unwind();
         tokio::select! {
             biased;
             result = write => Ok(result),
@@ -134,13 +134,13 @@ async fn serve(
             failure = poll_fn(|cx| upload.poll_cancelled(cx)) => Err(failure),
         }
     };
-    match raced {
+    match race_result {
         Err(ReadError::Reset(_) | ReadError::ConnectionLost) => Err(Abort::Cancelled),
         Err(failure) => Err(Abort::Reset(failure.code())),
         Ok(Ok(result)) => result,
         Ok(Err(_panic)) if writer.started() => Err(Abort::Reset(Code::H3_INTERNAL_ERROR)),
         Ok(Err(_panic)) => {
-            let write = write_status(Status::internal("the handler panicked"), limit, writer);
+            let write = write_status(Status::internal("the handler panicked"), field_limit, writer);
             timeout(PANIC_STATUS_TIMEOUT, write).await.unwrap_or(Err(Abort::Reset(Code::H3_INTERNAL_ERROR)))
         }
     }
@@ -148,13 +148,14 @@ async fn serve(
 
 async fn write_response(
     response: impl Future<Output = Response<Body>>,
-    limit: &FieldLimit,
+    field_limit: &FieldLimit,
     writer: &mut FrameWriter,
 ) -> Result<quinn::SendStream, Abort> {
     let (body, mut trailers) = {
         let (mut parts, body) = response.await.into_parts();
         let trailers = take_status(&mut parts.headers);
-        push_head(&parts, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
+        push_response_headers(&parts, field_limit, writer)
+            .map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
         (body, trailers)
     };
     let mut body = pin!(body);
@@ -177,32 +178,32 @@ async fn write_response(
                 Err(frame) => trailers = frame.into_trailers().ok().or(trailers),
             },
             Some(Some(Err(_))) if writer.started() => return Err(Abort::Reset(Code::H3_REQUEST_CANCELLED)),
-            Some(Some(Err(status))) => return write_status(status, limit, writer).await,
+            Some(Some(Err(status))) => return write_status(status, field_limit, writer).await,
         }
     }
-    finish(trailers, limit, writer).await
+    finish_response(trailers, field_limit, writer).await
 }
 
 /// Replaces anything queued with a response that has only a status. Nothing may have been flushed yet.
 async fn write_status(
     status: Status,
-    limit: &FieldLimit,
+    field_limit: &FieldLimit,
     writer: &mut FrameWriter,
 ) -> Result<quinn::SendStream, Abort> {
     writer.clear();
     let (mut parts, ()) = status.into_http::<()>().into_parts();
     let trailers = take_status(&mut parts.headers).unwrap_or_default();
-    push_head(&parts, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
-    finish(Some(trailers), limit, writer).await
+    push_response_headers(&parts, field_limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
+    finish_response(Some(trailers), field_limit, writer).await
 }
 
-async fn finish(
+async fn finish_response(
     trailers: Option<HeaderMap>,
-    limit: &FieldLimit,
+    field_limit: &FieldLimit,
     writer: &mut FrameWriter,
 ) -> Result<quinn::SendStream, Abort> {
     if let Some(trailers) = trailers {
-        push_trailers(&trailers, limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
+        push_trailers(&trailers, field_limit, writer).map_err(|_| Abort::Reset(Code::H3_INTERNAL_ERROR))?;
     }
     writer.finish().await.map_err(|_| Abort::Cancelled)
 }
@@ -213,18 +214,26 @@ const STATUS_FIELDS: [HeaderName; 3] = [
     HeaderName::from_static("grpc-status-details-bin"),
 ];
 
-fn push_head(parts: &response::Parts, limit: &FieldLimit, writer: &mut FrameWriter) -> Result<(), TooLarge> {
-    writer.push_headers(&fields::encode_response(parts.status, &parts.headers, limit.bytes())?);
+fn push_response_headers(
+    parts: &response::Parts,
+    field_limit: &FieldLimit,
+    writer: &mut FrameWriter,
+) -> Result<(), TooLarge> {
+    writer.push_headers(&fields::encode_response(parts.status, &parts.headers, field_limit.bytes())?);
     Ok(())
 }
 
 /// Queues the trailers, or only `grpc-status` if they exceed the client's limit.
-fn push_trailers(trailers: &HeaderMap, limit: &FieldLimit, writer: &mut FrameWriter) -> Result<(), TooLarge> {
-    let section = fields::encode_trailers(trailers, limit.bytes()).or_else(|error| {
+fn push_trailers(
+    trailers: &HeaderMap,
+    field_limit: &FieldLimit,
+    writer: &mut FrameWriter,
+) -> Result<(), TooLarge> {
+    let section = fields::encode_trailers(trailers, field_limit.bytes()).or_else(|error| {
         let status = trailers.get(&STATUS_FIELDS[0]).ok_or(error)?;
         fields::encode_trailers(
             &HeaderMap::from_iter([(STATUS_FIELDS[0].clone(), status.clone())]),
-            limit.bytes(),
+            field_limit.bytes(),
         )
     });
     writer.push_headers(&section?);
@@ -237,6 +246,7 @@ fn take_status(headers: &mut HeaderMap) -> Option<HeaderMap> {
     if !headers.contains_key(&STATUS_FIELDS[0]) {
         return None;
     }
-    let moved = STATUS_FIELDS.into_iter().filter_map(|name| headers.remove(&name).map(|value| (name, value)));
-    Some(moved.collect())
+    let status_fields =
+        STATUS_FIELDS.into_iter().filter_map(|name| headers.remove(&name).map(|value| (name, value)));
+    Some(status_fields.collect())
 }

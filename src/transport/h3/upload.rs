@@ -1,7 +1,7 @@
 //! The request body of an HTTP/3 call, and detection of the client's RESET_STREAM.
 //!
 //! The handler may read the body from another task while the request task watches for a reset. quinn keeps
-//! one waker per stream, so both register through [`UploadWakers`].
+//! only one waker per stream, so both tasks register their wakers in [`UploadWakers`].
 //!
 //! Invariants:
 //! - An incomplete body fails with ABORTED, because tonic would treat CANCELLED as a clean end.
@@ -26,15 +26,16 @@ use tonic::Status;
 /// The largest request trailers that are skipped rather than rejected.
 const TRAILERS_MAX: u64 = 16 * 1024;
 
-/// After the response, how much of the request body is discarded, and for how long, before STOP_SENDING.
+/// After the response, at most this much of the request body is read and discarded before STOP_SENDING.
 const LINGER_BYTES: usize = 64 * 1024;
-const LINGER: Duration = Duration::from_millis(500);
+/// How long that discarding may take.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The receiving side of a call, shared by the request task and the handler's body.
 pub(super) struct Upload {
     state: Mutex<UploadState>,
     wakers: Arc<UploadWakers>,
-    /// Wakes both `wakers`. It is the only waker that quinn sees.
+    /// Wakes both wakers in `wakers`. It is the only waker that quinn sees.
     waker: Waker,
 }
 
@@ -50,8 +51,10 @@ struct UploadState {
 
 #[derive(Default)]
 struct UploadWakers {
+    /// Wakes the task that reads the request body.
     body: AtomicWaker,
-    watch: AtomicWaker,
+    /// Wakes the request task, which watches for a reset.
+    request_task: AtomicWaker,
 }
 
 impl Wake for UploadWakers {
@@ -61,13 +64,15 @@ impl Wake for UploadWakers {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.body.wake();
-        self.watch.wake();
+        self.request_task.wake();
     }
 }
 
 enum UploadPhase {
-    Between,
+    BetweenFrames,
+    /// Inside a DATA frame, with this many bytes remaining.
     Data(u64),
+    /// Inside a frame that is skipped, with this many bytes remaining.
     Skip(u64),
     Done,
     Failed(ReadError),
@@ -82,7 +87,7 @@ impl Upload {
             .and_then(|value| value.parse().ok());
         let state = UploadState {
             frames,
-            phase: UploadPhase::Between,
+            phase: UploadPhase::BetweenFrames,
             expected_bytes,
             trailers_seen: false,
             closed: false,
@@ -100,14 +105,14 @@ impl Upload {
     /// Resolves when the client resets the stream or violates HTTP/3 on it. Never resolves after a complete
     /// body.
     pub(super) fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<ReadError> {
-        self.wakers.watch.register(cx.waker());
+        self.wakers.request_task.register(cx.waker());
         let mut state = self.lock();
         match state.phase {
             UploadPhase::Done => return Poll::Pending,
             // The handler sees this error in the body, and may still respond with a status.
             UploadPhase::Failed(ReadError::Truncated | ReadError::Stopped) => return Poll::Pending,
             UploadPhase::Failed(failure) => return Poll::Ready(failure),
-            UploadPhase::Between | UploadPhase::Data(_) | UploadPhase::Skip(_) => {}
+            UploadPhase::BetweenFrames | UploadPhase::Data(_) | UploadPhase::Skip(_) => {}
         }
         match state.frames.poll_reset(&mut Context::from_waker(&self.waker)) {
             Poll::Ready(Some(failure)) => {
@@ -139,7 +144,7 @@ impl Upload {
         self.wakers.body.wake();
         let mut remaining = LINGER_BYTES;
         let discard = poll_fn(|cx| {
-            self.wakers.watch.register(cx.waker());
+            self.wakers.request_task.register(cx.waker());
             let mut state = self.lock();
             while let Some(data) = ready!(state.poll_data(&mut Context::from_waker(&self.waker)))? {
                 remaining = remaining.saturating_sub(data.len());
@@ -150,7 +155,7 @@ impl Upload {
             Poll::Ready(Ok::<(), ReadError>(()))
         });
         // The response is complete, so an error or timeout here does not matter.
-        let _ = timeout(LINGER, discard).await;
+        let _ = timeout(LINGER_TIMEOUT, discard).await;
         self.close(Code::H3_NO_ERROR);
     }
 
@@ -158,7 +163,9 @@ impl Upload {
     pub(super) fn failure(&self) -> Option<ReadError> {
         match self.lock().phase {
             UploadPhase::Failed(failure) => Some(failure),
-            UploadPhase::Between | UploadPhase::Data(_) | UploadPhase::Skip(_) | UploadPhase::Done => None,
+            UploadPhase::BetweenFrames | UploadPhase::Data(_) | UploadPhase::Skip(_) | UploadPhase::Done => {
+                None
+            }
         }
     }
 
@@ -176,26 +183,26 @@ impl UploadState {
                 UploadPhase::Data(remaining) => {
                     let data = ready!(self.frames.poll_payload(cx, remaining))?;
                     if *remaining == 0 {
-                        self.phase = UploadPhase::Between;
+                        self.phase = UploadPhase::BetweenFrames;
                     }
                     return Poll::Ready(Ok(Some(data)));
                 }
                 UploadPhase::Skip(remaining) => {
                     ready!(self.frames.poll_payload(cx, remaining))?;
                     if *remaining == 0 {
-                        self.phase = UploadPhase::Between;
+                        self.phase = UploadPhase::BetweenFrames;
                     }
                 }
-                UploadPhase::Between => {
-                    let head = ready!(self.frames.poll_header(cx))?;
-                    self.phase = self.next_phase(head)?;
+                UploadPhase::BetweenFrames => {
+                    let frame_header = ready!(self.frames.poll_header(cx))?;
+                    self.phase = self.next_phase(frame_header)?;
                 }
             }
         }
     }
 
-    fn next_phase(&mut self, head: FrameHeader) -> Result<UploadPhase, ReadError> {
-        match head {
+    fn next_phase(&mut self, frame_header: FrameHeader) -> Result<UploadPhase, ReadError> {
+        match frame_header {
             FrameHeader::End if self.expected_bytes.is_some_and(|remaining| remaining != 0) => {
                 Err(ReadError::Truncated)
             }
@@ -207,14 +214,14 @@ impl UploadState {
                 if let Some(remaining) = &mut self.expected_bytes {
                     *remaining = remaining.checked_sub(length).ok_or(ReadError::Malformed)?;
                 }
-                Ok(if length == 0 { UploadPhase::Between } else { UploadPhase::Data(length) })
+                Ok(if length == 0 { UploadPhase::BetweenFrames } else { UploadPhase::Data(length) })
             }
             FrameHeader::Headers(length) if length > TRAILERS_MAX => Err(ReadError::TooLarge(TRAILERS_MAX)),
             FrameHeader::Headers(length) => {
                 self.trailers_seen = true;
-                Ok(if length == 0 { UploadPhase::Between } else { UploadPhase::Skip(length) })
+                Ok(if length == 0 { UploadPhase::BetweenFrames } else { UploadPhase::Skip(length) })
             }
-            FrameHeader::Unknown(0) => Ok(UploadPhase::Between),
+            FrameHeader::Unknown(0) => Ok(UploadPhase::BetweenFrames),
             FrameHeader::Unknown(length) => Ok(UploadPhase::Skip(length)),
         }
     }
@@ -233,18 +240,18 @@ impl Body for RequestBody {
         if state.closed && !matches!(state.phase, UploadPhase::Done | UploadPhase::Failed(_)) {
             state.phase = UploadPhase::Failed(ReadError::Stopped);
         }
-        let read = ready!(state.poll_data(&mut Context::from_waker(&upload.waker)));
-        Poll::Ready(match read {
+        let result = ready!(state.poll_data(&mut Context::from_waker(&upload.waker)));
+        Poll::Ready(match result {
             Ok(Some(data)) => {
                 if state.frames.take_reset_recheck() {
-                    upload.wakers.watch.wake();
+                    upload.wakers.request_task.wake();
                 }
                 Some(Ok(Frame::data(data)))
             }
             Ok(None) => None,
             Err(failure) => {
                 state.phase = UploadPhase::Failed(failure);
-                upload.wakers.watch.wake();
+                upload.wakers.request_task.wake();
                 Some(Err(Status::aborted(format!("the request body is incomplete: {failure}"))))
             }
         })

@@ -1,7 +1,7 @@
 //! Verifies client certificates, against CAs and revocation lists that can be reloaded at run time.
 //!
-//! Invariant: a connection does not outlive its certificate. It is drained when the certificate expires, and
-//! closed when a reload revokes it.
+//! Invariant: a connection does not outlive its certificate. The connection is shut down gracefully when the
+//! certificate expires, and closed at once when a reload revokes the certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl TrustStore {
         for name in authorities
             .iter()
             .filter(|_| files.crl.is_some())
-            .filter_map(|it| x509::subject_without_crl(it, &lists))
+            .filter_map(|authority| x509::subject_without_crl(authority, &lists))
         {
             tracing::warn!(
                 authority = name,
@@ -102,42 +102,43 @@ impl ClientTrust {
     }
 
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
-        let fresh = TrustStore::read(&self.files, &self.cluster_cas)?;
+        let reloaded = TrustStore::read(&self.files, &self.cluster_cas)?;
         // Publish only real changes, because each costs a signature check per connection.
-        if fresh.contents != self.current.borrow().contents {
-            self.current.send_replace(fresh);
+        if reloaded.contents != self.current.borrow().contents {
+            self.current.send_replace(reloaded);
         }
         Ok(())
     }
 
-    /// Records the names and expiry of a verified chain in `peer`, and re-verifies it after every reload
-    /// until the returned handle is dropped. Cancels `evict` if that fails. Returns `None` for an empty
-    /// chain.
+    /// Records the names and expiry of a verified chain in `peer`. Until the returned handle is dropped, it
+    /// verifies the chain again after every reload, and cancels `evict` if the verification fails. Returns
+    /// `None` for an empty chain.
     pub(super) fn watch(
         &self,
         chain: &[CertificateDer<'static>],
         peer: &mut PeerInfo,
         evict: CancellationToken,
     ) -> Option<AbortOnDropHandle<()>> {
-        let (leaf, rest) = chain.split_first()?;
+        let (leaf, intermediates) = chain.split_first()?;
         peer.certificate = Some(x509::client_names(leaf));
         // `notAfter` is inclusive, hence the extra second.
-        let remaining = |link: &CertificateDer<'_>| {
-            x509::expires_at(link)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
+        let seconds_until_expiry = |certificate: &CertificateDer<'_>| {
+            x509::expires_at(certificate)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
         };
         // An intermediate that has already expired cannot have been part of the verified path.
-        let remaining = chain.iter().filter_map(remaining).min();
+        let remaining = chain.iter().filter_map(seconds_until_expiry).min();
         let expiry =
             remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));
         peer.expires_at = peer.expires_at.into_iter().chain(expiry).min();
 
-        let (leaf, rest, address, mut current) =
-            (leaf.clone(), rest.to_vec(), peer.address, self.current.subscribe());
+        let (leaf, intermediates, address, mut trust_updates) =
+            (leaf.clone(), intermediates.to_vec(), peer.address, self.current.subscribe());
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             // `wait_for` also checks the current value, which covers a reload during the handshake.
-            let rejects =
-                |now: &TrustStore| now.verifier.verify_client_cert(&leaf, &rest, UnixTime::now()).is_err();
-            if current.wait_for(rejects).await.is_ok() {
+            let rejects_certificate = |trust_store: &TrustStore| {
+                trust_store.verifier.verify_client_cert(&leaf, &intermediates, UnixTime::now()).is_err()
+            };
+            if trust_updates.wait_for(rejects_certificate).await.is_ok() {
                 tracing::info!(?address, "closing a connection: its client certificate is no longer trusted");
                 evict.cancel();
             }
@@ -162,10 +163,10 @@ impl ClientCertVerifier for ClientTrust {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.verifier().verify_client_cert(leaf, rest, now);
+        let verified = self.verifier().verify_client_cert(leaf, intermediates, now);
         verified.inspect_err(|_| metrics::counter!("bbq_client_certificates_refused_total").increment(1))
     }
 
@@ -173,18 +174,18 @@ impl ClientCertVerifier for ClientTrust {
         &self,
         message: &[u8],
         leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier().verify_tls12_signature(message, leaf, signed)
+        self.verifier().verify_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier().verify_tls13_signature(message, leaf, signed)
+        self.verifier().verify_tls13_signature(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

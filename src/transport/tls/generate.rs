@@ -1,8 +1,9 @@
 //! Generates a private CA and a server certificate, and renews the certificate, which is valid for a year.
-//! The CA's key is kept, with mode 0600, to sign the certificates of nodes that join the cluster.
+//! The CA's key is kept, with mode 0600, to sign the certificates of nodes that join the cluster. The two
+//! certificates and their two keys are called a set.
 //!
 //! Invariants:
-//! - Files appear atomically. Only a renewal replaces one, and only the certificate.
+//! - Each file appears atomically. The only file that is ever replaced is the server certificate, on renewal.
 //! - The signatures and the key are verified on every read, which detects corruption.
 //! - After a power cut at any point, the next start either completes the same set or generates a new one.
 
@@ -24,23 +25,25 @@ use rustls::sign::CertifiedKey;
 
 use super::{CertificateFiles, IdentityError, pem, x509};
 
-const CA: &str = "ca.pem";
+const CA_FILE: &str = "ca.pem";
 /// Needed only to issue and renew certificates.
-const CA_KEY: &str = "ca.key";
-const CERTIFICATE: &str = "server.pem";
-const KEY: &str = "server.key";
+const CA_KEY_FILE: &str = "ca.key";
+const CERTIFICATE_FILE: &str = "server.pem";
+const KEY_FILE: &str = "server.key";
 /// Holds the whole set while the individual files are being written, so that a crash can be recovered from.
-const UNFINISHED: &str = "tls.unfinished";
+const BUNDLE_FILE: &str = "tls.unfinished";
 
 /// Tells the operator how to recover if a generated file has changed.
 pub const GENERATED_ADVICE: &str = "the server generated that file: put a copy of it back, or move ca.pem, \
     server.pem and server.key away, then the next start generates new ones, and clients need the new \
     ca.pem; a certificate of your own goes into tls.certificate and tls.key";
 
-/// The validity of a certificate, and how long before its expiry it is renewed, in seconds.
+/// How long a server certificate is valid.
 const VALIDITY_SECS: u64 = 365 * 24 * 3600;
+/// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;
-/// 2020-01-01. `notBefore` is fixed in the past, so a certificate issued under a fast clock is still valid.
+/// 2020-01-01. `notBefore` is fixed in the past, so that a certificate is valid even if the clock was ahead
+/// when it was issued.
 pub(super) const VALID_FROM: u64 = 1_577_836_800;
 
 /// Names that every generated certificate has.
@@ -74,7 +77,7 @@ impl GeneratedFiles {
     pub(super) fn from_server_files(files: &CertificateFiles) -> Option<Self> {
         let ca = files.generated_ca.clone()?;
         Some(Self {
-            ca_key: ca.with_file_name(CA_KEY),
+            ca_key: ca.with_file_name(CA_KEY_FILE),
             ca,
             certificate: files.certificate.clone(),
             key: files.key.clone(),
@@ -83,10 +86,10 @@ impl GeneratedFiles {
 
     fn in_directory(directory: &Path) -> Self {
         Self {
-            ca: directory.join(CA),
-            ca_key: directory.join(CA_KEY),
-            certificate: directory.join(CERTIFICATE),
-            key: directory.join(KEY),
+            ca: directory.join(CA_FILE),
+            ca_key: directory.join(CA_KEY_FILE),
+            certificate: directory.join(CERTIFICATE_FILE),
+            key: directory.join(KEY_FILE),
         }
     }
 
@@ -94,13 +97,14 @@ impl GeneratedFiles {
     /// signatures, the key by matching it with the certificate.
     pub(super) fn read(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, IdentityError> {
         let damaged = |path: &Path, reason: String| IdentityError::Damaged { path: path.to_owned(), reason };
-        let read = |path: &Path| pem::certificates(path).map_err(|error| damaged(path, error.to_string()));
-        let (ca, certificate) = (read(&self.ca)?, read(&self.certificate)?);
-        for (path, signed, by) in
+        let read_certificates =
+            |path: &Path| pem::certificates(path).map_err(|error| damaged(path, error.to_string()));
+        let (ca, certificate) = (read_certificates(&self.ca)?, read_certificates(&self.certificate)?);
+        for (path, chain, signer) in
             [(&self.ca, &ca, "by itself"), (&self.certificate, &certificate, "by ca.pem")]
         {
-            x509::verify_signature(&signed[0], &ca[0]).map_err(|error| {
-                damaged(path, format!("{}: has no valid signature {by} ({error})", path.display()))
+            x509::verify_signature(&chain[0], &ca[0]).map_err(|error| {
+                damaged(path, format!("{}: has no valid signature {signer} ({error})", path.display()))
             })?;
         }
         pem::certified_key(certificate, &self.certificate, &self.key, provider)
@@ -113,8 +117,9 @@ impl GeneratedFiles {
 
     /// The first file that exists, and the first that does not.
     fn first_present_and_absent(&self) -> (Option<&'static str>, Option<&'static str>) {
-        let all = [(CA, &self.ca), (CERTIFICATE, &self.certificate), (KEY, &self.key)];
-        let first = |there: bool| all.iter().find(|(_, path)| path.exists() == there).map(|(name, _)| *name);
+        let files = [(CA_FILE, &self.ca), (CERTIFICATE_FILE, &self.certificate), (KEY_FILE, &self.key)];
+        let first =
+            |exists: bool| files.iter().find(|(_, path)| path.exists() == exists).map(|(name, _)| *name);
         (first(true), first(false))
     }
 
@@ -122,10 +127,10 @@ impl GeneratedFiles {
     fn with_contents<'a>(&'a self, set: &'a CertificateSet) -> [(&'static str, &'a Path, &'a str, u32); 4] {
         [
             // Written first, because the set counts as complete once the other three exist.
-            (CA_KEY, &self.ca_key, &set.ca_key, 0o600),
-            (KEY, &self.key, &set.key, 0o600),
-            (CA, &self.ca, &set.ca, 0o644),
-            (CERTIFICATE, &self.certificate, &set.certificate, 0o644),
+            (CA_KEY_FILE, &self.ca_key, &set.ca_key, 0o600),
+            (KEY_FILE, &self.key, &set.key, 0o600),
+            (CA_FILE, &self.ca, &set.ca, 0o644),
+            (CERTIFICATE_FILE, &self.certificate, &set.certificate, 0o644),
         ]
     }
 }
@@ -139,7 +144,7 @@ impl GeneratedFiles {
 /// incomplete or damaged.
 pub fn generate_if_absent(directory: &Path, names: &[String]) -> Result<GeneratedFiles, IdentityError> {
     let files = GeneratedFiles::in_directory(directory);
-    complete(directory, names, &files)?;
+    generate_or_resume(directory, names, &files)?;
     files.verify()?;
     Ok(files)
 }
@@ -151,25 +156,29 @@ pub fn generate_if_absent(directory: &Path, names: &[String]) -> Result<Generate
 /// If the set is incomplete or damaged.
 pub fn verify_generated(directory: &Path) -> Result<(), IdentityError> {
     let files = GeneratedFiles::in_directory(directory);
-    match (files.first_present_and_absent(), directory.join(UNFINISHED).exists()) {
+    match (files.first_present_and_absent(), directory.join(BUNDLE_FILE).exists()) {
         ((_, None), false) => files.verify(),
-        ((Some(present), Some(absent)), false) => Err(incomplete(directory, present, absent)),
+        ((Some(present), Some(absent)), false) => Err(incomplete_error(directory, present, absent)),
         ((None, _), _) | (_, true) => Ok(()),
     }
 }
 
 /// Generates a set, or finishes an interrupted one.
-fn complete(directory: &Path, names: &[String], files: &GeneratedFiles) -> Result<(), IdentityError> {
-    match (files.first_present_and_absent(), directory.join(UNFINISHED).exists()) {
+fn generate_or_resume(
+    directory: &Path,
+    names: &[String],
+    files: &GeneratedFiles,
+) -> Result<(), IdentityError> {
+    match (files.first_present_and_absent(), directory.join(BUNDLE_FILE).exists()) {
         ((_, None), false) => return Ok(()),
-        ((Some(_), _), true) => return finish(directory, files),
-        ((Some(present), Some(absent)), false) => return Err(incomplete(directory, present, absent)),
+        ((Some(_), _), true) => return unpack_bundle(directory, files),
+        ((Some(present), Some(absent)), false) => return Err(incomplete_error(directory, present, absent)),
         // No file was installed yet, so any unfinished set can be discarded.
         ((None, _), _) => {}
     }
     let set = generate(names)?;
     write_bundle(directory, &set)?;
-    finish(directory, files)
+    unpack_bundle(directory, files)
 }
 
 /// Writes the set that the cluster issued for this node into `directory`.
@@ -179,10 +188,10 @@ fn complete(directory: &Path, names: &[String], files: &GeneratedFiles) -> Resul
 pub fn install(directory: &Path, set: &CertificateSet) -> Result<(), IdentityError> {
     let files = GeneratedFiles::in_directory(directory);
     if let (Some(present), _) = files.first_present_and_absent() {
-        return Err(incomplete(directory, present, UNFINISHED));
+        return Err(incomplete_error(directory, present, BUNDLE_FILE));
     }
     write_bundle(directory, set)?;
-    finish(directory, &files)?;
+    unpack_bundle(directory, &files)?;
     files.verify()
 }
 
@@ -201,23 +210,32 @@ pub fn issue(directory: &Path, names: &[String]) -> Result<CertificateSet, Ident
 /// If the CA's key is missing or wrong, or the directory cannot be written. The old certificate then stays.
 pub fn renew(directory: &Path, names: &[String], now: UnixTime) -> Result<bool, IdentityError> {
     let files = GeneratedFiles::in_directory(directory);
-    let old = files.read(&super::provider())?;
-    let known = x509::server_names(&old.cert[0]);
+    let current = files.read(&super::provider())?;
+    let current_names = x509::server_names(&current.cert[0]);
     let normalized =
         |name: &String| name.parse().map_or_else(|_| name.clone(), |address: IpAddr| address.to_string());
-    let new: Vec<_> = names.iter().map(normalized).filter(|name| !known.contains(name)).collect();
-    if new.is_empty()
-        && x509::expires_at(&old.cert[0]).is_some_and(|end| end > now.as_secs() + RENEW_BEFORE_SECS)
+    let missing_names: Vec<_> =
+        names.iter().map(normalized).filter(|name| !current_names.contains(name)).collect();
+    if missing_names.is_empty()
+        && x509::expires_at(&current.cert[0]).is_some_and(|expiry| expiry > now.as_secs() + RENEW_BEFORE_SECS)
     {
         return Ok(false);
     }
-    let set = issue_for(&files, &[known, new].concat(), &KeyPair::from_pem(&read_text(&files.key)?)?, now)?;
-    let staged = stage(directory, CERTIFICATE, &set.certificate, 0o644).map_err(io_error(directory))?;
+    let set = issue_for(
+        &files,
+        &[current_names, missing_names].concat(),
+        &KeyPair::from_pem(&read_text(&files.key)?)?,
+        now,
+    )?;
+    let temporary_path =
+        write_temporary(directory, CERTIFICATE_FILE, &set.certificate, 0o644).map_err(io_error(directory))?;
     // If ca.key does not match ca.pem, the next start would reject the new certificate.
-    GeneratedFiles { certificate: staged.clone(), ..files.clone() }
+    GeneratedFiles { certificate: temporary_path.clone(), ..files.clone() }
         .verify()
         .map_err(|_| IdentityError::KeyMismatch { certificate: files.ca, key: files.ca_key })?;
-    fs::rename(staged, &files.certificate).and_then(|()| sync(directory)).map_err(io_error(directory))?;
+    fs::rename(temporary_path, &files.certificate)
+        .and_then(|()| sync_directory(directory))
+        .map_err(io_error(directory))?;
     Ok(true)
 }
 
@@ -236,50 +254,54 @@ fn read_text(path: &Path) -> Result<String, IdentityError> {
     fs::read_to_string(path).map_err(io_error(path))
 }
 
-/// Durably writes the whole set to [`UNFINISHED`].
+/// Durably writes the whole set to [`BUNDLE_FILE`].
 fn write_bundle(directory: &Path, set: &CertificateSet) -> Result<(), IdentityError> {
     // A leftover from an interrupted set whose other files were never installed.
-    let old = directory.join(CA_KEY);
-    if old.exists() {
-        fs::remove_file(&old).map_err(io_error(&old))?;
+    let stale_ca_key = directory.join(CA_KEY_FILE);
+    if stale_ca_key.exists() {
+        fs::remove_file(&stale_ca_key).map_err(io_error(&stale_ca_key))?;
     }
     let write = || -> io::Result<()> {
         fs::create_dir_all(directory)?;
-        fs::rename(stage(directory, UNFINISHED, &set.to_bundle(), 0o600)?, directory.join(UNFINISHED))?;
-        sync(directory)
+        fs::rename(
+            write_temporary(directory, BUNDLE_FILE, &set.to_bundle(), 0o600)?,
+            directory.join(BUNDLE_FILE),
+        )?;
+        sync_directory(directory)
     };
     write().map_err(io_error(directory))
 }
 
-/// Writes the missing files of the set in [`UNFINISHED`], and removes that file once they are durable.
+/// Writes the missing files of the set in [`BUNDLE_FILE`], and removes the bundle once they are durable.
 ///
 /// Existing files are never overwritten. If one of them is from a different set while others are missing,
-/// this fails rather than mix the two.
-fn finish(directory: &Path, files: &GeneratedFiles) -> Result<(), IdentityError> {
-    let unfinished = directory.join(UNFINISHED);
+/// this fails rather than mix two sets.
+fn unpack_bundle(directory: &Path, files: &GeneratedFiles) -> Result<(), IdentityError> {
+    let bundle_path = directory.join(BUNDLE_FILE);
     let (present, absent) = files.first_present_and_absent();
-    if let Some(absent) = absent.or_else(|| (!files.ca_key.exists()).then_some(CA_KEY)) {
-        let all = fs::read_to_string(&unfinished).map_err(io_error(&unfinished))?;
-        let foreign = incomplete(directory, present.unwrap_or(UNFINISHED), absent);
-        let Some(set) = CertificateSet::from_bundle(&all) else { return Err(foreign) };
+    if let Some(absent) = absent.or_else(|| (!files.ca_key.exists()).then_some(CA_KEY_FILE)) {
+        let bundle = fs::read_to_string(&bundle_path).map_err(io_error(&bundle_path))?;
+        let mixed_sets_error = incomplete_error(directory, present.unwrap_or(BUNDLE_FILE), absent);
+        let Some(set) = CertificateSet::from_bundle(&bundle) else { return Err(mixed_sets_error) };
         for (_, path, text, _) in files.with_contents(&set) {
             if path.exists() && fs::read_to_string(path).map_err(io_error(path))? != text {
-                return Err(foreign);
+                return Err(mixed_sets_error);
             }
         }
         for (name, path, text, mode) in files.with_contents(&set) {
             if !path.exists() {
-                let named = stage(directory, name, text, mode).and_then(|staged| fs::rename(staged, path));
-                named.map_err(io_error(path))?;
+                let result = write_temporary(directory, name, text, mode)
+                    .and_then(|temporary_path| fs::rename(temporary_path, path));
+                result.map_err(io_error(path))?;
             }
         }
     }
-    sync(directory).map_err(io_error(directory))?;
-    fs::remove_file(&unfinished).map_err(io_error(&unfinished))?;
-    sync(directory).map_err(io_error(directory))
+    sync_directory(directory).map_err(io_error(directory))?;
+    fs::remove_file(&bundle_path).map_err(io_error(&bundle_path))?;
+    sync_directory(directory).map_err(io_error(directory))
 }
 
-fn incomplete(directory: &Path, present: &'static str, absent: &'static str) -> IdentityError {
+fn incomplete_error(directory: &Path, present: &'static str, absent: &'static str) -> IdentityError {
     IdentityError::Incomplete { directory: directory.to_owned(), present, absent }
 }
 
@@ -287,7 +309,7 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> IdentityError {
     |source| IdentityError::Io { path: path.to_owned(), source }
 }
 
-fn sync(directory: &Path) -> io::Result<()> {
+fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
@@ -307,10 +329,10 @@ impl CertificateSet {
     }
 
     /// The inverse of `to_bundle`; `None` unless there are exactly four PEM sections.
-    fn from_bundle(all: &str) -> Option<Self> {
-        let mut parts = all.match_indices("-----BEGIN ").map(|(at, _)| at).collect::<Vec<_>>();
-        parts.push(all.len());
-        let mut parts = parts.windows(2).map(|pair| all[pair[0]..pair[1]].to_owned());
+    fn from_bundle(bundle: &str) -> Option<Self> {
+        let mut parts = bundle.match_indices("-----BEGIN ").map(|(offset, _)| offset).collect::<Vec<_>>();
+        parts.push(bundle.len());
+        let mut parts = parts.windows(2).map(|pair| bundle[pair[0]..pair[1]].to_owned());
         let (key, ca) = (parts.next()?, parts.next()?);
         let set = Self { key, ca, certificate: parts.next()?, ca_key: parts.next()? };
         parts.next().is_none().then_some(set)
@@ -323,11 +345,11 @@ fn generate(names: &[String]) -> Result<CertificateSet, rcgen::Error> {
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let ca_key = KeyPair::generate()?;
-    let text = ca_key.serialize_pem();
+    let ca_key_pem = ca_key.serialize_pem();
     let ca = CertifiedIssuer::self_signed(ca, ca_key)?;
     let key = KeyPair::generate()?;
     let (certificate, key) = (sign(names, &key, &ca, UnixTime::now())?, key.serialize_pem());
-    Ok(CertificateSet { ca: ca.pem(), ca_key: text, certificate, key })
+    Ok(CertificateSet { ca: ca.pem(), ca_key: ca_key_pem, certificate, key })
 }
 
 /// Signs a server certificate for `names` and the local names. Returns PEM.
@@ -337,9 +359,9 @@ fn sign(
     ca: &Issuer<'_, KeyPair>,
     now: UnixTime,
 ) -> Result<String, rcgen::Error> {
-    let mut all: Vec<String> = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).collect();
-    all.extend(names.iter().filter(|name| !LOCAL_NAMES.contains(&name.as_str())).cloned());
-    let mut server = CertificateParams::new(all)?;
+    let mut all_names: Vec<String> = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).collect();
+    all_names.extend(names.iter().filter(|name| !LOCAL_NAMES.contains(&name.as_str())).cloned());
+    let mut server = CertificateParams::new(all_names)?;
     server.distinguished_name.push(DnType::CommonName, "BBQ server");
     server.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Nodes also use it as their client certificate.
@@ -355,7 +377,7 @@ fn sign(
 }
 
 /// Writes and syncs a temporary file, for the caller to rename to `name`.
-fn stage(directory: &Path, name: &str, text: &str, mode: u32) -> io::Result<PathBuf> {
+fn write_temporary(directory: &Path, name: &str, text: &str, mode: u32) -> io::Result<PathBuf> {
     let path = directory.join(format!(".{name}.new"));
     // A file left by a crash may have wider permissions than `mode`.
     match fs::remove_file(&path) {

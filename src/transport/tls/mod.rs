@@ -73,7 +73,7 @@ pub enum IdentityError {
         /// The key's file.
         key: PathBuf,
     },
-    /// Part of a generated set is missing, and regenerating it would overwrite the rest.
+    /// Some of the generated certificate files are missing, and regenerating them would overwrite the rest.
     #[error(
         "{directory}: has {present} but not {absent}; restore it, or move the others away to regenerate all \
          of them"
@@ -133,7 +133,7 @@ impl ServerIdentity {
         Ok(Self { resolver: Self::load(files)?.resolver, ..self })
     }
 
-    /// Verifies client certificates against `files`, unless its mode is [`ClientAuth::Off`].
+    /// Verifies client certificates against `files`, unless `files.auth` is [`ClientAuth::Off`].
     pub fn with_client_auth(self, files: ClientFiles) -> Result<Self, IdentityError> {
         if files.auth == ClientAuth::Off {
             return Ok(self);
@@ -180,19 +180,19 @@ impl ServerIdentity {
 
     /// For QUIC: TLS 1.3 only, ALPN `h3`.
     pub(super) fn quic_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
-        self.config(&[&TLS13], b"h3")
+        self.server_config(&[&TLS13], b"h3")
     }
 
     /// For HTTP/2: TLS 1.2 and 1.3, ALPN `h2`.
     pub(super) fn tcp_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
-        self.config(&[&TLS13, &TLS12], b"h2")
+        self.server_config(&[&TLS13, &TLS12], b"h2")
     }
 
     /// For browsers: ALPN `http/1.1`. Requests a client certificate only if one is required, because the
     /// browser prompts its user for it.
     pub(super) fn browser_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         let clients = self.clients.clone().filter(|clients| clients.client_auth_mandatory());
-        Self { clients, ..self.clone() }.config(&[&TLS13, &TLS12], b"http/1.1")
+        Self { clients, ..self.clone() }.server_config(&[&TLS13, &TLS12], b"http/1.1")
     }
 
     /// The server and client configurations for mutual TLS between nodes; `None` without a generated
@@ -218,7 +218,7 @@ impl ServerIdentity {
         Ok(Some((server, client)))
     }
 
-    fn config(
+    fn server_config(
         &self,
         versions: &[&'static rustls::SupportedProtocolVersion],
         alpn: &[u8],

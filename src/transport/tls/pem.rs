@@ -16,7 +16,7 @@ use super::IdentityError;
 
 /// All certificates of a file, at least one.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let text = read(path)?;
+    let text = read_pem_file(path)?;
     let parsed: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = parsed.map_err(|error| not_pem(path, &error))?;
     if certificates.is_empty() {
@@ -26,9 +26,12 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Builds a trust store from certificates that were read from `path`.
-pub(super) fn roots(path: &Path, read: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, IdentityError> {
+pub(super) fn roots(
+    path: &Path,
+    certificates: &[CertificateDer<'_>],
+) -> Result<Arc<RootCertStore>, IdentityError> {
     let mut roots = RootCertStore::empty();
-    for certificate in read {
+    for certificate in certificates {
         roots.add(certificate.clone()).map_err(|error| IdentityError::unusable(path, &error))?;
     }
     Ok(Arc::new(roots))
@@ -38,7 +41,8 @@ pub(super) fn roots(path: &Path, read: &[CertificateDer<'_>]) -> Result<Arc<Root
 pub(super) fn revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, IdentityError> {
-    let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read(path)?).collect();
+    let parsed: Result<Vec<_>, _> =
+        CertificateRevocationListDer::pem_slice_iter(&read_pem_file(path)?).collect();
     let lists = parsed.map_err(|error| not_pem(path, &error))?;
     if lists.is_empty() {
         let reason = "holds no revocation list; it must have a `-----BEGIN X509 CRL-----` section";
@@ -49,7 +53,7 @@ pub(super) fn revocation_lists(
 
 /// The first private key of a file.
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
-    let text = read(path)?;
+    let text = read_pem_file(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
         pem::Error::NoItemsFound => IdentityError::NoKey { path: path.to_owned() },
         other => not_pem(path, &other),
@@ -57,7 +61,7 @@ pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Identit
 }
 
 /// Reads a file that must have at least one PEM section.
-fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
+fn read_pem_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
     let text = fs::read(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => IdentityError::Missing { path: path.to_owned() },
         _ => IdentityError::Io { path: path.to_owned(), source },
@@ -73,25 +77,26 @@ fn not_pem(path: &Path, error: &pem::Error) -> IdentityError {
     IdentityError::NotPem { path: path.to_owned(), reason: error.to_string() }
 }
 
-/// Loads the key from `key` and checks that it matches `chain`, which was read from `certificate`.
+/// Loads the key at `key_path` and checks that it matches `chain`, which was read from `certificate_path`.
 pub(super) fn certified_key(
     chain: Vec<CertificateDer<'static>>,
-    certificate: &Path,
-    key: &Path,
+    certificate_path: &Path,
+    key_path: &Path,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, IdentityError> {
     let signer = provider
         .key_provider
-        .load_private_key(private_key(key)?)
-        .map_err(|error| IdentityError::unusable(key, &error))?;
+        .load_private_key(private_key(key_path)?)
+        .map_err(|error| IdentityError::unusable(key_path, &error))?;
     let certified = CertifiedKey::new(chain, signer);
     match certified.keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
             Ok(Arc::new(certified))
         }
-        Err(rustls::Error::InconsistentKeys(_)) => {
-            Err(IdentityError::KeyMismatch { certificate: certificate.to_owned(), key: key.to_owned() })
-        }
-        Err(error) => Err(IdentityError::unusable(certificate, &error)),
+        Err(rustls::Error::InconsistentKeys(_)) => Err(IdentityError::KeyMismatch {
+            certificate: certificate_path.to_owned(),
+            key: key_path.to_owned(),
+        }),
+        Err(error) => Err(IdentityError::unusable(certificate_path, &error)),
     }
 }

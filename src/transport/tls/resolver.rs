@@ -23,7 +23,7 @@ pub struct ReloadingResolver {
 impl ReloadingResolver {
     /// Reads both files and checks that they belong together.
     pub fn load(files: &CertificateFiles, provider: Arc<CryptoProvider>) -> Result<Self, IdentityError> {
-        let current = RwLock::new(read(files, &provider)?);
+        let current = RwLock::new(read_certified_key(files, &provider)?);
         Ok(Self { files: files.clone(), provider, current })
     }
 
@@ -32,8 +32,8 @@ impl ReloadingResolver {
     /// # Errors
     /// See [`IdentityError`]. The current certificate then stays in use.
     pub fn reload(&self) -> Result<(), IdentityError> {
-        let fresh = read(&self.files, &self.provider)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+        let reloaded = read_certified_key(&self.files, &self.provider)?;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
         Ok(())
     }
 
@@ -61,7 +61,10 @@ impl ResolvesClientCert for ReloadingResolver {
     }
 }
 
-fn read(files: &CertificateFiles, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, IdentityError> {
+fn read_certified_key(
+    files: &CertificateFiles,
+    provider: &CryptoProvider,
+) -> Result<Arc<CertifiedKey>, IdentityError> {
     match GeneratedFiles::from_server_files(files) {
         Some(set) => set.read(provider),
         None => pem::certified_key(

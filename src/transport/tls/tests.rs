@@ -113,21 +113,21 @@ fn read_again(directory: &Path) -> Result<[Vec<u8>; 3], IdentityError> {
 fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     generated(directory.path());
-    let whole = read_again(directory.path()).unwrap();
+    let original = read_again(directory.path()).unwrap();
     for name in ["ca.pem", "server.pem", "server.key"] {
         let path = directory.path().join(name);
-        let good = fs::read(&path).unwrap();
+        let valid = fs::read(&path).unwrap();
         let file = fs::File::options().write(true).open(&path).unwrap();
-        let (mut refused, mut same) = (0, 0);
-        for bit in 0..good.len() * 8 {
-            let (slot, byte) = (u64::try_from(bit / 8).unwrap(), good[bit / 8]);
-            file.write_all_at(&[byte ^ 1 << (bit % 8)], slot).unwrap();
-            let found = read_again(directory.path());
-            assert_eq!(verify_generated(directory.path()).is_ok(), found.is_ok(), "{name}, bit {bit}");
-            match found {
+        let (mut refused, mut unchanged) = (0, 0);
+        for bit in 0..valid.len() * 8 {
+            let (offset, byte) = (u64::try_from(bit / 8).unwrap(), valid[bit / 8]);
+            file.write_all_at(&[byte ^ 1 << (bit % 8)], offset).unwrap();
+            let result = read_again(directory.path());
+            assert_eq!(verify_generated(directory.path()).is_ok(), result.is_ok(), "{name}, bit {bit}");
+            match result {
                 Ok(read) => {
-                    same += 1;
-                    assert!(read == whole, "{name}, bit {bit} went unnoticed");
+                    unchanged += 1;
+                    assert!(read == original, "{name}, bit {bit} went unnoticed");
                 }
                 Err(error) => {
                     refused += 1;
@@ -139,11 +139,11 @@ fn a_flipped_bit_in_a_generated_file_is_refused_or_changes_nothing() {
                     );
                 }
             }
-            file.write_all_at(&[byte], slot).unwrap();
+            file.write_all_at(&[byte], offset).unwrap();
         }
-        println!("{name}: {refused} refused, {same} the same");
-        assert!(read_again(directory.path()).unwrap() == whole, "every bit was restored");
-        assert!(refused > 10 * same, "{name}: {refused} refused, {same} the same");
+        println!("{name}: {refused} refused, {unchanged} unchanged");
+        assert!(read_again(directory.path()).unwrap() == original, "every bit was restored");
+        assert!(refused > 10 * unchanged, "{name}: {refused} refused, {unchanged} unchanged");
     }
 }
 
@@ -163,7 +163,7 @@ fn a_certificate_of_another_authority_is_refused() {
 #[test]
 fn errors_name_the_file_and_what_is_wrong() {
     let directory = tempfile::tempdir().unwrap();
-    let good = generated(directory.path());
+    let valid = generated(directory.path());
     let other = tempfile::tempdir().unwrap();
     let other = generated(other.path());
     let write = |name: &str, text: &str| {
@@ -172,24 +172,24 @@ fn errors_name_the_file_and_what_is_wrong() {
         path
     };
 
-    let missing = CertificateFiles { certificate: directory.path().join("none.pem"), ..good.clone() };
+    let missing = CertificateFiles { certificate: directory.path().join("none.pem"), ..valid.clone() };
     assert!(load_error(&missing).contains("none.pem: no such file"));
 
-    let not_pem = CertificateFiles { certificate: write("not.pem", "hello"), ..good.clone() };
+    let not_pem = CertificateFiles { certificate: write("not.pem", "hello"), ..valid.clone() };
     assert!(load_error(&not_pem).contains("not.pem: not a PEM file"));
 
-    let only_key = CertificateFiles { certificate: good.key.clone(), ..good.clone() };
+    let only_key = CertificateFiles { certificate: valid.key.clone(), ..valid.clone() };
     assert!(load_error(&only_key).contains("server.key: holds no certificate"));
 
-    let no_key = CertificateFiles { key: good.certificate.clone(), ..good.clone() };
+    let no_key = CertificateFiles { key: valid.certificate.clone(), ..valid.clone() };
     assert!(load_error(&no_key).contains("server.pem: holds no private key"));
 
     let foreign_key = fs::read_to_string(&other.key).unwrap();
-    let mismatch = CertificateFiles { key: write("other.key", &foreign_key), ..good.clone() };
+    let mismatch = CertificateFiles { key: write("other.key", &foreign_key), ..valid.clone() };
     assert!(load_error(&mismatch).contains("other.key: is not the key of the first certificate"));
 
     let garbage = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-    let damaged = CertificateFiles { certificate: write("damaged.pem", garbage), ..good };
+    let damaged = CertificateFiles { certificate: write("damaged.pem", garbage), ..valid };
     assert!(load_error(&damaged).contains("damaged.pem: "));
 }
 
@@ -229,8 +229,8 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     let names = ["queue.example.com", "10.0.0.1", "2001:db8:0::1"].map(str::to_owned);
     let set = generate_if_absent(directory.path(), &names).unwrap();
     let identity = ServerIdentity::load(&set.server_files()).unwrap();
-    let shown = || x509::server_names(&identity.resolver().current().cert[0]);
-    let (today, before) = (UnixTime::now().as_secs(), shown());
+    let served_names = || x509::server_names(&identity.resolver().current().cert[0]);
+    let (today, before) = (UnixTime::now().as_secs(), served_names());
     let days_left = || (identity.expires_at().unwrap() - today).div_ceil(DAY);
     let renew_after = |days: u64, names: &[String]| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(today + days * DAY));
@@ -239,9 +239,9 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
     assert_eq!(days_left(), 365);
     assert!(!renew_after(200, &names).unwrap());
     assert!(renew_after(300, &[]).unwrap());
-    assert_eq!((days_left(), shown()), (665, before));
+    assert_eq!((days_left(), served_names()), (665, before));
     assert!(renew_after(300, &["new.example.com".to_owned()]).unwrap());
-    assert_eq!(shown().last().unwrap(), "new.example.com");
+    assert_eq!(served_names().last().unwrap(), "new.example.com");
 
     fs::write(&set.ca_key, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
     assert!(matches!(renew_after(600, &[]), Err(IdentityError::KeyMismatch { .. })));

@@ -27,13 +27,13 @@ pub(super) fn client_names(certificate: &[u8]) -> CertificateNames {
 
 /// The DNS and IP subject alternative names.
 pub(super) fn server_names(certificate: &[u8]) -> Vec<String> {
-    let text = |name| match name {
+    let name_to_string = |name| match name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
         GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
         _ => None,
     };
-    alternative_names(certificate).into_iter().flatten().filter_map(text).collect()
+    alternative_names(certificate).into_iter().flatten().filter_map(name_to_string).collect()
 }
 
 /// A revocation list's `thisUpdate`, in seconds since the Unix epoch.
@@ -64,8 +64,8 @@ pub(super) fn verify_signature(
     // The signature does not cover the outer DER structure, which x509-parser parses more leniently than
     // clients do.
     ParsedCertificate::try_from(certificate).map_err(|error| error.to_string())?;
-    let (issued, issuer) = (parse(certificate)?, parse(issuer)?);
-    issued.verify_signature(Some(issuer.public_key())).map_err(|error| error.to_string())
+    let (parsed, issuer) = (parse(certificate)?, parse(issuer)?);
+    parsed.verify_signature(Some(issuer.public_key())).map_err(|error| error.to_string())
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {

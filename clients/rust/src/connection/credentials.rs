@@ -1,4 +1,4 @@
-//! The credentials of a profile: TLS certificates and the bearer token.
+//! The credentials of a profile (the client's configuration): TLS certificates and the bearer token.
 //!
 //! Both may be rotated on disk while the client runs. Certificates are re-read for each new connection, and a
 //! token file at most once a second. If a read fails, the last good value stays in use.
@@ -29,13 +29,13 @@ pub(crate) struct TlsSettings {
 
 impl Certificates {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        Ok(Self { last_good: Mutex::new(read(profile)?), profile: profile.clone() })
+        Ok(Self { last_good: Mutex::new(load_tls_settings(profile)?), profile: profile.clone() })
     }
 
     pub(crate) fn current(&self) -> TlsSettings {
         let mut last_good = self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
-        match read(&self.profile) {
-            Ok(fresh) => *last_good = fresh,
+        match load_tls_settings(&self.profile) {
+            Ok(reloaded) => *last_good = reloaded,
             // During a rotation, the new certificate may be written a moment before its key.
             Err(error) => tracing::warn!(%error, "cannot reload the certificates; keeping the previous ones"),
         }
@@ -43,7 +43,7 @@ impl Certificates {
     }
 }
 
-fn read(profile: &Profile) -> Result<TlsSettings, Error> {
+fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
     let ca = profile.ca.as_ref().ok_or_else(|| {
         Error::Profile(format!(
             "the profile for {} lacks `ca`, the certificate to trust: the server's ca.pem, or the authority \
@@ -52,17 +52,17 @@ fn read(profile: &Profile) -> Result<TlsSettings, Error> {
         ))
     })?;
     let ca = ca.text("ca")?;
-    let identity = identity(profile)?;
+    let identity = read_client_identity(profile)?;
 
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-        let certificate = certificate.map_err(|error| bad_pem("ca", &error))?;
-        roots.add(certificate).map_err(|error| bad_pem("ca", &error))?;
+        let certificate = certificate.map_err(|error| pem_error("ca", &error))?;
+        roots.add(certificate).map_err(|error| pem_error("ca", &error))?;
     }
     if roots.is_empty() {
         return Err(Error::Profile("`ca` of the profile holds no certificate".into()));
     }
-    let config = config(roots, identity)?;
+    let config = build_tls_config(roots, identity)?;
     let with_alpn = |protocol: &[u8]| {
         let mut config = config.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -73,10 +73,11 @@ fn read(profile: &Profile) -> Result<TlsSettings, Error> {
     Ok(TlsSettings { http3: Arc::new(http3), http2: with_alpn(b"h2").into() })
 }
 
-fn identity(profile: &Profile) -> Result<Option<(String, String)>, Error> {
-    let read = |pem: &Option<Pem>, key: &str| pem.as_ref().map(|pem| pem.text(key)).transpose();
-    let chain = read(&profile.client_certificate, "client_certificate")?;
-    let key = read(&profile.client_key, "client_key")?;
+/// Returns the client's certificate chain and private key as PEM, if the profile has them.
+fn read_client_identity(profile: &Profile) -> Result<Option<(String, String)>, Error> {
+    let read_pem = |pem: &Option<Pem>, key: &str| pem.as_ref().map(|pem| pem.text(key)).transpose();
+    let chain = read_pem(&profile.client_certificate, "client_certificate")?;
+    let key = read_pem(&profile.client_key, "client_key")?;
     match (chain, key) {
         (Some(chain), Some(key)) => Ok(Some((chain, key))),
         (None, None) => Ok(None),
@@ -86,7 +87,7 @@ fn identity(profile: &Profile) -> Result<Option<(String, String)>, Error> {
     }
 }
 
-fn config(
+fn build_tls_config(
     roots: rustls::RootCertStore,
     identity: Option<(String, String)>,
 ) -> Result<rustls::ClientConfig, Error> {
@@ -100,17 +101,17 @@ fn config(
         Some((chain, key)) => {
             let chain = CertificateDer::pem_slice_iter(chain.as_bytes())
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| bad_pem("client_certificate", &error))?;
+                .map_err(|error| pem_error("client_certificate", &error))?;
             let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|error| bad_pem("client_key", &error))?;
+                .map_err(|error| pem_error("client_key", &error))?;
             builder
                 .with_client_auth_cert(chain, key)
-                .map_err(|error| bad_pem("client_certificate", &error))?
+                .map_err(|error| pem_error("client_certificate", &error))?
         }
     })
 }
 
-fn bad_pem(key: &str, error: &dyn std::error::Error) -> Error {
+fn pem_error(key: &str, error: &dyn std::error::Error) -> Error {
     Error::Profile(format!("`{key}` of the profile cannot be used: {error}"))
 }
 
@@ -119,6 +120,7 @@ const TOKEN_CACHE_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) enum TokenSource {
     Fixed(Option<HeaderValue>),
+    /// The token file, with the last header value read from it and the time of the last read.
     File(PathBuf, Mutex<(HeaderValue, Instant)>),
 }
 
@@ -131,7 +133,7 @@ impl TokenSource {
             (None, Some(file)) => {
                 Ok(Self::File(file.clone(), Mutex::new((read_token(file)?, Instant::now()))))
             }
-            (Some(token), None) => match bearer(token) {
+            (Some(token), None) => match bearer_header(token) {
                 None => Err(Error::Profile(
                     "`token` of the profile has characters that are not allowed in an HTTP header".into(),
                 )),
@@ -145,27 +147,27 @@ impl TokenSource {
     pub(crate) fn header(&self) -> Option<HeaderValue> {
         match self {
             Self::Fixed(header) => header.clone(),
-            Self::File(file, last) => {
-                let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-                if last.1.elapsed() >= TOKEN_CACHE_TIME {
+            Self::File(file, cached) => {
+                let mut cached = cached.lock().unwrap_or_else(PoisonError::into_inner);
+                if cached.1.elapsed() >= TOKEN_CACHE_TIME {
                     // The file may be missing or empty while it is replaced.
-                    *last = (read_token(file).unwrap_or_else(|_| last.0.clone()), Instant::now());
+                    *cached = (read_token(file).unwrap_or_else(|_| cached.0.clone()), Instant::now());
                 }
-                Some(last.0.clone())
+                Some(cached.0.clone())
             }
         }
     }
 }
 
 fn read_token(file: &Path) -> Result<HeaderValue, Error> {
-    let unusable =
-        |why: String| Error::Profile(format!("cannot use the token file {}: {why}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| unusable(error.to_string()))?;
+    let token_file_error =
+        |reason: String| Error::Profile(format!("cannot use the token file {}: {reason}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| token_file_error(error.to_string()))?;
     let token = Some(text.trim()).filter(|token| !token.is_empty());
-    token.and_then(bearer).ok_or_else(|| unusable("it must hold a token, on one line".into()))
+    token.and_then(bearer_header).ok_or_else(|| token_file_error("it must hold a token, on one line".into()))
 }
 
-fn bearer(token: &str) -> Option<HeaderValue> {
+fn bearer_header(token: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
     value.set_sensitive(true);
     Some(value)

@@ -33,17 +33,17 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 /// The server writes each frame separately, so large frames save system calls. The default is 16 KiB.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
-/// The largest headers and trailers of a response.
+/// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// The stream limit assumed until the server's SETTINGS arrive (RFC 9113 §6.5.2 recommends at least 100).
 const INITIAL_STREAMS_MAX: usize = 100;
 /// How many reset streams are remembered, so that late frames on them are ignored (RFC 9113 §5.1).
-const RESET_STREAMS: usize = 1024;
+const RESET_STREAMS_MAX: usize = 1024;
 
 /// An established HTTP/2 connection.
 pub(crate) struct Connection {
-    /// Calls queue on this lock while the stream limit is reached. One that is dropped meanwhile is never
-    /// sent.
+    /// Calls queue on this lock while the stream limit is reached. A call that is dropped while it waits is
+    /// never sent.
     sender: Arc<Mutex<SendRequest<Bytes>>>,
     origin: Uri,
     close_state: Arc<CloseState>,
@@ -60,13 +60,17 @@ struct CloseState {
 impl Connection {
     /// Connects. The caller applies the timeout.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Error> {
-        let failed = |reason| Error::Connect { url: target.url.clone(), reason };
-        let origin = Uri::try_from(target.address.origin()).map_err(|error| failed(root_cause(&error)))?;
-        let socket = Socket::connect(&target.address).await.map_err(|error| failed(root_cause(&error)))?;
-        let (sender, connection) =
-            settings().handshake(socket.clone()).await.map_err(|error| failed(root_cause(&error)))?;
+        let connect_error = |reason| Error::Connect { url: target.url.clone(), reason };
+        let origin =
+            Uri::try_from(target.address.origin()).map_err(|error| connect_error(root_cause(&error)))?;
+        let socket =
+            Socket::connect(&target.address).await.map_err(|error| connect_error(root_cause(&error)))?;
+        let (sender, connection) = connection_builder()
+            .handshake(socket.clone())
+            .await
+            .map_err(|error| connect_error(root_cause(&error)))?;
         let close_state = Arc::<CloseState>::default();
-        tokio::spawn(run(connection, socket, Arc::clone(&close_state), target.idle_timeout));
+        tokio::spawn(drive_connection(connection, socket, Arc::clone(&close_state), target.idle_timeout));
         Ok(Self { sender: Arc::new(Mutex::new(sender)), origin, close_state })
     }
 
@@ -88,38 +92,43 @@ impl Connection {
 
         let mut sender = Arc::clone(&self.sender).lock_owned().await;
         if let Err(error) = poll_fn(|cx| sender.poll_ready(cx)).await {
-            let failed = self.failed(&error);
+            let send_error = self.fail_connection(&error);
             let unsent = Request::from_parts(head, Body::new(Full::new(message)));
             // If the server rejected our certificate, a new connection would fail too.
-            let is_refused = client_certificate_rejected(&self.close_state.describe(&error)).is_some();
-            return Err(if is_refused { failed } else { SendError::Closing(unsent) });
+            let is_certificate_rejected =
+                client_certificate_rejected(&self.close_state.describe(&error)).is_some();
+            return Err(if is_certificate_rejected { send_error } else { SendError::Closing(unsent) });
         }
         head.uri = uri;
-        let (response, mut upload) =
-            sender.send_request(Request::from_parts(head, ()), false).map_err(|error| self.failed(&error))?;
+        let (response, mut upload) = sender
+            .send_request(Request::from_parts(head, ()), false)
+            .map_err(|error| self.fail_connection(&error))?;
         // If sending fails, the response future reports why.
         _ = upload.send_data(message, true);
         drop(upload);
         release_when_open(sender);
 
-        let (head, mut frames) = response.await.map_err(|error| self.failed(&error))?.into_parts();
+        let (head, mut recv_stream) =
+            response.await.map_err(|error| self.fail_connection(&error))?.into_parts();
         let close_state = Arc::clone(&self.close_state);
-        let body = stream::poll_fn(move |cx| match ready!(poll_frame(&mut frames, cx)) {
+        let body = stream::poll_fn(move |cx| match ready!(poll_frame(&mut recv_stream, cx)) {
             // The server completed its response before it had read the whole request (RFC 9113 §8.1).
             Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => Poll::Ready(None),
             // Once the response has begun, the call counts as processed, even after REFUSED_STREAM.
             frame => Poll::Ready(
-                frame.map_err(|error| close_state.error(&error).maybe_processed().into_status()).transpose(),
+                frame
+                    .map_err(|error| close_state.call_error(&error).maybe_processed().into_status())
+                    .transpose(),
             ),
         });
         Ok(Response::from_parts(head, Body::new(StreamBody::new(body))))
     }
 
-    /// Also stops using the connection, because a healthy server responds to every call, if only with a
-    /// status.
-    fn failed(&self, error: &h2::Error) -> SendError {
+    /// Marks the connection as closed and converts `error`. One failed call condemns the whole connection,
+    /// because a healthy server responds to every call, if only with a status.
+    fn fail_connection(&self, error: &h2::Error) -> SendError {
         self.close_state.is_closed.store(true, Ordering::Relaxed);
-        SendError::Failed(self.close_state.error(error))
+        SendError::Failed(self.close_state.call_error(error))
     }
 }
 
@@ -132,7 +141,7 @@ impl CloseState {
     }
 
     /// Converts a stream's failure into the caller's error.
-    fn error(&self, error: &h2::Error) -> Error {
+    fn call_error(&self, error: &h2::Error) -> Error {
         if error.is_io() || error.is_go_away() {
             return Error::unavailable(format!("the connection was lost: {}", self.describe(error)));
         }
@@ -158,7 +167,7 @@ fn release_when_open(mut sender: OwnedMutexGuard<SendRequest<Bytes>>) {
     }
 }
 
-fn settings() -> Builder {
+fn connection_builder() -> Builder {
     let mut builder = Builder::new();
     builder
         .enable_push(false)
@@ -169,33 +178,33 @@ fn settings() -> Builder {
         .initial_max_send_streams(INITIAL_STREAMS_MAX)
         // Frames may still arrive on a stream that we have reset. By default h2 counts them as errors, and
         // closes the connection, with all its subscriptions, at the 1024th.
-        .max_concurrent_reset_streams(RESET_STREAMS)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .max_local_error_reset_streams(None);
     builder
 }
 
 fn poll_frame(
-    frames: &mut RecvStream,
+    recv_stream: &mut RecvStream,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
-    if let Some(data) = ready!(frames.poll_data(cx)).transpose()? {
+    if let Some(data) = ready!(recv_stream.poll_data(cx)).transpose()? {
         // Fails only if the stream has ended.
-        _ = frames.flow_control().release_capacity(data.len());
+        _ = recv_stream.flow_control().release_capacity(data.len());
         return Poll::Ready(Ok(Some(Frame::data(data))));
     }
-    frames.poll_trailers(cx).map_ok(|trailers| trailers.map(Frame::trailers))
+    recv_stream.poll_trailers(cx).map_ok(|trailers| trailers.map(Frame::trailers))
 }
 
 /// Drives the connection until it fails, or until its handle and its last call have been dropped.
-async fn run(
+async fn drive_connection(
     mut connection: h2::client::Connection<Socket>,
     socket: Socket,
     close_state: Arc<CloseState>,
     idle_timeout: Duration,
 ) {
     let pings = connection.ping_pong();
-    let exchange = poll_fn(|cx| match connection.poll_unpin(cx) {
-        Poll::Ready(ended) => Poll::Ready(ended.err().map(|error| root_cause(&error))),
+    let io_loop = poll_fn(|cx| match connection.poll_unpin(cx) {
+        Poll::Ready(result) => Poll::Ready(result.err().map(|error| root_cause(&error))),
         Poll::Pending => match socket.poll_send(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Some(root_cause(&error))),
             Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
@@ -203,11 +212,11 @@ async fn run(
     });
     let cause = tokio::select! {
         biased;
-        cause = gather_writes(exchange) => cause,
+        cause = gather_writes(io_loop) => cause,
         () = keep_alive(pings, &socket, idle_timeout) => Some("the server stopped responding".to_owned()),
     };
     // Record the cause before `connection` is dropped, which fails its calls.
-    if let Some(cause) = socket.read_error().or(cause) {
+    if let Some(cause) = socket.take_read_error().or(cause) {
         _ = close_state.cause.set(cause);
     }
     close_state.is_closed.store(true, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! One HTTP/3 connection (RFC 9114). h3 and h3-quinn run its control streams, and `bbq_http3` its requests.
+//! One HTTP/3 connection (RFC 9114). The `h3` and `h3-quinn` crates run its control streams, and `bbq_http3`
+//! runs its request streams.
 //!
 //! Invariants:
 //! - Dropping a call's future or its response body cancels the stream immediately.
@@ -34,9 +35,9 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 * 1024 * 1024;
 /// The kernel's buffer size in each direction. With less, a client that is busy for a moment loses packets.
-const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
+const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
-/// The largest headers and trailers of a response.
+/// The size limit for a response's headers, and for its trailers.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// An established HTTP/3 connection.
@@ -58,21 +59,21 @@ impl Connection {
         port: u16,
         tls: Arc<quinn::crypto::rustls::QuicClientConfig>,
     ) -> Result<Self, Error> {
-        let failed = |reason: String| Error::Connect { url: target.url.clone(), reason };
+        let connect_error = |reason: String| Error::Connect { url: target.url.clone(), reason };
         let addresses =
-            tokio::net::lookup_host((host, port)).await.map_err(|error| failed(error.to_string()))?;
+            tokio::net::lookup_host((host, port)).await.map_err(|error| connect_error(error.to_string()))?;
         let mut config = quinn::ClientConfig::new(tls);
         config.transport_config(Arc::new(transport_config(target.idle_timeout)));
-        let mut last = failed(format!("{host} has no address"));
+        let mut last_error = connect_error(format!("{host} has no address"));
         for address in addresses {
             match handshake(address, host, config.clone()).await {
                 Ok((endpoint, connection)) => {
                     return Self::start(target, host, port, endpoint, connection).await;
                 }
-                Err(reason) => last = failed(reason),
+                Err(reason) => last_error = connect_error(reason),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn start(
@@ -121,15 +122,16 @@ impl Connection {
     ///
     /// Cancel safe: dropping the future cancels the call on the wire.
     pub(crate) async fn send(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>, SendError> {
-        let head = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
-        let head = head.map_err(|error| SendError::Failed(Error::internal(error.to_string())))?;
+        let header_section = fields::encode_request(&request, &self.authority, self.field_limit.bytes());
+        let header_section =
+            header_section.map_err(|error| SendError::Failed(Error::internal(error.to_string())))?;
         // If no stream can be opened, nothing was sent.
         let Ok((send, recv)) = self.connection.open_bi().await else {
             return Err(SendError::Closing(request));
         };
         let (mut writer, mut frames) = (FrameWriter::new(send), FrameReader::new(recv));
-        writer.push_headers(&head);
-        let mut upload = Some(upload(writer, request.into_body()).boxed());
+        writer.push_headers(&header_section);
+        let mut upload = Some(write_request_body(writer, request.into_body()).boxed());
         let section = {
             let mut section = pin!(frames.first_section(HEADER_BYTES_MAX));
             poll_fn(|cx| {
@@ -139,24 +141,28 @@ impl Connection {
             .await
         };
         let response = section.and_then(|section| fields::decode_response(section, HEADER_BYTES_MAX));
-        let response = response.map_err(|failure| SendError::Failed(self.error(failure)))?;
-        let (connection, mut rest) =
+        let response = response.map_err(|failure| SendError::Failed(self.call_error(failure)))?;
+        let (connection, mut body_frames) =
             (Arc::clone(self), Box::pin(stream::try_unfold((frames, 0), next_frame)));
         let body = stream::poll_fn(move |cx| {
             poll_upload(&mut upload, cx);
-            rest.poll_next_unpin(cx).map_err(|failure| connection.error(failure).into_status())
+            body_frames.poll_next_unpin(cx).map_err(|failure| connection.call_error(failure).into_status())
         });
         Ok(response.map(|()| Body::new(StreamBody::new(body))))
     }
 
     /// Converts a stream's failure into the caller's error.
-    fn error(&self, failure: ReadError) -> Error {
+    fn call_error(&self, failure: ReadError) -> Error {
         if let ReadError::Reset(code) = failure {
             return reset_error(code);
         }
         if failure == ReadError::ConnectionLost {
-            let why = self.connection.close_reason().map(|error| lost(&error)).unwrap_or_default();
-            return Error::unavailable(format!("the connection to {} was lost: {why}", self.url));
+            let reason = self
+                .connection
+                .close_reason()
+                .map(|error| describe_connection_loss(&error))
+                .unwrap_or_default();
+            return Error::unavailable(format!("the connection to {} was lost: {reason}", self.url));
         }
         failure.close_if_fatal(&self.connection);
         Error::internal(format!("cannot read the response from {}: {failure}", self.url))
@@ -178,7 +184,7 @@ fn reset_error(code: Code) -> Error {
     }
 }
 
-fn lost(error: &ConnectionError) -> String {
+fn describe_connection_loss(error: &ConnectionError) -> String {
     match error {
         ConnectionError::TimedOut => "the server stopped responding".into(),
         ConnectionError::ApplicationClosed(close)
@@ -212,19 +218,19 @@ async fn handshake(
     host: &str,
     config: quinn::ClientConfig,
 ) -> Result<(quinn::Endpoint, quinn::Connection), String> {
-    let any: IpAddr =
+    let wildcard_ip: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let endpoint = UdpSocket::bind(SocketAddr::new(any, 0))
-        .and_then(|socket| udp::endpoint(socket, SOCKET_BUFFER, None))
+    let endpoint = UdpSocket::bind(SocketAddr::new(wildcard_ip, 0))
+        .and_then(|socket| udp::endpoint(socket, SOCKET_BUFFER_BYTES, None))
         .map_err(|error| error.to_string())?;
     let connecting = endpoint.connect_with(config, address, host).map_err(|error| error.to_string())?;
     let connection = connecting.await.map_err(|error| root_cause(&error))?;
     Ok((endpoint, connection))
 }
 
-/// Writes the request body, flushing only when the body would block. Errors are left to the response to
-/// report.
-async fn upload(mut writer: FrameWriter, mut body: Body) {
+/// Writes the request body, and flushes whenever no more of it is ready. Write errors are ignored here,
+/// because reading the response reports them.
+async fn write_request_body(mut writer: FrameWriter, mut body: Body) {
     loop {
         let frame = match body.frame().now_or_never() {
             Some(frame) => frame,
@@ -233,8 +239,8 @@ async fn upload(mut writer: FrameWriter, mut body: Body) {
         };
         match frame {
             Some(Ok(frame)) => writer.push_data(frame.into_data().unwrap_or_default()),
-            // Dropping the writer resets the stream, so the server cannot mistake the body for a complete
-            // one.
+            // Dropping the writer resets the stream, so the server cannot mistake the partial body for a
+            // complete request.
             Some(Err(_)) => return,
             None => return drop(writer.finish().await),
         }
@@ -242,8 +248,8 @@ async fn upload(mut writer: FrameWriter, mut body: Body) {
 }
 
 fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
-    if let Some(sending) = upload
-        && sending.poll_unpin(cx).is_ready()
+    if let Some(future) = upload
+        && future.poll_unpin(cx).is_ready()
     {
         *upload = None;
     }
@@ -253,24 +259,24 @@ fn poll_upload(upload: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>
 type BodyState = (FrameReader, u64);
 
 async fn next_frame(
-    (mut frames, mut left): BodyState,
+    (mut frames, mut remaining): BodyState,
 ) -> Result<Option<(Frame<Bytes>, BodyState)>, ReadError> {
     let mut trailers = None;
-    while left == 0 {
+    while remaining == 0 {
         match poll_fn(|cx| frames.poll_header(cx)).await? {
             FrameHeader::Data(_) | FrameHeader::Headers(_) if trailers.is_some() => {
                 return Err(ReadError::UnexpectedFrame);
             }
-            FrameHeader::Data(length) => left = length,
+            FrameHeader::Data(length) => remaining = length,
             FrameHeader::Headers(length) => {
-                let section = frames.payload(length, HEADER_BYTES_MAX).await?;
+                let section = frames.read_payload(length, HEADER_BYTES_MAX).await?;
                 trailers = Some(fields::decode_trailers(section, HEADER_BYTES_MAX)?);
             }
-            FrameHeader::Unknown(length) => _ = frames.payload(length, HEADER_BYTES_MAX).await?,
+            FrameHeader::Unknown(length) => _ = frames.read_payload(length, HEADER_BYTES_MAX).await?,
             // Trailers are yielded only at FIN. Dropping the stream before FIN would cancel the call.
             FrameHeader::End => return Ok(trailers.map(|trailers| (Frame::trailers(trailers), (frames, 0)))),
         }
     }
-    let data = poll_fn(|cx| frames.poll_payload(cx, &mut left)).await?;
-    Ok(Some((Frame::data(data), (frames, left))))
+    let data = poll_fn(|cx| frames.poll_payload(cx, &mut remaining)).await?;
+    Ok(Some((Frame::data(data), (frames, remaining))))
 }

@@ -62,15 +62,15 @@ struct ChannelInner {
 
 /// The state of the channel's single connection.
 enum ConnectionState {
-    Empty,
-    Connecting(Attempt),
+    Disconnected,
+    Connecting(ConnectAttempt),
     Connected(NodeConnection),
 }
 
 /// A connection and the node that it leads to.
 type NodeConnection = (Connection, Arc<Target>);
 
-type Attempt = Shared<BoxFuture<'static, Result<NodeConnection, Error>>>;
+type ConnectAttempt = Shared<BoxFuture<'static, Result<NodeConnection, Error>>>;
 
 /// The HTTP version of an established connection; see [`Client::protocol`](crate::Client::protocol).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Channel {
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
         let nodes = Nodes::new(profile)?;
         let token = TokenSource::new(profile)?;
-        let (state, closed) = (Mutex::new(ConnectionState::Empty), CancellationToken::new());
+        let (state, closed) = (Mutex::new(ConnectionState::Disconnected), CancellationToken::new());
         let url = profile.url.clone();
         Ok(Self { inner: Arc::new(ChannelInner { url, token, nodes, state, closed }) })
     }
@@ -134,7 +134,9 @@ impl Channel {
             ConnectionState::Connected((connection, _)) if connection.is_alive() => {
                 Some(connection.protocol())
             }
-            ConnectionState::Connected(_) | ConnectionState::Empty | ConnectionState::Connecting(_) => None,
+            ConnectionState::Connected(_)
+            | ConnectionState::Disconnected
+            | ConnectionState::Connecting(_) => None,
         }
     }
 
@@ -144,11 +146,11 @@ impl Channel {
     }
 
     /// Stops using the connection to `node` for new calls.
-    fn forget(&self, node: &Arc<Target>) {
+    fn discard_connection(&self, node: &Arc<Target>) {
         let mut state = self.state();
         // Another call may have replaced the connection already.
         if matches!(&*state, ConnectionState::Connected((_, connected)) if Arc::ptr_eq(connected, node)) {
-            *state = ConnectionState::Empty;
+            *state = ConnectionState::Disconnected;
         }
     }
 
@@ -157,7 +159,7 @@ impl Channel {
     /// Cancel safe: it is closed at the first poll.
     pub(crate) async fn close(&self) {
         self.inner.closed.cancel();
-        let state = std::mem::replace(&mut *self.state(), ConnectionState::Empty);
+        let state = std::mem::replace(&mut *self.state(), ConnectionState::Disconnected);
         if let ConnectionState::Connected((Connection::Http3(connection), _)) = state {
             connection.close().await;
         }
@@ -188,10 +190,10 @@ impl Channel {
             match &*state {
                 ConnectionState::Connected(current) if current.0.is_alive() => return Ok(current.clone()),
                 ConnectionState::Connecting(attempt) => attempt.clone(),
-                ConnectionState::Connected(_) | ConnectionState::Empty => {
-                    if let ConnectionState::Connected((_, lost)) = &*state {
+                ConnectionState::Connected(_) | ConnectionState::Disconnected => {
+                    if let ConnectionState::Connected((_, lost_node)) = &*state {
                         // The node may be down, so try the others first.
-                        self.inner.nodes.skip(lost);
+                        self.inner.nodes.skip(lost_node);
                     }
                     let attempt = spawn_attempt(Arc::clone(&self.inner));
                     *state = ConnectionState::Connecting(attempt.clone());
@@ -209,7 +211,7 @@ impl Channel {
                     tracing::debug!(url = current.1.url, protocol = ?current.0.protocol(), "connected");
                     ConnectionState::Connected(current.clone())
                 }
-                Err(_) => ConnectionState::Empty,
+                Err(_) => ConnectionState::Disconnected,
             };
         }
         result
@@ -219,16 +221,16 @@ impl Channel {
         if let Some(authorization) = self.inner.token.header() {
             request.headers_mut().insert(AUTHORIZATION, authorization);
         }
-        // A connection can start closing between `connection()` and `send()`. It then returns the request
-        // unsent.
+        // A connection can start closing between `connection()` and `send()`. `send` then returns the
+        // request unsent, and the loop tries it on a new connection.
         for _ in 0..3 {
             let (connection, node) = self.connection().await?;
             SentFlag::set_in(&request);
-            let sent = self.until_closed(std::pin::pin!(connection.send(request))).await;
-            request = match sent.ok_or_else(Error::closed_during_call)? {
+            let result = self.until_closed(std::pin::pin!(connection.send(request))).await;
+            request = match result.ok_or_else(Error::closed_during_call)? {
                 Ok(response) => {
                     if self.inner.nodes.observe(&node, response.headers()) {
-                        self.forget(&node);
+                        self.discard_connection(&node);
                     }
                     return Ok(response.map(|body| Body::new(UntilClosed::new(body, &self.inner.closed))));
                 }
@@ -259,55 +261,59 @@ impl tower_service::Service<Request<Body>> for Channel {
 }
 
 /// Spawns a connection attempt that tries the nodes in order, staggered by `HEAD_START`.
-fn spawn_attempt(inner: Arc<ChannelInner>) -> Attempt {
+fn spawn_attempt(inner: Arc<ChannelInner>) -> ConnectAttempt {
     let task = tokio::spawn(async move {
-        let mut waiting = inner.nodes.in_order().into_iter();
-        let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
+        let mut untried = inner.nodes.in_order().into_iter();
+        let (mut attempts, mut best_error) = (FuturesUnordered::new(), None);
         loop {
-            if let Some(target) = waiting.next() {
+            if let Some(target) = untried.next() {
                 attempts.push(async move {
                     let connection = connect_to(&target).await;
                     (target, connection)
                 });
             }
             tokio::select! {
-                ended = attempts.next() => match ended {
+                finished = attempts.next() => match finished {
                     Some((target, Ok(connection))) => {
                         inner.nodes.prefer(&target);
                         return Ok((connection, target));
                     }
-                    // Report the first error, which is usually from the node last used. A certificate error
-                    // is not retried, so any other error replaces it: one misconfigured node must not make
-                    // the client give up.
-                    Some((_, Err(error))) => match &failed {
-                        None | Some(Error::Certificate { .. }) => failed = Some(error),
+                    // Report the first error, which is usually from the node last used. The exception is a
+                    // certificate error, which any later error replaces. Callers do not retry certificate
+                    // errors, and one misconfigured node must not make the client give up.
+                    Some((_, Err(error))) => match &best_error {
+                        None | Some(Error::Certificate { .. }) => best_error = Some(error),
                         Some(_) => {}
                     },
-                    None => return Err(failed.unwrap_or_else(|| Error::internal("the profile has no URL"))),
+                    None => {
+                        return Err(best_error.unwrap_or_else(|| Error::internal("the profile has no URL")));
+                    }
                 },
                 // The node may be down. Start the next one in parallel.
-                () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {}
+                () = tokio::time::sleep(HEAD_START), if untried.len() > 0 => {}
             }
         }
     });
-    task.map(|end| end.unwrap_or_else(|panic| Err(Error::internal(panic.to_string())))).boxed().shared()
+    task.map(|joined| joined.unwrap_or_else(|panic| Err(Error::internal(panic.to_string())))).boxed().shared()
 }
 
 async fn connect_to(target: &Target) -> Result<Connection, Error> {
     match (&target.address, target.transport) {
-        (Address::Loopback { .. } | Address::Unix { .. }, _) | (_, Transport::Http2) => http2(target).await,
-        (Address::Tls { .. }, Transport::Http3) => http3(target).await,
-        (Address::Tls { .. }, Transport::Auto) => race(target).await,
+        (Address::Loopback { .. } | Address::Unix { .. }, _) | (_, Transport::Http2) => {
+            connect_http2(target).await
+        }
+        (Address::Tls { .. }, Transport::Http3) => connect_http3(target).await,
+        (Address::Tls { .. }, Transport::Auto) => race_http3_and_http2(target).await,
     }
 }
 
-async fn http2(target: &Target) -> Result<Connection, Error> {
+async fn connect_http2(target: &Target) -> Result<Connection, Error> {
     with_timeout(target, "TCP", h2::Connection::connect(target))
         .await
         .map(|connection| Connection::Http2(Arc::new(connection)))
 }
 
-async fn http3(target: &Target) -> Result<Connection, Error> {
+async fn connect_http3(target: &Target) -> Result<Connection, Error> {
     let Address::Tls { host, port, certificates } = &target.address else {
         return Err(Error::Profile(format!("{} cannot speak HTTP/3", target.url)));
     };
@@ -320,13 +326,13 @@ async fn http3(target: &Target) -> Result<Connection, Error> {
 ///
 /// An HTTP/2 win is not remembered, because it may be due to a busy moment or to a network that the client
 /// has left.
-async fn race(target: &Target) -> Result<Connection, Error> {
-    let (mut http3, mut http2) = (http3(target).boxed(), http2(target).boxed());
-    let first = tokio::select! {
+async fn race_http3_and_http2(target: &Target) -> Result<Connection, Error> {
+    let (mut http3, mut http2) = (connect_http3(target).boxed(), connect_http2(target).boxed());
+    let head_start_result = tokio::select! {
         result = &mut http3 => Some(result),
         () = tokio::time::sleep(HEAD_START) => None,
     };
-    let refused = match first {
+    let http2_error = match head_start_result {
         Some(Ok(connection)) => return Ok(connection),
         // If both fail, TCP's error is more useful: a closed port refuses TCP, but only times out on UDP.
         Some(Err(_)) => return http2.await,
@@ -341,8 +347,8 @@ async fn race(target: &Target) -> Result<Connection, Error> {
             },
         },
     };
-    let last = tokio::time::timeout(HTTP3_GRACE, http3).await;
-    last.ok().and_then(Result::ok).ok_or(refused)
+    let http3_result = tokio::time::timeout(HTTP3_GRACE, http3).await;
+    http3_result.ok().and_then(Result::ok).ok_or(http2_error)
 }
 
 /// Applies the connect timeout to `attempt`, and adds a hint to its error.
@@ -359,11 +365,12 @@ async fn with_timeout<T>(
     });
     result.map_err(|error| match error {
         Error::Connect { url, reason } => {
-            let hinted = client_certificate_rejected(&reason).unwrap_or_else(|| with_hint(&reason, protocol));
+            let reason_with_hint =
+                client_certificate_rejected(&reason).unwrap_or_else(|| with_hint(&reason, protocol));
             if is_certificate_error(&reason) && !is_client_certificate_expired(&reason) {
-                Error::Certificate { url, reason: hinted }
+                Error::Certificate { url, reason: reason_with_hint }
             } else {
-                Error::Connect { url, reason: hinted }
+                Error::Connect { url, reason: reason_with_hint }
             }
         }
         error => error,
@@ -372,27 +379,28 @@ async fn with_timeout<T>(
 
 /// Whether `reason` describes a certificate error.
 fn is_certificate_error(reason: &str) -> bool {
-    let lower = reason.to_lowercase();
-    ["certificate", "unknownissuer", "unknown issuer"].iter().any(|word| lower.contains(word))
+    let lowercase = reason.to_lowercase();
+    ["certificate", "unknownissuer", "unknown issuer"].iter().any(|word| lowercase.contains(word))
 }
 
 fn with_hint(reason: &str, protocol: &str) -> String {
-    let lower = reason.to_lowercase();
-    if lower.contains("refused") || lower.contains("no such file") {
-        let what = if lower.contains("refused") { "connection refused" } else { "there is no such socket" };
-        format!("{what}; is the server running? start it with `bbq serve`")
-    } else if lower.contains("certificate expired") {
+    let lowercase = reason.to_lowercase();
+    if lowercase.contains("refused") || lowercase.contains("no such file") {
+        let cause =
+            if lowercase.contains("refused") { "connection refused" } else { "there is no such socket" };
+        format!("{cause}; is the server running? start it with `bbq serve`")
+    } else if lowercase.contains("certificate expired") {
         format!("{reason}; renew the server's certificate, or check this machine's clock")
     } else if is_certificate_error(reason) {
         format!(
             "{reason}; the profile's `ca` did not sign this server's certificate, or the certificate does \
              not name this host"
         )
-    } else if lower.contains("invalidcontenttype") {
+    } else if lowercase.contains("invalidcontenttype") {
         "the server at that address does not speak TLS; is it the right port?".to_owned()
-    } else if lower.contains("no response") && protocol == "UDP" {
+    } else if lowercase.contains("no response") && protocol == "UDP" {
         format!("{reason}; is UDP blocked? transport = \"auto\" in the profile falls back to HTTP/2")
-    } else if lower.contains("no response") {
+    } else if lowercase.contains("no response") {
         format!("{reason}; is the server running there?")
     } else {
         reason.to_owned()
@@ -405,8 +413,8 @@ pub(crate) struct SentFlag(Arc<AtomicBool>);
 
 impl SentFlag {
     pub(crate) fn set_in<B>(request: &http::Request<B>) {
-        if let Some(Self(taken)) = request.extensions().get() {
-            taken.store(true, Ordering::Relaxed);
+        if let Some(Self(flag)) = request.extensions().get() {
+            flag.store(true, Ordering::Relaxed);
         }
     }
 
@@ -416,8 +424,8 @@ impl SentFlag {
 }
 
 pin_project! {
-    /// A response body that fails once the client is closed. That also cancels calls on HTTP/2, whose
-    /// connection would otherwise stay open for them.
+    /// A response body that fails once the client is closed. Without it, an HTTP/2 connection would stay
+    /// open after the close for as long as it has calls.
     pub(crate) struct UntilClosed {
         // Set to `None` on close: dropping the body resets the stream.
         body: Option<Body>,

@@ -1,7 +1,7 @@
 //! The list of known nodes, and the order in which to try them.
 //!
-//! The profile's addresses are always kept. Addresses learned from a node's response headers follow them, and
-//! are replaced whenever a node advertises a different list.
+//! The addresses in the client's profile are always kept, and come first in the list. After them come the
+//! addresses learned from response headers, which are replaced whenever a node advertises a different list.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,10 +11,10 @@ use super::target::Target;
 use crate::{Error, Profile};
 
 /// The response header that names the leader. It is empty if the node cannot reach one.
-const LEADER: &str = "bbq-leader";
+const LEADER_HEADER: &str = "bbq-leader";
 /// The response header that lists all nodes, as comma-separated `host:port`.
-const NODES: &str = "bbq-nodes";
-/// The most addresses taken from that header.
+const NODES_HEADER: &str = "bbq-nodes";
+/// The maximum number of addresses taken from `NODES_HEADER`.
 const LEARNED_MAX: usize = 16;
 
 pub(crate) struct Nodes(Mutex<NodeList>);
@@ -58,17 +58,18 @@ impl Nodes {
     /// Reads the cluster headers of a response from `node`. Returns whether the next call needs a new
     /// connection.
     pub(crate) fn observe(&self, node: &Target, headers: &HeaderMap) -> bool {
-        // With other nodes to fail over to, the idle timeout is shorter. Applying it needs a new connection.
-        let found_cluster = headers.get(NODES).is_some_and(|advertised| self.learn(advertised));
+        // A client that can fail over to other nodes uses a shorter idle timeout. The timeout of an open
+        // connection cannot be changed, so discovering a cluster requires a new connection.
+        let discovered_cluster = headers.get(NODES_HEADER).is_some_and(|advertised| self.learn(advertised));
         let is_leaderless =
-            headers.get(LEADER).is_some_and(HeaderValue::is_empty) && self.in_order().len() > 1;
+            headers.get(LEADER_HEADER).is_some_and(HeaderValue::is_empty) && self.in_order().len() > 1;
         if is_leaderless {
             self.skip(node);
         }
-        found_cluster || is_leaderless
+        discovered_cluster || is_leaderless
     }
 
-    /// Replaces the learned addresses. Returns whether the client knew only one node until now.
+    /// Replaces the learned addresses. Returns true if the client knew only one node and now knows more.
     fn learn(&self, advertised: &HeaderValue) -> bool {
         let mut list = self.list();
         if list.advertised.as_ref() == Some(advertised) {
@@ -94,7 +95,7 @@ impl NodeList {
     }
 
     fn learn(&mut self, advertised: &HeaderValue) {
-        let first = self.all().nth(self.first).map(|target| target.url.clone());
+        let first_url = self.all().nth(self.first).map(|target| target.url.clone());
         let addresses = advertised.to_str().unwrap_or_default().split(',').take(LEARNED_MAX).map(str::trim);
         let configured = &self.configured;
         self.learned = addresses
@@ -106,7 +107,7 @@ impl NodeList {
         if !self.learned.is_empty() {
             self.configured.iter_mut().for_each(|target| Arc::make_mut(target).use_cluster_timeout());
         }
-        self.first = first.and_then(|url| self.index_of(&url)).unwrap_or(0);
+        self.first = first_url.and_then(|url| self.index_of(&url)).unwrap_or(0);
     }
 }
 
@@ -116,8 +117,8 @@ mod tests {
     use crate::Pem;
 
     fn nodes(url: &str) -> Nodes {
-        let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        Nodes::new(&Profile { ca: Some(Pem::Inline(signed.cert.pem())), ..Profile::new(url) }).unwrap()
+        let self_signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        Nodes::new(&Profile { ca: Some(Pem::Inline(self_signed.cert.pem())), ..Profile::new(url) }).unwrap()
     }
 
     fn urls(nodes: &Nodes) -> Vec<String> {

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 
 use super::target::Address;
 
-/// rustls accepts at most this much in one write.
+/// The size of the write buffer. It matches the most that rustls accepts in one write.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// The read buffer under TLS, because rustls reads only a few kilobytes at a time.
-const READ_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -46,14 +46,14 @@ impl Socket {
         match address {
             Address::Tls { host, port, certificates } => {
                 let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                let tcp = BufReader::with_capacity(READ_BYTES, tcp(host, *port).await?);
+                let tcp = BufReader::with_capacity(READ_BUFFER_BYTES, connect_tcp(host, *port).await?);
                 let tls = certificates.current().http2.connect(name, tcp).await?;
                 if tls.get_ref().1.alpn_protocol().is_none() {
                     return Err(io::Error::other("the server at that address does not speak HTTP/2"));
                 }
                 Ok(Self::new(tls))
             }
-            Address::Loopback { host, port } => tcp(host, *port).await.map(Self::new),
+            Address::Loopback { host, port } => connect_tcp(host, *port).await.map(Self::new),
             #[cfg(unix)]
             Address::Unix { path } => tokio::net::UnixStream::connect(path).await.map(Self::new),
             #[cfg(not(unix))]
@@ -82,7 +82,7 @@ impl Socket {
     }
 
     /// The read error of a connection that has ended, such as the TLS alert that rejects our certificate.
-    pub(crate) fn read_error(mut self) -> Option<String> {
+    pub(crate) fn take_read_error(mut self) -> Option<String> {
         // A write may have failed before the alert was read, so read once more.
         _ = Pin::new(&mut self)
             .poll_read(&mut Context::from_waker(Waker::noop()), &mut ReadBuf::new(&mut [0]));
@@ -108,21 +108,25 @@ impl SocketState {
     }
 }
 
-async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut state = self.state();
-        let read = ready!(Pin::new(&mut state.stream).poll_read(cx, into));
-        match &read {
+        let result = ready!(Pin::new(&mut state.stream).poll_read(cx, buffer));
+        match &result {
             Ok(()) => state.last_read_at = Instant::now(),
             Err(error) => _ = state.read_error.get_or_insert_with(|| error.to_string()),
         }
-        Poll::Ready(read)
+        Poll::Ready(result)
     }
 }
 
@@ -140,12 +144,12 @@ impl AsyncWrite for Socket {
         if state.unsent.len() == UNSENT_BYTES_MAX {
             ready!(state.poll_send(cx))?;
         }
-        let before = state.unsent.len();
+        let initial_length = state.unsent.len();
         for part in parts {
             let space = UNSENT_BYTES_MAX - state.unsent.len();
             state.unsent.extend_from_slice(&part[..part.len().min(space)]);
         }
-        Poll::Ready(Ok(state.unsent.len() - before))
+        Poll::Ready(Ok(state.unsent.len() - initial_length))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -174,31 +178,31 @@ mod tests {
 
     #[tokio::test]
     async fn frames_are_buffered_until_poll_send() {
-        let (ours, mut peer) = duplex(100);
-        let mut socket = Socket::new(ours);
+        let (local, mut peer) = duplex(100);
+        let mut socket = Socket::new(local);
         for frame in [b"ab", b"cd"] {
             socket.write_all(frame).await.unwrap();
             socket.flush().await.unwrap();
         }
-        let mut seen = [0; 10];
-        assert!(peer.read(&mut seen).now_or_never().is_none());
+        let mut received = [0; 10];
+        assert!(peer.read(&mut received).now_or_never().is_none());
         poll_fn(|cx| socket.poll_send(cx)).await.unwrap();
-        assert_eq!(peer.read(&mut seen).await.unwrap(), 4);
-        assert_eq!(&seen[..4], b"abcd");
+        assert_eq!(peer.read(&mut received).await.unwrap(), 4);
+        assert_eq!(&received[..4], b"abcd");
     }
 
     #[tokio::test]
     async fn a_slow_peer_makes_the_writer_wait_and_gets_every_byte() {
-        let (ours, mut peer) = duplex(777);
-        let mut socket = Socket::new(ours);
+        let (local, mut peer) = duplex(777);
+        let mut socket = Socket::new(local);
         let bytes: Vec<u8> = (0..3 * UNSENT_BYTES_MAX + 5).map(|_| rand::random()).collect();
         let mut writing = Box::pin(async {
             socket.write_all(&bytes).await.unwrap();
             socket.shutdown().await.unwrap();
         });
         assert!((&mut writing).now_or_never().is_none());
-        let mut seen = Vec::new();
-        tokio::join!(writing, peer.read_to_end(&mut seen)).1.unwrap();
-        assert!(seen == bytes && socket.state().unsent.capacity() <= 2 * UNSENT_BYTES_MAX);
+        let mut received = Vec::new();
+        tokio::join!(writing, peer.read_to_end(&mut received)).1.unwrap();
+        assert!(received == bytes && socket.state().unsent.capacity() <= 2 * UNSENT_BYTES_MAX);
     }
 }

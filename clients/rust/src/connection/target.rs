@@ -1,4 +1,5 @@
-//! [`Target`]: one URL of a profile, parsed and validated, with its TLS settings and idle timeout.
+//! [`Target`]: one server URL from the client's [`Profile`], parsed and validated, with its TLS settings and
+//! idle timeout.
 //!
 //! Plaintext is allowed only on loopback and Unix sockets, because every call carries the bearer token.
 
@@ -13,7 +14,6 @@ use http::uri::Authority;
 use super::credentials::Certificates;
 use crate::{Error, Profile, Transport};
 
-/// The default port.
 const DEFAULT_PORT: u16 = 6789;
 
 /// How long a standalone server may be silent before its connection counts as lost.
@@ -37,9 +37,9 @@ pub(crate) struct Target {
 pub(crate) enum Address {
     /// TLS over UDP and TCP.
     Tls {
-        /// Name or address, without brackets.
+        /// A host name or an IP address, without brackets.
         host: String,
-        /// The same for both protocols.
+        /// The port number for both UDP and TCP.
         port: u16,
         /// Shared by all nodes.
         certificates: Arc<Certificates>,
@@ -65,17 +65,20 @@ impl Target {
     /// One target for each URL in the profile.
     pub(crate) fn all(profile: &Profile) -> Result<Vec<Self>, Error> {
         let idle_timeout = if profile.url.contains(',') { CLUSTER_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        let one = |url: &str| {
+        let parse_target = |url: &str| {
             let target = Self::new(&Profile { url: url.trim().to_owned(), ..profile.clone() })?;
             Ok(Self { idle_timeout, ..target })
         };
-        profile.url.split(',').map(one).collect()
+        profile.url.split(',').map(parse_target).collect()
     }
 
     /// Parses and validates a profile that has a single URL.
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
         let address = if let Some(path) = profile.url.strip_prefix("unix:") {
-            plain(profile, Address::Unix { path: path.strip_prefix("//").unwrap_or(path).into() })?
+            check_plaintext_transport(
+                profile,
+                Address::Unix { path: path.strip_prefix("//").unwrap_or(path).into() },
+            )?
         } else {
             parse_network_url(profile)?
         };
@@ -97,7 +100,7 @@ impl Target {
         })
     }
 
-    /// Whether both are the same host and port.
+    /// Whether both targets use TLS and have the same host and port.
     pub(crate) fn has_same_address(&self, other: &Self) -> bool {
         match (&self.address, &other.address) {
             (Address::Tls { host, port, .. }, Address::Tls { host: other_host, port: other_port, .. }) => {
@@ -113,7 +116,7 @@ impl Target {
     }
 }
 
-fn plain(profile: &Profile, address: Address) -> Result<Address, Error> {
+fn check_plaintext_transport(profile: &Profile, address: Address) -> Result<Address, Error> {
     match profile.transport {
         Transport::Auto | Transport::Http2 => Ok(address),
         Transport::Http3 => Err(Error::Profile(format!(
@@ -125,22 +128,22 @@ fn plain(profile: &Profile, address: Address) -> Result<Address, Error> {
 
 fn parse_network_url(profile: &Profile) -> Result<Address, Error> {
     let url = &profile.url;
-    let wrong = || {
+    let invalid_url = || {
         Error::Profile(format!(
             "`url` is {url:?}; it must be https://host:port, http://127.0.0.1:port or unix:/path"
         ))
     };
-    let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
-    let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| wrong())?;
+    let (scheme, rest) = url.split_once("://").ok_or_else(invalid_url)?;
+    let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| invalid_url())?;
     let host = unbracketed(authority.host());
     let port = authority.port_u16().unwrap_or(DEFAULT_PORT);
     match scheme {
         "https" => Ok(Address::Tls { host, port, certificates: Arc::new(Certificates::new(profile)?) }),
-        "http" if is_loopback(&host) => plain(profile, Address::Loopback { host, port }),
+        "http" if is_loopback(&host) => check_plaintext_transport(profile, Address::Loopback { host, port }),
         "http" => Err(Error::Profile(format!(
             "{url} would send everything in the clear; use https, because http is allowed only on loopback"
         ))),
-        _ => Err(wrong()),
+        _ => Err(invalid_url()),
     }
 }
 

@@ -17,8 +17,9 @@ use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
 use crate::{Error, proto};
 
-/// The server's limits on the attributes of a message.
+/// The server's limit on the number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
+/// The server's limit on the total size of a message's attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
 /// The trace span of one operation. Dropping it also ends it.
@@ -34,7 +35,7 @@ pub(crate) struct MessageTrace {
 
 impl MessageTrace {
     pub(crate) fn new(sequence: u64, attributes: &HashMap<String, String>) -> Self {
-        Self { sequence, context: context_of(attributes) }
+        Self { sequence, context: extract_context(attributes) }
     }
 }
 
@@ -52,7 +53,7 @@ impl Span {
 
     /// Records the number of deliveries, and links to the trace of each.
     pub(crate) fn record_deliveries<'a>(&self, deliveries: impl ExactSizeIterator<Item = &'a MessageTrace>) {
-        self.0.span().set_attribute(count(deliveries.len()));
+        self.0.span().set_attribute(batch_size_attribute(deliveries.len()));
         for MessageTrace { context, .. } in deliveries {
             if context.span().span_context().is_valid() {
                 self.0.span().add_link(context.span().span_context().clone(), Vec::new());
@@ -82,7 +83,7 @@ impl Span {
     /// Ends the span of a single publish, and records the message's sequence number.
     pub(crate) fn confirm(&self, result: Result<u64, &Error>) {
         if let Ok(sequence) = result {
-            self.0.span().set_attribute(id(sequence));
+            self.0.span().set_attribute(message_id_attribute(sequence));
         }
         self.end(&result.map_err(Error::clone));
     }
@@ -90,16 +91,16 @@ impl Span {
 
 /// Starts a `send` span, and injects its context into each message that does not already carry one.
 pub(crate) fn send(destination: &str, messages: &mut [proto::Message], is_batch: bool) -> Span {
-    let own: Vec<Option<SpanContext>> =
-        messages.iter().map(|trace| valid_span_context(&context_of(&trace.attributes))).collect();
-    let is_all_own = !own.is_empty() && own.iter().all(Option::is_some);
-    let kind = if is_all_own { SpanKind::Client } else { SpanKind::Producer };
-    let more = if is_batch { vec![count(messages.len())] } else { Vec::new() };
-    let links = own.iter().flatten().cloned();
-    let span = start(kind, ["send", "send", destination], more, links, &Context::current());
+    let existing_contexts: Vec<Option<SpanContext>> =
+        messages.iter().map(|message| valid_span_context(&extract_context(&message.attributes))).collect();
+    let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
+    let kind = if all_have_context { SpanKind::Client } else { SpanKind::Producer };
+    let attributes = if is_batch { vec![batch_size_attribute(messages.len())] } else { Vec::new() };
+    let links = existing_contexts.iter().flatten().cloned();
+    let span = start_span(kind, ["send", "send", destination], attributes, links, &Context::current());
     let mut injected = Carrier(HashMap::new());
     global::get_text_map_propagator(|propagator| propagator.inject_context(&span.0, &mut injected));
-    for (message, _) in messages.iter_mut().zip(own).filter(|(_, own)| own.is_none()) {
+    for (message, _) in messages.iter_mut().zip(existing_contexts).filter(|(_, context)| context.is_none()) {
         add_attributes(&mut message.attributes, &injected.0);
     }
     span
@@ -107,12 +108,18 @@ pub(crate) fn send(destination: &str, messages: &mut [proto::Message], is_batch:
 
 /// Starts the span of a long poll.
 pub(crate) fn receive(queue: &str) -> Span {
-    start(SpanKind::Client, ["receive", "receive", queue], Vec::new(), [], &Context::current())
+    start_span(SpanKind::Client, ["receive", "receive", queue], Vec::new(), [], &Context::current())
 }
 
 /// Starts the span of an ack or nack by receipts.
 pub(crate) fn settle_all(operation_name: &str, queue: &str, receipts: usize) -> Span {
-    start(SpanKind::Client, ["settle", operation_name, queue], vec![count(receipts)], [], &Context::current())
+    start_span(
+        SpanKind::Client,
+        ["settle", operation_name, queue],
+        vec![batch_size_attribute(receipts)],
+        [],
+        &Context::current(),
+    )
 }
 
 /// Records that a subscription returned a message to the application.
@@ -132,7 +139,7 @@ pub(crate) fn settle(operation_name: &str, queue: &str, trace: &MessageTrace) ->
 
 /// The trace context that `message` carries, without starting a span.
 pub(crate) fn of_message(message: &proto::Message) -> Span {
-    Span(context_of(&message.attributes))
+    Span(extract_context(&message.attributes))
 }
 
 /// Injects the current context into the headers of a call.
@@ -145,10 +152,16 @@ pub(crate) fn inject_context(headers: &mut MetadataMap) {
 fn start_for_message(kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> Span {
     let current = Context::current();
     let parent = if valid_span_context(&current).is_some() { current } else { trace.context.clone() };
-    start(kind, names, vec![id(trace.sequence)], valid_span_context(&trace.context), &parent)
+    start_span(
+        kind,
+        names,
+        vec![message_id_attribute(trace.sequence)],
+        valid_span_context(&trace.context),
+        &parent,
+    )
 }
 
-fn start(
+fn start_span(
     kind: SpanKind,
     [operation, name, destination]: [&str; 3],
     mut attributes: Vec<KeyValue>,
@@ -169,16 +182,16 @@ fn start(
     Span(parent.with_span(span))
 }
 
-fn id(sequence: u64) -> KeyValue {
+fn message_id_attribute(sequence: u64) -> KeyValue {
     KeyValue::new("messaging.message.id", sequence.to_string())
 }
 
-fn count(messages: usize) -> KeyValue {
+fn batch_size_attribute(messages: usize) -> KeyValue {
     KeyValue::new("messaging.batch.message_count", i64::try_from(messages).unwrap_or(i64::MAX))
 }
 
 /// The context that a message was sent with.
-fn context_of(attributes: &HashMap<String, String>) -> Context {
+fn extract_context(attributes: &HashMap<String, String>) -> Context {
     if attributes.is_empty() {
         return Context::new();
     }
